@@ -15,6 +15,7 @@ import shoal
 from shoal.base.portable.machine import require_posix
 from shoal.config import CONFIG_FILE_VARIABLE, CONFIGURATION, Config, Key, load, unknown_variables
 from shoal.errors import ConfigError, InvalidRequest
+from shoal.server.member_settings import with_member_settings
 from shoal.server.signals import prepare_signals
 from shoal.system.safe_output import flush_or_discard, open_standard_files, print_line
 from shoal.system.text_files import read_text
@@ -94,10 +95,10 @@ def parser() -> argparse.ArgumentParser:
 
 
 def read_config(arguments: Mapping[str, Any], environ: Mapping[str, str]) -> Config:
-    """Load the configuration from the arguments, the environment and the TOML file. Raises ConfigError."""
+    """Load the configuration from the arguments, the environment, the TOML file and the data. Raises ConfigError."""
     values = dict(arguments)
     path = values.pop("config", None) or environ.get(CONFIG_FILE_VARIABLE)
-    return load(values, environ, _read_file(path) if path else None)
+    return load(values, environ, _read_file(path) if path else None, with_member_settings)
 
 
 def _read_file(path: str) -> str:

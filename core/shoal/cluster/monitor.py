@@ -382,6 +382,7 @@ class ClusterMonitor:
                     "id": seen.hello.node_id,
                     "addresses": list(seen.announced_addresses),
                     "empty": seen.hello.empty,
+                    "key_hash": seen.key_hash.hex(),
                 }
                 for seen in self._members.non_members()
             ],

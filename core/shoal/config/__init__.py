@@ -8,7 +8,7 @@ variables for a service named shoal.
 from __future__ import annotations
 
 import re
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any, Final
 
 import msgspec
@@ -401,10 +401,16 @@ Values = dict[str, Any]
 # --- loading
 
 
-def load(argv_values: Mapping[str, Any], environ: Mapping[str, str], toml_text: str | None) -> Config:
+def load(
+    argv_values: Mapping[str, Any],
+    environ: Mapping[str, str],
+    toml_text: str | None,
+    complete: Callable[[Values], Values] = dict,
+) -> Config:
     """Build and validate the configuration. Raises ConfigError, which names the invalid key.
 
     `argv_values` may use dotted keys or nested mappings. Its values may be strings or typed, and None means not given.
+    `complete` gets the given values by their dotted keys, and returns those to use.
     """
     table = parse_toml(toml_text)
     tables = table.pop("stores", [])
@@ -413,7 +419,9 @@ def load(argv_values: Mapping[str, Any], environ: Mapping[str, str], toml_text: 
     values = _converted(_flatten(table))
     values |= _converted(_from_environ(environ), from_environ=True)
     values |= _converted(_read_texts(_flatten(argv_values)))
-    stores = _stores(tables, values.pop("store", None), values.get("mode", "single"))
+    names, values = values.get("store"), complete(values)
+    default_names = values.pop("store", None)
+    stores = _stores(tables, names if tables else default_names, values.get("mode", "single"))
     return _check(_build(values, stores))
 
 

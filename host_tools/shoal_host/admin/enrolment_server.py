@@ -7,14 +7,14 @@ import logging
 import signal
 import socket
 import tempfile
-from collections.abc import Callable
-from contextlib import AsyncExitStack
+from collections.abc import AsyncIterator, Callable
+from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final
 
 from shoal.base.clock import SystemClock
 from shoal.base.portable.signals import forget_signal, on_signal
-from shoal.cluster.enrolment.signer import Enroller
+from shoal.cluster.enrolment.signer import Enroller, Inviter
 from shoal.errors import ConfigError
 from shoal.security.authority import load_authority
 from shoal.security.identity import ENROLMENT, TlsIdentity, issue, load_identity
@@ -43,9 +43,19 @@ async def serve_enrolment(
 
     `ready` is called with the listening address, and `report` is called with each log message.
     """
+    async with enrolling(ca_dir, listen, report) as place:
+        ready(place)
+        await _wait_for_signal()
+
+
+@asynccontextmanager
+async def enrolling(
+    ca_dir: Path, listen: str, report: Callable[[str], None], inviter: Inviter | None = None
+) -> AsyncIterator[tuple[str, int]]:
+    """Serve enrolment requests within the block, and yield the listening address. Raises ConfigError."""
     identity = await asyncio.to_thread(_own_identity, ca_dir)
     identity.accept.set_alpn_protocols([ENROLMENT])
-    enroller = Enroller(ca_dir, lambda: identity.key_hash, clock=SystemClock())
+    enroller = Enroller(ca_dir, lambda: identity.key_hash, clock=SystemClock(), inviter=inviter)
     log, notes = logging.getLogger("shoal.enrolment"), _LogForwarder(report)
     log.addHandler(notes)
     log.setLevel(logging.INFO)
@@ -56,8 +66,7 @@ async def serve_enrolment(
                     enroller.protocol, sock=bound, ssl=identity.accept, ssl_handshake_timeout=_HANDSHAKE_S
                 )
                 listening.push_async_callback(close_listeners, server)
-            ready(bound.getsockname()[:2])
-            await _wait_for_signal()
+            yield bound.getsockname()[:2]
     finally:
         await enroller.close()
         log.removeHandler(notes)

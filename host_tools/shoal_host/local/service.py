@@ -28,6 +28,7 @@ from shoal.config import Config
 from shoal.errors import ConfigError
 from shoal.peers.addresses import reachable_urls
 from shoal.security.tokens import TokenFile, find, make_token
+from shoal.server.member_settings import MEMBER_DIR
 from shoal.system.durable import write_durably
 from shoal_host.local.data_dir import in_use
 from shoal_host.local.node import require_free
@@ -292,7 +293,7 @@ def _plan_tokens(system: System, data_dir: Path) -> Plan:
             "An admin token exists already. If you have lost it, create another: "
             f"sudo shoal tokens create --role admin --data-dir {data_dir}"
         )
-    else:
+    elif not (data_dir / MEMBER_DIR).exists():  # An invited node receives the tokens of its cluster.
         description = "create an admin token; from then on, requests without a token are refused"
         plan.steps.append(Step(description, partial(_make_admin_token, tokens)))
     if find(tokens.tokens(), _variables(_read(agent_file)).get("SHOAL_TOKEN", "")) is None:
@@ -324,8 +325,11 @@ def _unit(name: str, installation: Installation, config: Config) -> str:
         host = "localhost"  # every certificate from `shoal ca` is valid for localhost
     client = [f"SHOAL_URL={_scheme(config)}://{join_address(host, port)}"]
     client += [f"SHOAL_STORE={store.name}" for store in config.stores[:1]]
-    if config.tls_dir:
-        client.append(f"SHOAL_CA_FILE={DATA_DIR / config.tls_dir / 'ca.pem'}")
+    keys, served = config.tls_dir, config.http.tls_cert
+    if served and keys and keys.name == MEMBER_DIR:  # The node may have kept its certificate for HTTPS.
+        keys = served.parent if (DATA_DIR / served.with_name("ca.pem")).exists() else None
+    if keys:
+        client.append(f"SHOAL_CA_FILE={DATA_DIR / keys / 'ca.pem'}")
     return _HEADER + (
         _read(_SHIPPED_UNITS / name)
         .replace("=/opt/shoal/bin/shoald", f"={installation.shoald}")

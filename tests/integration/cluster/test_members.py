@@ -197,7 +197,12 @@ async def test_a_wiped_node_is_added_in_place_of_its_old_incarnation(cluster: In
     back = await cluster.start("n3")
     await until(leader.node.members.non_members)
     assert (await leader.view())["met"] == [
-        {"id": "n3", "addresses": [cluster.peer_address("n3")], "empty": True}
+        {
+            "id": "n3",
+            "addresses": [cluster.peer_address("n3")],
+            "empty": True,
+            "key_hash": back.node.transport.identity.key_hash.hex(),
+        }
     ]
     await leader.change("join", node_id="n3")
     await until(lambda: voters(leader) == 3)

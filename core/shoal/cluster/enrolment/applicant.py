@@ -28,6 +28,8 @@ from shoal.cluster.enrolment.messages import (
     Enrolled,
     Join,
     Offer,
+    Stage,
+    Welcome,
     offered,
     receive,
     send,
@@ -77,6 +79,8 @@ class _Request(NamedTuple):
     pem: bytes
     hosts_before: tuple[str, ...] = ()
     https_before: bytes = b""
+    stage: Stage = ""
+    former: str = ""
 
 
 async def enrol(
@@ -119,6 +123,32 @@ async def enrol(
     if refusal is not None:
         raise EnrolmentRefused("; ".join(problems), reason=refusal.reason)
     raise Unreachable("this node could not be enrolled; " + ("; ".join(problems) or "no address was given"))
+
+
+async def ask_inviter(
+    address: str, text: TokenText, directory: Path, node_id: str, stage: Stage, former: str
+) -> Welcome:
+    """Report `stage` with the key in `directory`. At the stage `asking`, also store the certificate there.
+
+    Raises EnrolmentRefused, Unreachable, OSError.
+    """
+    key_pem = await asyncio.to_thread(node_key, directory)
+    hosts = await asyncio.to_thread(machine_hosts, node_id)
+    https_key = make_https_key()
+    try:
+        pem = make_request(node_id, key_pem, tuple(dict.fromkeys(hosts))[:HOSTS_MAX])
+        request = _Request(node_id, key_hash_of(key_pem), pem, stage=stage, former=former)
+        async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
+            ca_pem, given = await _ask(address, text, request, public_key_of(https_key))
+        _check_given(given.certificate, ca_pem, request)
+        https_pem = _for_browsers(given, ca_pem, https_key, request) if stage == "asking" else b""
+    except (OSError, ValueError) as error:
+        raise Unreachable(f"{address}: {str(error) or 'no response in time'}") from error
+    if given.welcome is None:
+        raise EnrolmentRefused("this is a join token, which admits nobody", reason="malformed")
+    if stage == "asking":
+        await asyncio.to_thread(write_identity, directory, ca_pem, given.certificate, https_pem)
+    return given.welcome
 
 
 async def enrol_at_first_start(
@@ -176,7 +206,7 @@ def _request(directory: Path, node_id: str | None, *, renew: bool) -> _Request:
         name = node_id or f"board-{key_hash.hex()[:12]}"
         before, https_before = _certified(directory, name)
         # Addresses come last in `before`, so the limit drops those that DHCP once gave the board.
-        hosts = tuple(dict.fromkeys((*_hosts(name), *before)))[:HOSTS_MAX]
+        hosts = tuple(dict.fromkeys((*machine_hosts(name), *before)))[:HOSTS_MAX]
         return _Request(name, key_hash, make_request(name, key_pem, hosts), before, https_before)
     except CertificateError as error:
         raise ConfigError("tls_dir", f"{directory}: {error}") from error
@@ -192,7 +222,7 @@ def _certified(directory: Path, node_id: str) -> tuple[tuple[str, ...], bytes]:
     return hosts_of(certificate.read_bytes()), https
 
 
-def _hosts(node_id: str) -> tuple[str, ...]:
+def machine_hosts(node_id: str) -> tuple[str, ...]:
     """Return this machine's host names and addresses, which the certificate must list for HTTPS clients."""
     name = socket.gethostname()
     named = own_hosts(name) if is_host_name(name) else ()
@@ -218,7 +248,18 @@ async def _ask(address: str, text: TokenText, request: _Request, https_key: byte
             raise FrameError("the server does not speak the enrolment protocol")
         offer: Offer = await receive(reader, Offer)
         _check_offer(offer, text.fingerprint, tls.getpeercert(binary_form=True))
-        send(writer, Join(text.secret, request.node_id, request.pem, https_key, request.https_before))
+        send(
+            writer,
+            Join(
+                text.secret,
+                request.node_id,
+                request.pem,
+                https_key,
+                request.https_before,
+                request.stage,
+                request.former,
+            ),
+        )
         response = await receive(reader, Enrolled | Denied)
     finally:
         writer.transport.abort()

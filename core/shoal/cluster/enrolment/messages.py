@@ -4,7 +4,8 @@
     applicant  Join       the token's secret and a signing request
     signer     Enrolled   the certificate, or Denied with a reason
 
-The fields for HTTPS come last and have defaults, so releases without them ignore them or leave them out.
+The fields for HTTPS and invitations come last and have defaults, so releases without them ignore them or leave them
+out. An invited node repeats the exchange to report its stage, and to learn how far its admission has come.
 
 Each message is one frame of a few KiB. The applicant sends nothing until it has verified that the offer comes
 from the authority in its token. The signer signs nothing until it has verified that the secret belongs to a
@@ -15,7 +16,7 @@ from __future__ import annotations
 
 import asyncio
 import hashlib
-from typing import Any, Final, TypeVar
+from typing import Any, Final, Literal, TypeVar
 
 import msgspec
 
@@ -30,6 +31,8 @@ RETRYABLE: Final = "unavailable"
 _READ_BYTES: Final = 4096
 
 T = TypeVar("T")
+Stage = Literal["", "asking", "starting", "joined"]
+"""How far an invited node has come. It is empty for a node with a join token."""
 
 
 class Offer(msgspec.Struct, frozen=True, array_like=True, tag="offer"):
@@ -48,7 +51,8 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="join"):
     """A joining node's request for a certificate.
 
     `request` is its certificate signing request, `https_key` the public key of its certificate for browsers, and
-    `https_before` the certificate for browsers that it has so far, all in PEM.
+    `https_before` the certificate for browsers that it has so far, all in PEM. `former` is NODE@CLUSTER of the data
+    that an invited node would give up.
     """
 
     secret: bytes
@@ -56,6 +60,17 @@ class Join(msgspec.Struct, frozen=True, array_like=True, tag="join"):
     request: bytes
     https_key: bytes = b""
     https_before: bytes = b""
+    stage: Stage = ""
+    former: str = ""
+
+
+class Welcome(msgspec.Struct, frozen=True, array_like=True):
+    """What an inviter adds to a certificate: settings, the secret for discovery, and the state of the admission."""
+
+    settings: dict[str, Any]
+    secret: bytes
+    progress: str = ""
+    votes: bool = False
 
 
 class Enrolled(msgspec.Struct, frozen=True, array_like=True, tag="enrolled"):
@@ -64,6 +79,7 @@ class Enrolled(msgspec.Struct, frozen=True, array_like=True, tag="enrolled"):
     certificate: bytes
     https_certificate: bytes = b""
     https_ca_pem: bytes = b""
+    welcome: Welcome | None = None
 
 
 class Denied(msgspec.Struct, frozen=True, array_like=True, tag="denied"):

@@ -10,7 +10,9 @@ from contextlib import suppress
 from functools import partial
 from ipaddress import ip_address
 from pathlib import Path
-from typing import Final
+from typing import Final, Protocol
+
+import msgspec
 
 from shoal.base.clock import Clock
 from shoal.base.futures import cancel_and_wait
@@ -23,6 +25,7 @@ from shoal.cluster.enrolment.messages import (
     Enrolled,
     Join,
     Offer,
+    Welcome,
     offered,
     receive,
     send,
@@ -61,6 +64,18 @@ def can_enrol(directory: Path) -> bool:
     return (directory / CA_KEY_FILE).exists()
 
 
+class Inviter(Protocol):
+    """Whoever admits the node that it enrols. Only its own `tokens` count, and no join token of the authority."""
+
+    tokens: JoinTokens
+
+    def check(self, join: Join) -> None:
+        """Raise EnrolmentRefused to refuse a node that knows the secret. The token then stays unused."""
+
+    def welcome(self, join: Join, key_hash: bytes) -> Welcome:
+        """Return the answer for the node that has redeemed the token."""
+
+
 class Enroller:
     """Issues certificates to nodes that present a join token. Use it on the event loop only, and `close` it.
 
@@ -77,9 +92,11 @@ class Enroller:
         taken: Callable[[str, bytes], bool] = lambda _node_id, _key_hash: False,
         sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
         timeout_s: float = EXCHANGE_TIMEOUT_S,
+        inviter: Inviter | None = None,
     ) -> None:
         self._directory = directory
-        self._tokens = JoinTokens(directory)
+        self._tokens = JoinTokens(directory) if inviter is None else inviter.tokens
+        self._inviter = inviter
         self._key_hash = key_hash
         self._taken = taken
         self._clock = clock
@@ -150,6 +167,10 @@ class Enroller:
             _log.warning("enrolment is unavailable: %s", error)
             send(writer, Denied(RETRYABLE, "this node cannot enrol others now; see its log"))
             return False
+        if self._inviter is not None:
+            welcome = self._inviter.welcome(join, bytes.fromhex(token.used_key_hash))
+            send(writer, msgspec.structs.replace(enrolled, welcome=welcome))
+            return True
         send(writer, enrolled)
         _log.info(
             "%s was enrolled as %s with join token %s; next: shoal cluster add %s",
@@ -170,6 +191,8 @@ class Enroller:
         """Check the token first, then the request, and issue a certificate. Raises EnrolmentRefused, ConfigError."""
         wall_us = self._wall_us()
         token = await asyncio.to_thread(self._tokens.find, join.secret, wall_us)
+        if self._inviter is not None:
+            self._inviter.check(join)
         try:
             key_hash = await asyncio.to_thread(request_key_hash, join.request)
             if token.node_id != join.node_id and self._taken(join.node_id, key_hash):

@@ -96,12 +96,14 @@ class Quorum(msgspec.Struct, frozen=True):
 class DiscoveredNode(msgspec.Struct, frozen=True):
     """A node that was discovered on the network and is not a member.
 
-    `empty` is true if the node has no data. Only such a node can be added to the cluster.
+    `empty` is true if the node has no data. Only such a node can be added to the cluster. `key_hash` is the
+    fingerprint of its key.
     """
 
     id: str
     addresses: list[str]
     empty: bool
+    key_hash: str = ""
 
 
 class Cluster(msgspec.Struct, frozen=True):

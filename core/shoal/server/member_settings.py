@@ -1,0 +1,47 @@
+"""The settings that `shoal cluster invite` and `join` leave in a data directory, beside the member's keys.
+
+They lie with the data, so that a member stays one however it is started, and nobody has to edit a setting.
+"""
+
+from __future__ import annotations
+
+import os
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from shoal.config import CONFIGURATION, Config
+from shoal.errors import ConfigError
+from shoal.security.served_files import ServedFiles
+
+MEMBER_DIR: Final = "member"
+SETTINGS_FILE: Final = "settings.json"
+"""Maps keys of the configuration to defaults."""
+SECRET_FILE: Final = "discovery-secret"  # noqa: S105 - a file's name
+
+
+def with_member_settings(given: dict[str, Any]) -> dict[str, Any]:
+    """Complete the `given` values with those in their data directory, if it has any. Blocks. Raises ConfigError."""
+    directory = given.get("data_dir", Config().data_dir) / MEMBER_DIR
+    if not os.path.isdir(directory):  # noqa: PTH112 - never raises; the node reports an unusable data directory
+        return given
+    values = _defaults(directory / SETTINGS_FILE)
+    if "discovery.secret" not in given and (directory / SECRET_FILE).exists():
+        values["discovery.secret_file"] = directory / SECRET_FILE
+    if (former := given.get("tls_dir", directory)) != directory and given.get("mode") != "cluster":
+        # A single node serves HTTPS with the keys in its `tls_dir`, and its clients still expect those.
+        served = ServedFiles(former / "cert.pem", former / "key.pem", former).choose()
+        values["http.tls_cert"], values["http.tls_key"] = served
+    certified = {"tls_dir": directory, "node_id": None, "cluster_id": None}
+    return values | given | certified | {"mode": "cluster", "bootstrap_expect": 0}
+
+
+def _defaults(file: Path) -> dict[str, Any]:
+    try:
+        stored = msgspec.json.decode(file.read_bytes(), type=dict[str, Any])
+        return {key.path: key.convert(stored[key.path]) for key in CONFIGURATION if key.path in stored}
+    except (OSError, ValueError, msgspec.MsgspecError) as error:
+        raise ConfigError(
+            "data_dir", f"{file} cannot be used: {error}. Repair it, or copy it from another member"
+        ) from error

@@ -1,0 +1,68 @@
+"""Decides, from a view of the cluster, what the inviter does next. The functions are pure."""
+
+from __future__ import annotations
+
+from typing import Any, Literal, NamedTuple
+
+from shoal.errors import AlreadyExists, InvalidRequest, NotFound, Unavailable
+from shoal_host.admin.cluster_client import View
+
+
+class Next(NamedTuple):
+    """What the inviter does next, and what both owners' terminals say meanwhile."""
+
+    action: Literal["wait", "add", "catch up", "remove", "finish"]
+    text: str
+
+
+def member_of(view: View, node_id: str | None) -> dict[str, Any] | None:
+    """Return the member with this name, if there is one."""
+    return next((member for member in view["members"] if member["id"] == node_id), None)
+
+
+def check_invitation(view: View, name: str, old: str | None) -> None:
+    """Raise a ShoalError unless the cluster can take the node `name`, in place of `old` if that is given."""
+    if view.get("mode") in {"single", "jetstream"}:
+        raise InvalidRequest(
+            f"this node runs in the mode {view['mode']}. To grow a single node, run this command on its board"
+        )
+    if view["leader"] is None:
+        raise Unavailable(
+            "the cluster has no leader, so its members cannot change: start the nodes that are down. "
+            "If most are lost for good, run `shoal cluster recover` first"
+        )
+    if old is not None and member_of(view, old) is None:
+        names = ", ".join(member["id"] for member in view["members"])
+        raise NotFound(f"{old} is not a member: pass one of {names} to --replace, or leave that out")
+    if (member := member_of(view, name)) is None:
+        return
+    if member["alive"]:
+        advice = "choose another name" if old in {None, name} else f"finish with `shoal cluster remove {old}`"
+        raise AlreadyExists(f"{name} is a running member already: {advice}")
+    if old != name:
+        raise AlreadyExists(
+            f"{name} is a member that is down: start it, choose another name, or pass --replace {name}"
+        )
+
+
+def next_step(view: View, name: str, key_hash: str, old: str | None, *, added: bool) -> Next:
+    """Return the next step for the node that was enrolled with `key_hash`.
+
+    The old member leaves last, so that a new board that never arrives costs the cluster nothing.
+    """
+    # Whoever has a join token can get a certificate with this name too. Earlier releases do not report keys.
+    if any(met["id"] == name and met.get("key_hash", key_hash) == key_hash for met in view["met"]):
+        return Next("add", f"adding {name} to the cluster")
+    member = member_of(view, name)
+    if member is None or (old == name and not added):
+        return Next("wait", f"waiting for {name} to connect to the members' peer ports (usually TCP 4590)")
+    if not member["alive"]:
+        return Next("catch up", f"waiting for {name} to respond at {' or '.join(member['addresses'])}")
+    if member["role"] == "learner":
+        left = f": {member['lag']} log entries are left" if member["lag"] else ""
+        return Next("catch up", f"{name} is receiving the cluster's events{left}")
+    if old != name and member_of(view, old) is not None:
+        return Next("remove", f"removing {old} from the cluster")
+    alive, margin = view["quorum"]["alive"], max(0, view["quorum"]["margin"])
+    advice = "" if margin else ". Until one more node runs, appends stop if any node fails"
+    return Next("finish", f"{name} has joined and votes: {alive} nodes run, and {margin} may fail{advice}")

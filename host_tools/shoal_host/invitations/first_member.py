@@ -1,0 +1,114 @@
+"""Turns a single node into a cluster of one, and keeps the settings for further members. All calls block."""
+
+from __future__ import annotations
+
+import secrets
+import shutil
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from shoal.cluster.discovery.discovery import read_secret
+from shoal.cluster.enrolment.applicant import machine_hosts
+from shoal.cluster.enrolment.signer import can_enrol
+from shoal.config import Config
+from shoal.errors import ConfigError, ShoalError
+from shoal.salvage.directory import DamagedDirectory
+from shoal.salvage.sources import open_source
+from shoal.security.authority import (
+    Authorities,
+    add_https_authority,
+    create_authority,
+    issue_node,
+    load_authority,
+)
+from shoal.server.member_settings import MEMBER_DIR, SECRET_FILE, SETTINGS_FILE
+from shoal.system.durable import locked, move_durably
+from shoal_host.admin.data_owner import owner_of
+from shoal_host.invitations.board import Board, write_settings
+from shoal_host.local.service import DATA_DIR
+from shoal_host.terminal.output import note
+
+
+def is_single(board: Board) -> bool:
+    """Return whether the node still has to become a cluster. Raises ConfigError if it has no data."""
+    owner_of(board.data_dir)
+    config = board.config()
+    # A member that was set up by hand may have its mode only on its command line.
+    return config.mode == "single" and DamagedDirectory(config, open_source).role == "single"
+
+
+def authority_of(ca_dir: Path, cluster_id: str | None = None) -> Authorities:
+    """Load an authority, which must be that of `cluster_id` if this is given. Raises ConfigError."""
+    if not can_enrol(ca_dir):
+        raise ConfigError(
+            "--ca-dir",
+            f"{ca_dir} does not have the key of the cluster's authority: run this command on the first board, "
+            "or pass your copy of its directory shoal-ca",
+        )
+    found = load_authority(ca_dir)
+    if cluster_id not in {None, found.cluster_id}:
+        raise ConfigError(
+            "--ca-dir",
+            f"{ca_dir} is the authority of cluster {found.cluster_id!r}, but the node belongs to {cluster_id!r}: "
+            "pass another directory",
+        )
+    return found
+
+
+def become_cluster(board: Board, ca_dir: Path) -> None:
+    """Give a single node keys and settings, and restart it. If it cannot start with them, it stays a single node."""
+    owner, final = owner_of(board.data_dir), board.data_dir / MEMBER_DIR
+    draft = final.with_suffix(".new")
+    with locked(ca_dir):
+        if not can_enrol(ca_dir):
+            create_authority(ca_dir, owner.cluster_id)
+        authority_of(ca_dir, owner.cluster_id)
+        if draft.exists():
+            shutil.rmtree(draft)
+        issue_node(add_https_authority(ca_dir), owner.node_id, draft, hosts=machine_hosts(owner.node_id))
+        write_settings(draft, {}, secrets.token_hex(24).encode())
+        move_durably(draft, final)
+    try:
+        board.config()
+        board.restart()
+    except ShoalError:
+        note("the node cannot run as a cluster, so it stays a single node")
+        move_durably(final, draft)
+        if board.system is not None:
+            board.restart()
+        raise
+
+
+def common_settings(board: Board | None, ca_dir: Path) -> tuple[dict[str, Any], bytes]:
+    """Return the settings and the secret for discovery that all members have in common.
+
+    They are kept with the authority, so that a copy of it serves on a machine without a node.
+    """
+    if board is not None and (config := board.config()).mode == "cluster":
+        discovery = config.discovery
+        if board.system is not None and discovery.secret_file is not None:
+            discovery = msgspec.structs.replace(discovery, secret_file=DATA_DIR / discovery.secret_file)
+        usual = _common(Config())
+        settings = {key: value for key, value in _common(config).items() if value != usual[key]}
+        secret = read_secret(discovery)
+        if ca_dir.is_relative_to(board.data_dir) or not (ca_dir / SETTINGS_FILE).exists():
+            write_settings(ca_dir, settings, secret)
+        return settings, secret
+    if not (ca_dir / SECRET_FILE).exists():
+        return {"discovery.methods": ["static"]}, b""
+    try:
+        settings = msgspec.json.decode((ca_dir / SETTINGS_FILE).read_bytes(), type=dict[str, Any])
+    except msgspec.MsgspecError as error:
+        raise ConfigError("--ca-dir", f"{ca_dir / SETTINGS_FILE} is damaged: use another copy") from error
+    return settings, (ca_dir / SECRET_FILE).read_bytes()
+
+
+def _common(config: Config) -> dict[str, Any]:
+    discovery = ("methods", "port", "multicast_addr", "k8s_service")
+    return (
+        {"store": [store.name for store in config.stores], "http.max_stores": config.http.max_stores}
+        | {f"limits.{name}": value for name, value in msgspec.structs.asdict(config.limits).items()}
+        | {f"discovery.{name}": getattr(config.discovery, name) for name in discovery}
+    )

@@ -1,0 +1,259 @@
+"""Serves one invitation: enrols the named node, supplies its settings, and admits it with the owner's rights.
+
+The invitation is known only to this process, so it ends with it, and no clock has to be right.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import ssl
+import tempfile
+import time
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager, suppress
+from dataclasses import dataclass, replace
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+
+from shoal.base.address import join_address, split_address
+from shoal.client.http_request import HttpExchange, tls_context_for
+from shoal.cluster.enrolment.join_tokens import LIFETIME_S_MAX, JoinTokens
+from shoal.cluster.enrolment.messages import Join, Welcome
+from shoal.errors import (
+    AlreadyExists,
+    EnrolmentRefused,
+    InvalidRequest,
+    NotFound,
+    Unauthorized,
+    Unavailable,
+)
+from shoal.model.machine.shared_tokens import SHARED_SINCE
+from shoal.peers.addresses import reachable_addresses
+from shoal.security.certificates import fingerprint
+from shoal.security.identity import CA_FILE, NO_CHECK_TIME
+from shoal.security.served_files import ServedFiles
+from shoal.security.tokens import check_sendable
+from shoal_host.admin.cluster_client import ClusterClient, View, views
+from shoal_host.admin.diagnosis import best_view
+from shoal_host.admin.enrolment_server import enrolling
+from shoal_host.arguments.options import Target
+from shoal_host.invitations.admission import check_invitation, member_of, next_step
+from shoal_host.invitations.board import Board
+from shoal_host.invitations.first_member import authority_of, common_settings
+from shoal_host.invitations.text import Invitation, write_invitation
+from shoal_host.local.own_token import OwnToken
+from shoal_host.local.service import DATA_DIR, DEFAULT_LISTEN
+from shoal_host.terminal.exits import UNAVAILABLE, Failure
+from shoal_host.terminal.output import note
+from shoal_host.terminal.signals import run_until_signalled
+
+POLL_S: Final = 0.5
+START_S: Final = 300
+"""How long the owner has to start the first node."""
+ELECTION_S: Final = 10
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True)
+class Request:
+    """What the owner has asked for. `board` is None on a machine without a node."""
+
+    name: str
+    old: str | None
+    ca_dir: Path
+    listen: str
+    lifetime_s: float
+    board: Board | None
+
+
+def invite(request: Request, target: Target, show: Callable[[str], None]) -> None:
+    """Pass an invitation to `show`, and return when the node has joined. Raises ShoalError.
+
+    If `target` has no URL or no token, those of the board are used.
+    """
+    authority_of(request.ca_dir)
+    settings, secret = common_settings(request.board, request.ca_dir)
+    with _access(request, target) as (admin, tls), tempfile.TemporaryDirectory(prefix="shoal-") as place:
+        if admin.token:
+            settings["listen"] = DEFAULT_LISTEN
+        if admin.urls[0].startswith("https:"):
+            settings["http.tls"] = "cluster"
+
+        async def serve() -> None:
+            exchange = HttpExchange(admin.token, tls)
+            try:
+                client, tokens = ClusterClient(admin, exchange), JoinTokens(Path(place))
+                await _Inviter(request, client, tokens, Welcome(settings, secret)).run(show)
+            finally:
+                await exchange.close()
+
+        run_until_signalled(serve())
+
+
+@contextmanager
+def _access(request: Request, target: Target) -> Iterator[tuple[Target, ssl.SSLContext]]:
+    """Yield how to reach the cluster as an admin. On a board, a token is created for as long as it is needed."""
+    check_sendable(target.token or "")
+    tls = tls_context_for(request.ca_dir / CA_FILE)
+    if target.ca_file is not None:
+        tls = tls_context_for(target.ca_file)
+        tls.load_verify_locations(request.ca_dir / CA_FILE)
+    elif target.urls:
+        tls.load_default_certs()
+    if (board := request.board) is None:
+        yield target, tls
+        return
+    if not target.urls:
+        config, scheme = board.config(), "http"
+        if config.http.tls_cert and config.http.tls_key:
+            # The node's own certificate may come from anywhere and have any name, so trust exactly that one.
+            served = ServedFiles(config.http.tls_cert, config.http.tls_key, config.tls_dir).choose()[0]
+            pem = (DATA_DIR / served if board.system else served).read_text("ascii", "ignore")
+            leaf = pem[pem.find(ssl.PEM_HEADER) :].partition(ssl.PEM_FOOTER)[0] + ssl.PEM_FOOTER
+            tls = tls_context_for(request.ca_dir / CA_FILE)
+            tls.load_verify_locations(cadata=leaf)
+            tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | ssl.VerifyFlags(NO_CHECK_TIME)
+            tls.check_hostname, scheme = False, "https"
+        host, port = split_address(config.listen)
+        host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104 - only compared
+        target = replace(target, urls=(f"{scheme}://{join_address(host, port)}",))
+    token = OwnToken(board.data_dir, target.token, f"inviting {request.name}"[:64]).for_admin()
+    token.begin()
+    try:
+        yield replace(target, token=token.text), tls
+    finally:
+        token.revoke()
+
+
+async def _with_new_token(call: Callable[[], Awaitable[T]]) -> T:
+    """Repeat a call for the few seconds that a new token takes to reach all members."""
+    for _ in range(20):
+        with suppress(Unauthorized):
+            return await call()
+        await asyncio.sleep(POLL_S)
+    return await call()
+
+
+class _Inviter:
+    """Implements `shoal.cluster.enrolment.signer.Inviter`."""
+
+    def __init__(self, request: Request, client: ClusterClient, tokens: JoinTokens, welcome: Welcome) -> None:
+        self.tokens = tokens
+        self._request = request
+        self._client = client
+        self._welcome = welcome
+        self._view: View = {}
+        self._key_hash = ""
+        self._added = False
+        self._confirmed = asyncio.Event()
+
+    def check(self, join: Join) -> None:
+        if not join.stage:
+            raise EnrolmentRefused("an invitation works only with `shoal cluster join`", reason="malformed")
+        node_id, _, cluster_id = join.former.partition("@")
+        is_member = cluster_id == self._view["cluster_id"] and member_of(self._view, node_id)
+        if is_member and not node_id == self._request.old == self._request.name:
+            raise EnrolmentRefused(
+                f"this board is {node_id}, a member of the cluster already: use the invitation on the new board",
+                reason="member",
+            )
+
+    def welcome(self, join: Join, key_hash: bytes) -> Welcome:
+        if join.stage == "starting":
+            self._key_hash = key_hash.hex()
+        elif join.stage == "joined":
+            self._confirmed.set()
+        return self._welcome
+
+    async def run(self, show: Callable[[str], None]) -> None:
+        request = self._request
+        view = self._view = await self._first_view()
+        check_invitation(view, request.name, request.old)
+        authority = await asyncio.to_thread(authority_of, request.ca_dir, view["cluster_id"])
+        await _with_new_token(self._require_admissible)
+        seeds = [address for member in view["members"] for address in member["addresses"]]
+        self._welcome = Welcome(self._welcome.settings | {"seeds": seeds}, self._welcome.secret)
+        secret, _ = await asyncio.to_thread(
+            self.tokens.add, request.name, lifetime_s=LIFETIME_S_MAX, created_us=time.time_ns() // 1000
+        )
+        async with enrolling(request.ca_dir, request.listen, note, self) as place:
+            addresses = await asyncio.to_thread(reachable_addresses, *place)
+            pinned = fingerprint(authority.signing.certificate)
+            show(write_invitation(Invitation(pinned, secret, request.name, addresses)))
+            deadline = time.monotonic() + request.lifetime_s
+            await self._admit(deadline)
+            if not await self._is_confirmed(10 * POLL_S):
+                note("`join` has not learnt of this: run it again, or end this command with Ctrl-C")
+                await self._is_confirmed(deadline - time.monotonic())
+
+    async def _is_confirmed(self, timeout_s: float) -> bool:
+        with suppress(TimeoutError):
+            await asyncio.wait_for(self._confirmed.wait(), timeout_s)
+        return self._confirmed.is_set()
+
+    async def _look(self) -> View:
+        return best_view(views(await self._client.query_members()))
+
+    async def _first_view(self) -> View:
+        """Wait until the board's node runs as a member and has a leader. Raises ShoalError."""
+        if self._request.board is None:
+            return await self._look()
+        started = began = time.monotonic()
+        while started - began < START_S:
+            try:
+                view = await _with_new_token(self._look)
+            except Unavailable as error:
+                self._report(f"waiting for the node; if it has another address, pass --url ({error})")
+                started = time.monotonic()
+            else:
+                is_ready = view["leader"] and all(member["addresses"] for member in view["members"])
+                if view.get("mode") == "single":
+                    self._report("waiting for the node to be restarted")
+                    started = time.monotonic()
+                elif is_ready or time.monotonic() - started > ELECTION_S:
+                    return view
+            await asyncio.sleep(POLL_S)
+        raise Failure("the node has not started as a member: restart it, and run this again", UNAVAILABLE)
+
+    async def _require_admissible(self) -> None:
+        """Find out now, and not after the new board has given up its data, whether it can be admitted."""
+        if (await self._client.feature_level())["confirmed"] < SHARED_SINCE:
+            raise InvalidRequest("a new node would not receive the tokens: first run `shoal cluster confirm`")
+        with suppress(InvalidRequest):  # A request that names no node changes nothing, but needs an admin.
+            await self._client.change("join", {}, lambda _: True)
+
+    async def _admit(self, deadline: float) -> None:
+        """Return when the node votes. A node that is catching up may take longer than `deadline`."""
+        while not self._welcome.votes:
+            member = member_of(self._view, self._request.name)
+            if time.monotonic() > deadline and not (self._added and member and member["alive"]):
+                raise Failure(
+                    f"the invitation expired before {self._request.name} had joined: run this command again",
+                    UNAVAILABLE,
+                )
+            if self._key_hash:
+                try:
+                    await self._step()
+                except (Unavailable, NotFound, AlreadyExists) as error:
+                    self._report(f"trying again: {error}")
+            await asyncio.sleep(POLL_S)
+
+    async def _step(self) -> None:
+        name, old, client = self._request.name, self._request.old, self._client
+        view = self._view = await self._look()
+        action, text = next_step(view, name, self._key_hash, old, added=self._added)
+        self._report(text, votes=action == "finish")
+        if action == "add":
+            self._added = True
+            await client.change("join", {"node_id": name}, lambda now: bool(member_of(now, name)))
+        elif action == "remove":
+            await client.change("leave", {"node_id": old}, lambda now: not member_of(now, old))
+            note(f"stop {old} if it still runs, and replace its address in your clients' settings")
+
+    def _report(self, text: str, *, votes: bool = False) -> None:
+        if text != self._welcome.progress:
+            note(text)
+        self._welcome = msgspec.structs.replace(self._welcome, progress=text, votes=votes)
