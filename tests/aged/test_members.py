@@ -1,4 +1,4 @@
-"""The procedures of docs/operate/cluster.md that add, replace and remove members."""
+"""The procedures of docs/reference/cluster.md that add, replace and remove members."""
 
 from __future__ import annotations
 

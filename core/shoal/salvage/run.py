@@ -161,7 +161,8 @@ def _survey(
     if directory.role == "member":
         notes.append(
             "To form the cluster again, move the other members' data directories aside, and follow 'From one node "
-            "to three' in docs/operate/cluster.md with this result as the single node, and with new certificates."
+            "to three' in docs/operate/cluster.md with this result as the single node, and with new certificates. "
+            "So copy neither of the directories member and shoal-ca."
         )
     return stores, given, notes
 

@@ -29,8 +29,10 @@ def with_member_settings(given: dict[str, Any]) -> dict[str, Any]:
     values = _defaults(directory / SETTINGS_FILE)
     if "discovery.secret" not in given and (directory / SECRET_FILE).exists():
         values["discovery.secret_file"] = directory / SECRET_FILE
-    if (former := given.get("tls_dir", directory)) != directory and given.get("mode") != "cluster":
-        # A single node serves HTTPS with the keys in its `tls_dir`, and its clients still expect those.
+    former = given.get("tls_dir", directory)
+    had_https = former != directory and (given.get("mode") != "cluster" or given.get("http.tls") == "cluster")
+    # Clients still expect the keys in the former `tls_dir`, unless the node has joined others with HTTPS.
+    if had_https and "http.tls" not in values:
         served = ServedFiles(former / "cert.pem", former / "key.pem", former).choose()
         values["http.tls_cert"], values["http.tls_key"] = served
     certified = {"tls_dir": directory, "node_id": None, "cluster_id": None}

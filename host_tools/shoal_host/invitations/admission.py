@@ -11,7 +11,7 @@ from shoal_host.admin.cluster_client import View
 class Next(NamedTuple):
     """What the inviter does next, and what both owners' terminals say meanwhile."""
 
-    action: Literal["wait", "add", "catch up", "remove", "finish"]
+    action: Literal["wait", "add", "remove", "finish"]
     text: str
 
 
@@ -57,10 +57,10 @@ def next_step(view: View, name: str, key_hash: str, old: str | None, *, added: b
     if member is None or (old == name and not added):
         return Next("wait", f"waiting for {name} to connect to the members' peer ports (usually TCP 4590)")
     if not member["alive"]:
-        return Next("catch up", f"waiting for {name} to respond at {' or '.join(member['addresses'])}")
+        return Next("wait", f"waiting for {name} to respond at {' or '.join(member['addresses'])}")
     if member["role"] == "learner":
         left = f": {member['lag']} log entries are left" if member["lag"] else ""
-        return Next("catch up", f"{name} is receiving the cluster's events{left}")
+        return Next("wait", f"{name} is receiving the cluster's events{left}")
     if old != name and member_of(view, old) is not None:
         return Next("remove", f"removing {old} from the cluster")
     alive, margin = view["quorum"]["alive"], max(0, view["quorum"]["margin"])

@@ -96,13 +96,14 @@ def common_settings(board: Board | None, ca_dir: Path) -> tuple[dict[str, Any], 
         if ca_dir.is_relative_to(board.data_dir) or not (ca_dir / SETTINGS_FILE).exists():
             write_settings(ca_dir, settings, secret)
         return settings, secret
-    if not (ca_dir / SECRET_FILE).exists():
+    if not (ca_dir / SETTINGS_FILE).exists():
         return {"discovery.methods": ["static"]}, b""
     try:
         settings = msgspec.json.decode((ca_dir / SETTINGS_FILE).read_bytes(), type=dict[str, Any])
     except msgspec.MsgspecError as error:
         raise ConfigError("--ca-dir", f"{ca_dir / SETTINGS_FILE} is damaged: use another copy") from error
-    return settings, (ca_dir / SECRET_FILE).read_bytes()
+    file = ca_dir / SECRET_FILE
+    return settings, file.read_bytes() if file.exists() else b""
 
 
 def _common(config: Config) -> dict[str, Any]:

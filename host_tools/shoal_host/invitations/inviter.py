@@ -81,6 +81,7 @@ def invite(request: Request, target: Target, show: Callable[[str], None]) -> Non
             settings["listen"] = DEFAULT_LISTEN
         if admin.urls[0].startswith("https:"):
             settings["http.tls"] = "cluster"
+            note(f"to reach {request.name} too, clients must also trust {request.ca_dir / CA_FILE}")
 
         async def serve() -> None:
             exchange = HttpExchange(admin.token, tls)

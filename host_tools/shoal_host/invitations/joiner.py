@@ -157,7 +157,8 @@ _REFUSALS: Final = {
 def _gone(error: Unreachable, state: str) -> Failure:
     return Failure(
         f"the inviter was not reached ({error}). If `shoal cluster invite` has ended, the invitation was used or "
-        f"has expired: make a new one. Otherwise check the network, and run this command again. {state}",
+        f"has expired: see what it printed, and make a new one. Otherwise check the network, and run this command "
+        f"again. {state}",
         UNAVAILABLE,
     )
 

@@ -208,7 +208,7 @@ def remove(node: str, *, target: Target, as_json: bool) -> None:
     voters run to store events.
 
     Stop the node after removing it. Until then it keeps serving local reads of its data, even to tokens that you revoke
-    later. To add the node again, move its data directory aside, start the node and add it.
+    later. To add the node again, invite it, or move its data directory aside, start the node and add it.
     """
     view = _change(target, "leave", {"node_id": node}, lambda view: node not in _names(view))
     print_result(view, f"{node} is no longer a member", as_json=as_json)
