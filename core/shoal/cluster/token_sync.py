@@ -15,6 +15,7 @@ from typing import Final
 
 import msgspec
 
+from shoal.base.futures import fail
 from shoal.errors import NoLeader, OutcomeUnknown, ShoalError, Timeout, TooBusy
 from shoal.model.machine.commands import ChangeTokens
 from shoal.model.machine.feature_levels import TOKEN_CREATORS
@@ -123,7 +124,7 @@ class TokenSync:
         def withdraw() -> None:
             # The sequencer does not pass a finished command on to the next leader.
             if not result.done() and (not node.leads or node.leadership.term != term):
-                result.set_exception(OutcomeUnknown("the leader changed before the change was confirmed"))
+                fail(result, OutcomeUnknown("the leader changed before the change was confirmed"))
 
         self._in_doubt = True
         node.leadership.on_change.append(withdraw)

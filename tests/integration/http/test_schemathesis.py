@@ -62,6 +62,10 @@ include-name = "PATCH /v1/overrides"  # a text must be visible, and a key must b
 checks.positive_data_acceptance.enabled = false
 
 [[operations]]
+include-path-regex = "^/v1/tokens"  # a node without tokens refuses them
+checks.positive_data_acceptance.enabled = false
+
+[[operations]]
 include-path = "/v1/backup"
 checks.positive_data_acceptance.enabled = false
 

@@ -7,7 +7,7 @@ import { loadSection, NeedsReload } from "./loading.js";
 import { pause } from "./polling.js";
 import { watchStatus } from "./status.js";
 import "./views/now.js"; // usually the first view
-import { signIn } from "./views/sign-in.js";
+import { signIn } from "./sign-in.js";
 import { button, heading, hint, link, problem, stack } from "./widgets.js";
 
 const RETRY_MS = 2000;

@@ -1,9 +1,9 @@
 // Asks for a token if the node needs one.
 
-import { forgetToken, get, REMEMBERED, session } from "../api.js";
-import { h } from "../dom.js";
-import { checkbox, field, form } from "../forms.js";
-import { heading, hint, warning } from "../widgets.js";
+import { forgetToken, get, REMEMBERED, session } from "./api.js";
+import { h } from "./dom.js";
+import { checkbox, field, form } from "./forms.js";
+import { heading, hint, warning } from "./widgets.js";
 
 /** Return the response of /v1/access, after asking for a valid token if necessary. */
 export async function signIn(parent) {
