@@ -123,7 +123,7 @@ class TokenSync:
 
         def withdraw() -> None:
             # The sequencer does not pass a finished command on to the next leader.
-            if not result.done() and (not node.leads or node.leadership.term != term):
+            if not node.leads or node.leadership.term != term:
                 fail(result, OutcomeUnknown("the leader changed before the change was confirmed"))
 
         self._in_doubt = True
