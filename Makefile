@@ -210,9 +210,16 @@ lint: $(LINT)  ## Ruff's rules, its formatting, who may import whom, and what is
 	$(BIN)/yamllint --strict --config-data '{extends: default, rules: {line-length: {max: 120}}}' host_tools/deploy
 	$(BIN)/kubernetes-validate --strict --quiet host_tools/deploy/kubernetes*.yaml
 
+# The modules whose own calls run only on Linux, and those that only a node or `shoal up` runs.
+NOT_ON_MACOS := shoal_host/(bench/|lab/|local/service)|shoal/firmware/delta
+NOT_ON_WINDOWS := $(NOT_ON_MACOS)|server/service_manager|http/board_health|local/(cluster\.|nats_servers)|dev/up_cluster
+MYPY_ON = $(BIN)/mypy --platform $(1) --cache-dir .mypy_cache/$(1) --exclude '$(2)' --follow-imports silent core/shoal host_tools
+
 .PHONY: types
-types: $(LINT)  ## mypy, strict.
+types: $(LINT)  ## mypy, strict, for Linux, macOS and Windows.
 	$(BIN)/mypy
+	$(call MYPY_ON,darwin,$(NOT_ON_MACOS)) device/shoal_device/{agent,readings}.py
+	$(call MYPY_ON,win32,$(NOT_ON_WINDOWS))
 
 .PHONY: format
 format: $(LINT)  ## Apply the corrections that Ruff can make by itself.

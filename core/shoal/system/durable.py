@@ -15,6 +15,8 @@ from shoal.base.portable.locks import lock, unlock
 from shoal.base.portable.machine import IS_POSIX
 from shoal.system.ownership import UNSUPPORTED, give_to_owner, make_directories
 
+WINDOWS_LOCK: Final = "lock"
+"""The file that a `locked` directory contains on Windows."""
 _CANNOT_SYNC: Final = UNSUPPORTED | {errno.ENOENT, errno.EBADF, errno.ENOTTY}
 """The errno values with which a network share reports that it cannot sync a directory.
 
@@ -41,7 +43,7 @@ def locked(directory: Path) -> Iterator[None]:
     """Hold an exclusive advisory lock for a directory, which is created if necessary. Raises OSError."""
     make_directories(directory)
     if not IS_POSIX:
-        yield from _holding_lock_file(directory / "lock")
+        yield from _holding_lock_file(directory / WINDOWS_LOCK)
         return
     descriptor = open_file(directory, os.O_RDONLY | DIRECTORY)
     try:

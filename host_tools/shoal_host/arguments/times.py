@@ -57,6 +57,8 @@ def read_time(text: str, edge: Edge, now: datetime, zone: tzinfo | None = None) 
             return _of_local(_day(local["day"], now.astimezone(zone).date()), clock, edge, zone)
     except _AmbiguousTime:
         raise
+    except OSError as error:  # Windows knows no local times before 1970
+        raise ValueError(f"{one_line(repr(text))} needs a zone here, as in 1969-12-31T18:00:00Z") from error
     except (ValueError, OverflowError, InvalidRequest):
         pass  # the text has the form of a time but is invalid, which is reported below
     raise ValueError(f"{one_line(repr(text))} is not a time: {_EXAMPLES}")

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import click
 
+from shoal.base.portable.machine import require_linux
 from shoal_host.arguments.options import json_option
 from shoal_host.bench import run
 from shoal_host.bench.catalogue import CLUSTER, HEADLINE, ON_REQUEST, SCENARIOS
@@ -68,6 +69,7 @@ def bench(
             note = " (not in the default run)" if scenario.name in ON_REQUEST else ""
             click.echo(f"{scenario.name:26}{scenario.about}{note}")
         return 0
+    require_linux("`shoal bench`")
     wanted = (*only, *(CLUSTER if cluster else ()), *(HEADLINE if headline else ()))
     return run(json=as_json, quick=quick, only=wanted, **places)
 

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Sequence
 
 import click
 
+from shoal.base.portable.streams import export_line
 from shoal.firmware.provisioning import MQTT_PORT, MQTT_USER, broker_host, broker_input_name
 from shoal.firmware.release import Release
 from shoal.model.machine.feature_levels import CONNECTORS, TOKEN_CREATORS
@@ -79,9 +79,4 @@ def print_next_steps(keys: ClusterKeys, boards: Sequence[BoardRecords]) -> None:
                 f"Messages go to the streams {broker_input_name(board.provisioning)}/TOPIC."
             )
     note(one_line(f"Keep {keys.directory} secret, and back it up. To use the board once it runs:"))
-    click.echo(
-        "export "
-        + " ".join(
-            f"{name}={shlex.quote(value)}" for name, value in client_variables(keys, boards[0]).items()
-        )
-    )
+    click.echo(export_line(client_variables(keys, boards[0])))

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
 
-from shoal.base.portable.files import DIRECT, drop_cached, open_file, sync_all
+from shoal.base.portable.files import DIRECT, device_of, drop_cached, open_file, sync_all
 from shoal.base.portable.locks import lock_content
 from shoal.base.portable.machine import IS_LINUX
 from shoal_host.cards.disks import Disk, backing_files, find_disk
@@ -61,7 +61,7 @@ def examine(path: Path, root: Path = Path("/")) -> Disk | None:
     """Return the disk at `path`, or None for an image file. Raises OSError, or Failure if writing is unsafe."""
     if path.is_block_device():
         require_linux(root)
-        disk = find_disk(root, path.stat().st_rdev)
+        disk = find_disk(root, device_of(path))
         if disk.refusal is not None:
             raise Failure(f"{path} {disk.refusal}", USAGE)
         return disk

@@ -20,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import (
     load_pem_private_key,
 )
 
-from shoal.system.durable import locked, write_durably
+from shoal.system.durable import WINDOWS_LOCK, locked, write_durably
 from shoal_host.image.certificates import (
     ROLES,
     Certificates,
@@ -39,7 +39,7 @@ CERTIFICATES_FILE: Final = "certificates.json"
 def create_keys(directory: Path) -> None:
     """Make a root, an intermediate and a release key. Raises Failure if the directory is not empty, and OSError."""
     with locked(directory):
-        if any(directory.iterdir()):
+        if any(each.name != WINDOWS_LOCK for each in directory.iterdir()):
             raise Failure(
                 f"{directory} is not empty: pass a new directory. `shoal keys rotate` replaces keys", CONFLICT
             )

@@ -9,6 +9,7 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Final
 
+from shoal.base.portable.machine import require_linux
 from shoal_host.terminal.exits import USAGE, Failure
 
 DEBIAN_PACKAGES: Final = {
@@ -30,6 +31,7 @@ def require(*names: str) -> None:
     """Raise Failure if any of these programs is missing. The message gives the command to install them."""
     missing = [name for name in names if shutil.which(name, path=_search_path()) is None]
     if missing:
+        require_linux(f"this step, which runs {missing[0]},")
         packages = " ".join(sorted({DEBIAN_PACKAGES.get(name, name) for name in missing}))
         raise Failure(f"this needs {', '.join(missing)}. On Debian: sudo apt install {packages}", USAGE)
 

@@ -13,6 +13,7 @@ from hashlib import sha256
 from pathlib import Path, PurePosixPath
 from typing import TYPE_CHECKING, Final, TypeVar
 
+from shoal.base.portable.files import group_of, is_com_port
 from shoal_host.terminal.exits import UNAVAILABLE, USAGE, Failure
 
 if TYPE_CHECKING:
@@ -35,11 +36,13 @@ def serial_ports() -> list[dict[str, str]]:
 
 def check_port(port: Path) -> None:
     """Raise Failure unless `port` is a serial port that this user may open."""
+    if is_com_port(port):
+        return
     if not port.is_char_device():
         raise Failure(f"{port} is not a serial port: `shoal mp list` shows the connected ones", USAGE)
     if not os.access(port, os.R_OK | os.W_OK):
         raise Failure(
-            f"you do not have permission to open {port}: join the group {port.group()}, and log in again"
+            f"you do not have permission to open {port}: join the group {group_of(port)}, and log in again"
         )
 
 

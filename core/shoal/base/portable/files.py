@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import errno
 import os
+import re
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
-from shoal.base.portable.machine import IS_LINUX, any_os, fcntl
+from shoal.base.portable.machine import IS_LINUX, IS_POSIX, any_os, fcntl
 
 # Flags for `open_file`, which have no effect on a system that lacks them.
 DIRECT: Final[int] = getattr(os, "O_DIRECT", 0)
@@ -36,7 +37,7 @@ def read_at(descriptor: int, size: int, offset: int) -> bytes:
     return content
 
 
-def write_at(descriptor: int, content: bytes, offset: int) -> None:
+def write_at(descriptor: int, content: bytes | bytearray, offset: int) -> None:
     """Write all of `content`. On Windows this moves the file's position, as `read_at` does."""
     write = getattr(os, "pwrite", _seek_and_write)
     written = write(descriptor, content, offset)
@@ -44,7 +45,7 @@ def write_at(descriptor: int, content: bytes, offset: int) -> None:
         written += write(descriptor, memoryview(content)[written:], offset + written)
 
 
-def _seek_and_write(descriptor: int, content: bytes | memoryview, offset: int) -> int:
+def _seek_and_write(descriptor: int, content: bytes | bytearray | memoryview, offset: int) -> int:
     os.lseek(descriptor, offset, os.SEEK_SET)
     return os.write(descriptor, content)
 
@@ -124,6 +125,22 @@ def set_mode(descriptor: int, mode: int) -> None:
     """Change the permission bits of a file, if the system has them."""
     if hasattr(os, "fchmod"):
         os.fchmod(descriptor, mode)
+
+
+def is_com_port(path: Path) -> bool:
+    """Return whether `path` names a serial port of Windows. Such a port is not in the file system."""
+    return not IS_POSIX and re.fullmatch(r"(?i)(\\\\\.\\)?COM[0-9]+\\?", str(path)) is not None
+
+
+def group_of(path: Path) -> str:
+    """Return the name of a file's group. Not for Windows."""
+    any_path: Any = path
+    return str(any_path.group())
+
+
+def device_of(path: Path) -> int:
+    """Return the number of the device that a file below /dev stands for."""
+    return int(any_os.stat(path).st_rdev)
 
 
 def device_numbers(device: int) -> str:

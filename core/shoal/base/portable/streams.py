@@ -1,4 +1,4 @@
-"""Standard input and output."""
+"""Standard input and output, and the shell behind them."""
 
 from __future__ import annotations
 
@@ -6,7 +6,10 @@ import errno
 import io
 import os
 import select
+import shlex
 import sys
+from collections.abc import Mapping
+from typing import Any
 
 from shoal.base.portable.machine import IS_POSIX, any_os, fcntl
 
@@ -34,12 +37,12 @@ def is_broken_pipe(error: OSError) -> bool:
 
 def wait_until_writable(descriptor: int, timeout_ms: int) -> bool:
     """Return whether a descriptor becomes writable in time. Windows cannot tell, so there it always counts as such."""
-    writable = True
-    if hasattr(select, "poll") and hasattr(select, "POLLOUT"):
-        poll = select.poll()
-        poll.register(descriptor, select.POLLOUT)
-        writable = bool(poll.poll(timeout_ms))
-    return writable
+    if not IS_POSIX:
+        return True
+    any_select: Any = select
+    poll = any_select.poll()
+    poll.register(descriptor, any_select.POLLOUT)
+    return bool(poll.poll(timeout_ms))
 
 
 def append_always(descriptor: int) -> None:
@@ -54,3 +57,12 @@ def is_in_background() -> bool:
         return hasattr(os, "tcgetpgrp") and bool(os.tcgetpgrp(sys.stdin.fileno()) != any_os.getpgrp())
     except OSError:  # it is not the controlling terminal, so it may always be read
         return False
+
+
+def export_line(variables: Mapping[str, str]) -> str:
+    """Return the command that sets environment variables: for sh, or for PowerShell on Windows."""
+    if IS_POSIX:
+        return "export " + " ".join(f"{name}={shlex.quote(value)}" for name, value in variables.items())
+    return "; ".join(
+        "$env:{}='{}'".format(name, value.replace("'", "''")) for name, value in variables.items()
+    )

@@ -8,7 +8,6 @@ from __future__ import annotations
 import asyncio
 import logging
 import os
-import resource
 import shutil
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
@@ -322,6 +321,8 @@ async def bytes_for_readings(directory: str, readings: int, gather_ms: int) -> i
         finally:
             sensors.disconnect()
             sensors.loop_stop()
+        import resource  # Windows lacks it, and imports this module for --help
+
         return resource.getrusage(resource.RUSAGE_CHILDREN).ru_oublock * _BLOCK_BYTES
 
 

@@ -7,6 +7,7 @@ from pathlib import Path
 
 import click
 
+from shoal.base.portable.machine import require_linux
 from shoal_host.arguments.options import examples
 from shoal_host.local.service import (
     DEFAULT_LISTEN,
@@ -59,6 +60,7 @@ def install(*, listen: str | None, dry_run: bool, root: Path) -> None:
     The node may write to the directories for backups, archives and data that /etc/shoal/shoald.env or its
     SHOAL_CONFIG file name. Run the command again after you have added one.
     """
+    require_linux("a systemd service")
     installation = this_installation()
     require_usable(installation)
     _execute(plan_install(system_at(root, dry_run=dry_run), installation, listen), dry_run=dry_run)

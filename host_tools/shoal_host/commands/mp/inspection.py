@@ -8,6 +8,7 @@ from typing import TypeVar
 
 import click
 
+from shoal.base.portable.machine import IS_POSIX
 from shoal.errors import ShoalError
 from shoal.features.devices.views import RegisteredDevice
 from shoal.model.time.event_time import FIRST_US, LAST_US
@@ -84,7 +85,9 @@ def _row(device: RegisteredDevice) -> tuple[object, ...]:
 
 
 @click.command(epilog="\b\nExamples:\n  shoal mp logs /dev/ttyUSB0\n  shoal mp logs flash.bin --json")
-@click.argument("source", type=click.Path(exists=True, readable=False, path_type=Path))
+@click.argument(
+    "source", type=click.Path(exists=IS_POSIX, readable=False, path_type=Path)
+)  # COM10 is no file
 @json_option
 def logs(source: Path, *, as_json: bool) -> None:
     """Show the events in the flash log of a device.

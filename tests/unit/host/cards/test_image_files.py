@@ -34,19 +34,8 @@ from tests.support.fixtures.cli import run
 from tests.support.fixtures.firmware import LAYOUT, RELEASE, board_paths
 from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.fixtures.tokens import bearer
+from tests.support.processes.other_systems import SYSTEMS, OtherSystem
 from tools.manual import DOCS
-
-WITHOUT_POSIX = """
-import asyncio, os, signal, sys, time
-sys.modules.update(dict.fromkeys(["fcntl", "grp", "pwd", "resource", "termios"]))
-for name in '''posix_fadvise posix_fallocate fdatasync pread preadv pwrite geteuid getuid chown fchown fchmod major
-        statvfs uname O_DIRECT O_DIRECTORY O_CLOEXEC O_NOFOLLOW O_NONBLOCK'''.split():
-    delattr(os, name)
-del signal.SIGHUP, time.CLOCK_BOOTTIME
-from shoal_host.group import main
-for line in sys.argv[1:]:
-    assert not main(line.split(), standalone_mode=False)
-"""
 
 
 def table(*offsets: int) -> bytes:
@@ -80,12 +69,15 @@ def record(file: str, block: str, shape):
 
 
 @pytest.mark.slow
-def test_files_are_flashed_and_provisioned_without_posix_calls() -> None:
+@pytest.mark.parametrize("system", SYSTEMS)
+def test_files_are_flashed_and_provisioned_on_other_systems(system: str, tmp_path: Path) -> None:
     commands = (
         "flash image card.img --provision barn.toml",
         "provision card.img barn.toml --time-zone Asia/Tokyo",
     )
-    subprocess.run([sys.executable, "-c", WITHOUT_POSIX, *commands], check=True)
+    for line in commands:
+        output = OtherSystem(system, tmp_path).shoal(line)
+        assert ("$env:SHOAL_URL='https:" if system == "Windows" else "export SHOAL_URL=https:") in output
     assert record("card.img", "provisioning", Provisioning).time_zone == "Asia/Tokyo"
     assert "key.pem" in record("card.img", "credentials", Credentials).files
     # Raspberry Pi Imager refuses an image whose size is not aligned.
