@@ -53,7 +53,9 @@ class SystemClock:
         self._quality: Quality = "unknown"
         self._quality_until_ms = -1
 
-    monotonic_ms = staticmethod(uptime_ms)
+    def monotonic_ms(self) -> int:
+        """Return the milliseconds since boot, including suspended time."""
+        return uptime_ms()
 
     def epoch_ms(self) -> int:
         """Milliseconds of CLOCK_REALTIME."""
