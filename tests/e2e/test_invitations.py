@@ -15,7 +15,11 @@ import pytest
 from msgspec.structs import replace
 
 from shoal.cluster.enrolment.join_tokens import read_token
+from shoal.security.tokens import token_id
+from shoal_host.invitations.board import Board
 from shoal_host.invitations.text import read_invitation, write_invitation
+from shoal_host.local import service_restore
+from shoal_host.local.service import System
 from tests.support.processes.shoald import clean_environ, free_port
 
 pytestmark = pytest.mark.slow
@@ -24,7 +28,7 @@ pytestmark = pytest.mark.slow
 async def until(stream: asyncio.StreamReader | None, text: str) -> str:
     """Return the next line that has `text`."""
     assert stream is not None
-    seen = []
+    seen: list[str] = []
     while text not in (line := (await stream.readline()).decode()):
         assert line, f"{text!r} is not in {seen}"
         seen.append(line)
@@ -142,6 +146,7 @@ async def test_a_board_with_a_new_card_and_a_running_first_board_are_replaced(bo
     report = await boards.join("four", *await boards.invite("four --replace one --data-dir one"))
     assert "3 nodes run, and 1 may fail" in report
     assert await boards.members("three") == {"two", "three", "four"}
+    assert "inviting" not in await boards.run(f"tokens list {boards.at('three')}")
 
 
 async def test_only_an_unaltered_unused_invitation_admits_and_an_interrupted_join_continues(
@@ -205,3 +210,23 @@ async def test_the_first_node_keeps_its_certificate_and_a_joiner_keeps_its_event
     boards.scheme, aside = "http", f"two/before-join-{read_invitation(line).id}"
     await boards.start(aside)
     assert "measured" in await boards.run(f"read own-1 {boards.at(aside)}")
+
+
+async def test_after_an_unused_invitation_the_node_can_be_restored_and_salvaged(
+    boards: Boards, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    await boards.begin()
+    inviter, _ = await boards.invite("two --data-dir one", first=True)
+    inviter.kill()
+    await inviter.communicate()
+    assert "last admin" in await boards.run(f"tokens revoke {token_id(boards.token)} {boards.at('one')}", 2)
+    await boards.run(f"backup monday.shoal {boards.at('one')}")
+    await boards.kill("one")
+    await boards.run("salvage --data-dir one --to salvaged")
+    monkeypatch.setattr(service_restore, "installed_config", lambda _: Board(boards.root / "one").config())
+    restore = await asyncio.to_thread(service_restore.ServiceRestore, System(boards.root, running=False))
+    await asyncio.to_thread(restore.run, [boards.root / "monday.shoal"], lambda _: None)
+    for name in ("one", "salvaged"):
+        await boards.start(name)
+        assert "ordered" in await boards.run(f"read order-1 {boards.at(name)}")
+    await boards.join("two", *await boards.invite("two --data-dir one"))

@@ -11,8 +11,8 @@ from shoal.errors import InvalidRequest, NotFound
 from shoal.security.tokens import Role, Token
 
 _AGENT_NAMES: Final = ("board agent", "shoal up")
-_AGENT_PREFIXES: Final = ("agent on ", "shoal up, ")
-"""Only their names mark the tokens that a service, a card and `shoal up` make for themselves."""
+_AGENT_PREFIXES: Final = ("agent on ", "shoal up, ", "inviting ")
+"""Only their names mark the tokens that a service, a card, `shoal up` and an invitation make for themselves."""
 
 
 class ShownToken(msgspec.Struct, frozen=True):

@@ -14,6 +14,7 @@ import msgspec
 from shoal.__main__ import read_config
 from shoal.base.portable.machine import require_posix
 from shoal.config import Config
+from shoal.errors import InvalidRequest
 from shoal.server.member_settings import SECRET_FILE, SETTINGS_FILE
 from shoal.system.durable import write_durably
 from shoal_host.local.data_dir import in_use, refuse_cluster
@@ -64,10 +65,8 @@ def find_board(data_dir: Path | None) -> Board:
         try:
             system = system_at(Path("/"), dry_run=False)
             board = Board(installed_config(system).data_dir, system)
-        except Failure as error:
-            raise Failure(
-                f"{error}. For a node without a service, pass --data-dir", error.exit_code
-            ) from error
+        except (Failure, InvalidRequest) as error:
+            raise Failure(f"{error}. For a node without a service, pass --data-dir", USAGE) from error
     if board.config().mode == "jetstream":
         raise Failure("nodes on JetStream need no invitation: start each with the same --nats", USAGE)
     return board

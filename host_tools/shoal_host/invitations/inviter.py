@@ -18,6 +18,7 @@ from typing import Final, TypeVar
 import msgspec
 
 from shoal.base.address import join_address, split_address
+from shoal.client.http_messages import HttpRequest
 from shoal.client.http_request import HttpExchange, tls_context_for
 from shoal.cluster.enrolment.join_tokens import LIFETIME_S_MAX, JoinTokens
 from shoal.cluster.enrolment.messages import Join, Welcome
@@ -26,6 +27,7 @@ from shoal.errors import (
     EnrolmentRefused,
     InvalidRequest,
     NotFound,
+    ShoalError,
     Unauthorized,
     Unavailable,
 )
@@ -34,8 +36,9 @@ from shoal.peers.addresses import reachable_addresses
 from shoal.security.certificates import fingerprint
 from shoal.security.identity import CA_FILE, NO_CHECK_TIME
 from shoal.security.served_files import ServedFiles
-from shoal.security.tokens import check_sendable
+from shoal.security.tokens import check_sendable, token_id
 from shoal_host.admin.cluster_client import ClusterClient, View, views
+from shoal_host.admin.data_owner import owner_of
 from shoal_host.admin.diagnosis import best_view
 from shoal_host.admin.enrolment_server import enrolling
 from shoal_host.arguments.options import Target
@@ -76,6 +79,7 @@ def invite(request: Request, target: Target, show: Callable[[str], None]) -> Non
     """
     authority_of(request.ca_dir)
     settings, secret = common_settings(request.board, request.ca_dir)
+    own_id = request.board and owner_of(request.board.data_dir).node_id
     with _access(request, target) as (admin, tls), tempfile.TemporaryDirectory(prefix="shoal-") as place:
         if admin.token:
             settings["listen"] = DEFAULT_LISTEN
@@ -87,11 +91,23 @@ def invite(request: Request, target: Target, show: Callable[[str], None]) -> Non
             exchange = HttpExchange(admin.token, tls)
             try:
                 client, tokens = ClusterClient(admin, exchange), JoinTokens(Path(place))
-                await _Inviter(request, client, tokens, Welcome(settings, secret)).run(show)
+                view = await _Inviter(request, client, tokens, Welcome(settings, secret)).run(show)
+                if admin.token and admin.token != target.token and request.old == own_id:
+                    await _revoke_elsewhere(admin, view, exchange)
             finally:
                 await exchange.close()
 
         run_until_signalled(serve())
+
+
+async def _revoke_elsewhere(admin: Target, view: View, exchange: HttpExchange) -> None:
+    """Revoke the temporary token of a board that has replaced itself, whose own file no longer reaches the others."""
+    others = ClusterClient(replace(admin, urls=tuple(member["url"] for member in view["members"])), exchange)
+    own = token_id(admin.token or "")
+    try:
+        await others.send_to_leader(HttpRequest("DELETE", f"/v1/tokens/{own}"))
+    except ShoalError as error:
+        note(f"this command's token is left over ({error}). On a member, run: shoal tokens revoke {own}")
 
 
 @contextmanager
@@ -169,7 +185,8 @@ class _Inviter:
             self._confirmed.set()
         return self._welcome
 
-    async def run(self, show: Callable[[str], None]) -> None:
+    async def run(self, show: Callable[[str], None]) -> View:
+        """Serve the invitation, and return the cluster with its new member."""
         request = self._request
         view = self._view = await self._first_view()
         check_invitation(view, request.name, request.old)
@@ -189,6 +206,7 @@ class _Inviter:
             if not await self._is_confirmed(10 * POLL_S):
                 note("`join` has not learnt of this: run it again, or end this command with Ctrl-C")
                 await self._is_confirmed(deadline - time.monotonic())
+        return self._view
 
     async def _is_confirmed(self, timeout_s: float) -> bool:
         with suppress(TimeoutError):
