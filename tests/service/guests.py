@@ -2,7 +2,6 @@
 
 import os
 import re
-import shutil
 import subprocess
 from contextlib import suppress
 from pathlib import Path
@@ -51,19 +50,20 @@ class Guest:
     """A machine whose user `pi` has sudo and a copy of the repository."""
 
     def __init__(self, name, number):
-        self.name, self.address, self.root = name, f"192.0.2.{10 + number}", BUILD / name
+        self.name, self.address, self.root = name, f"192.0.2.{10 + number}", Path("/run/guests", name)
         self._cgroups = [each / f"shoal-{os.getpid()}-{name}" for each in _own_cgroups()]
         self._nspawn = None
-        shutil.rmtree(self.root, ignore_errors=True)
         host(f"""
             ip netns add {name}; ip link add {name} master lan up type veth peer name eth0 netns {name}
             ip -n {name} address add {self.address}/24 dev eth0; ip -n {name} link set eth0 up
             ip -n {name} link set lo up; ip -n {name} route add default via {HOST}
-            cp -a '{BUILD}/debian' '{self.root}'; cd '{self.root}'
+            mkdir -p {self.root}{{,.changes,.work}}; cd '{BUILD}'
+            mount -t overlay none {self.root} -o lowerdir=debian,upperdir={self.root}.changes,workdir={self.root}.work
+            cd {self.root}
             echo {name} >etc/hostname; echo '127.0.0.1 localhost\n127.0.1.1 {name}' >etc/hosts; : >etc/resolv.conf
-            chroot . useradd --create-home pi; echo 'pi ALL=(ALL) NOPASSWD: ALL' >etc/sudoers.d/pi
+            chroot . useradd --create-home --home-dir /pi pi; echo 'pi ALL=(ALL) NOPASSWD: ALL' >etc/sudoers.d/pi
             printf '[global]\\nno-index = true\\nfind-links = /wheels\\n' >etc/pip.conf
-            git -C '{ROOT}' ls-files -z | tar -C '{ROOT}' --null -T - -c | tar -C home/pi -x
+            git -C '{ROOT}' ls-files -z | tar -C '{ROOT}' --null -T - -c | tar -C pi -x
         """)
 
     def boot(self):
@@ -91,7 +91,7 @@ class Guest:
             "--pipe",
             "--collect",
             "--uid=pi",
-            "--working-directory=/home/pi",
+            "--working-directory=/pi",
         ]
         return subprocess.Popen(
             [

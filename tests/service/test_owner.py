@@ -1,7 +1,7 @@
 """An owner follows the manual under a real systemd. Each test continues where the one before it has ended."""
 
+import json
 import re
-import shutil
 import threading
 from contextlib import ExitStack
 from http.server import BaseHTTPRequestHandler, HTTPServer
@@ -9,10 +9,10 @@ from itertools import count
 
 import pytest
 
-from tests.service.guests import HOST, Guest, commands, make_network
+from tests.service.guests import HOST, Guest, commands, host, make_network
 from tests.support.processes.emulated_board import until
 
-TUTORIAL = "start/raspberry-pi.md"
+TUTORIAL, CLUSTER = "start/raspberry-pi.md", "operate/cluster.md"
 SENSOR = """
     sudo mount -t tmpfs tmpfs /sys/bus; sudo mkdir -p /sys/bus/w1/devices/28-01; sudo chmod -R a+rX /sys/bus
     printf 'c8 01 4b 46 7f ff 08 10 3f : crc=3f YES\\nt=28500\\n' | sudo tee /sys/bus/w1/devices/28-01/w1_slave
@@ -27,7 +27,6 @@ def boot():
 
         def booted(name):
             guest = Guest(name, next(numbers))
-            stack.callback(shutil.rmtree, guest.root)
             stack.callback(guest.pull_the_plug)
             guest.boot()
             return guest
@@ -113,3 +112,55 @@ def test_a_node_that_cannot_start_says_why(pi, token, settings, reason):
     said = pi.run("sudo shoal service install", fails=True)
     pi.run("sudo cp /srv/shoald.env /etc/shoal; sudo shoal service install")
     assert reason in said
+
+
+@pytest.fixture(scope="module")
+def boards():
+    return {}
+
+
+@pytest.fixture
+def admit(boot, pi, boards):
+    def admitted(inviter, name, command=None):
+        """Install a new board, invite it, and return what `join` has said."""
+        new = boards[name] = boot(name)
+        host(f"cp -a '{pi.root}/opt/shoal' '{new.root}/opt'")  # This is quicker than pip.
+        new.run("\n".join(commands(TUTORIAL, "1.")[0].splitlines()[-2:]))
+        invite, join = commands(CLUSTER, "From one node to three")[:2]
+        inviting, said = inviter.start(command or invite.replace("board-2", name)), ""
+        print("y", file=inviting.stdin, flush=True)
+        while not (invitation := re.search(r"shoalinvite\S+", said)):
+            line = inviting.stdout.readline()
+            assert line, said
+            said += line
+        joined = new.run(join.replace("INVITATION", invitation[0]), "y\n")
+        said += inviting.communicate()[0]
+        assert inviting.returncode == 0, said
+        return joined
+
+    return admitted
+
+
+def test_one_node_grows_to_three(pi, shoal, admit, boards):
+    assert "0 may fail" in admit(pi, "board-2")
+    assert "1 may fail" in admit(pi, "board-3")
+    boards["board-3"].restart_by("sudo reboot")
+    shoal("append diary in_the_cluster '{}'", boards["board-3"])
+    until(lambda: all(name in shoal("streams") for name in boards), lambda: "the new agents record nothing")
+
+
+def test_the_first_board_dies_and_is_replaced(pi, token, shoal, admit, boards):
+    second = boards["board-2"]
+    members = json.loads(shoal("cluster status --json"))["cluster"]["members"]
+    (first,) = {each["id"] for each in members} - boards.keys()
+    host(f"cp -r '{pi.root}/srv/disk/shoal-ca' '{second.root}/pi'")
+    second.run(f"sudo chown -R pi shoal-ca; echo {token} >token")  # It stands in for the owner's computer.
+    pi.pull_the_plug()
+    shoal("append log the_first_has_died '{}'", second)
+    command = (
+        commands(CLUSTER, "Replace a node")[-1].replace("OLD", first).replace("192.168.1.12", second.address)
+    )
+    assert "1 may fail" in admit(second, "board-4", command)
+    second.pull_the_plug()
+    shoal("append diary on_the_replacement '{}'", boards["board-4"])
+    assert len(re.findall(r"\w+_the_\w+", shoal("read diary", boards["board-4"]))) == 3

@@ -1,4 +1,4 @@
-"""The health check of a container: `python -m shoal.server.probe` exits with 0 if the node beside it is ready."""
+"""The health check of a container: `python -m shoal_host.local.probe` exits with 0 if the node beside it is ready."""
 
 from __future__ import annotations
 
