@@ -22,7 +22,7 @@ from shoal_host.local import service_restore
 from shoal_host.local.service import System
 from tests.support.processes.shoald import clean_environ, free_port
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]  # each test starts up to twenty processes
 
 
 async def until(stream: asyncio.StreamReader | None, text: str) -> str:
