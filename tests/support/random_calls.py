@@ -269,7 +269,7 @@ _VALUES = {
     "direction": ("forward", "backward", Name.backward),
     "since until before": _TIMES,
     "consistency": ("leader", "linearizable", Name.local),
-    "skip_known system force dry_run finalize exact increase roll_ups": (True, False),
+    "skip_known system force dry_run finalize exact increase time_mean roll_ups": (True, False),
     "hard": (False, False, False, True),
     "require_snapshot": (False, False, True),
     "match": ("any", Name.all),
@@ -389,7 +389,9 @@ def comparable(value: Any) -> Any:
         names += ["event_id", "tags", "clock_time"] if isinstance(value, Event) else []
         fields = {name: getattr(value, name) for name in names}
         fields |= {
-            name: _Sum(fields[name]) for name in ("mean", "increase") if isinstance(fields.get(name), float)
+            name: _Sum(fields[name])
+            for name in ("mean", "increase", "time_mean")
+            if isinstance(fields.get(name), float)
         }
     elif isinstance(value, Appended):
         fields = {"version": int(value), **vars(value)}

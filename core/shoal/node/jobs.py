@@ -14,6 +14,7 @@ from shoal.base.jobs import Job
 from shoal.config import Config
 from shoal.model.machine.feature_levels import ROLL_UPS
 from shoal.node.archives import NodeArchives
+from shoal.node.backup_source import NodeSource
 from shoal.node.clock_watch import ClockWatch
 from shoal.node.erasure import Erasure
 from shoal.node.forecast.watch import GrowthWatch, NodeState, StoreState
@@ -23,7 +24,6 @@ from shoal.node.regular_backups import RegularBackups
 from shoal.node.scrub import Scrub
 from shoal.node.state_file import Workplace
 from shoal.node.threads import Threads
-from shoal.storage.backups.keeper import Source
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.free_space import FreeSpace
 from shoal.storage.disk.generation import layout_of
@@ -63,7 +63,7 @@ class Parts:
     others: Callable[[], Others]
     has_databases: Callable[[], bool]
     commit: Callable[[], Awaitable[None]]
-    backup_source: Source
+    backup_source: NodeSource
     closes_in_order: Callable[[], bool]
     """Whether the node is closing with sound databases that it will open again."""
     failed: Callable[[BaseException], None]

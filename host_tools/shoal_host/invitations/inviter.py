@@ -105,9 +105,9 @@ async def _revoke_elsewhere(admin: Target, view: View, exchange: HttpExchange) -
     others = ClusterClient(replace(admin, urls=tuple(member["url"] for member in view["members"])), exchange)
     own = token_id(admin.token or "")
     try:
-        await others.send_to_leader(HttpRequest("DELETE", f"/v1/tokens/{own}"))
+        await others.send_to_leader(HttpRequest("DELETE", f"/v1/tokens/{own}"), repeatable=False)
     except ShoalError as error:
-        note(f"this command's token is left over ({error}). On a member, run: shoal tokens revoke {own}")
+        note(f"this command's token may be left over ({error}). On a member, run: shoal tokens revoke {own}")
 
 
 @contextmanager

@@ -27,8 +27,9 @@ from shoal.features.alarms.rules import AlarmRule, SilentCondition
 from shoal.features.connectors.definitions import OutputDefinition
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.types import EventFilter, NewEvent, Query, QueryItem, StreamWrite
-from shoal_host.admin import adopt, cluster_client
+from shoal_host.admin import adopt, cluster_client, token_client
 from shoal_host.arguments.options import Target
+from shoal_host.invitations import inviter
 from shoal_host.mp import registry
 from shoal_host.mp.releases import signed_release
 from tests.support.random_calls import METHODS, Call, Caller, Lease, comparable
@@ -124,8 +125,11 @@ READS = [
     *(call(method, "e1") for method in METHODS if method.startswith("causation")),
     *(call("host.feature_level"), call("host.corrections")),
 ]
-TESTED_ELSEWHERE = {"host.change"}
-"""A change of the members is sent once and then looked up, which takes a cluster (tests/integration/cli)."""
+TESTED_ELSEWHERE = {"host.change", "host._send", "host.send", "host._revoke_elsewhere"}
+"""A change of the members is sent once and then looked up, which takes a cluster (tests/integration/cli).
+
+The others change tokens, and have a test of their own below.
+"""
 
 
 class LossyProxy:
@@ -323,6 +327,19 @@ async def test_a_removal_in_several_requests_does_not_claim_to_have_changed_noth
         with pytest.raises(InvalidRequest) as raised:
             await trial.store.streams.scavenge("s", **REMOVAL)
         assert raised.value.outcome == "unknown"
+
+
+async def test_a_change_of_tokens_is_sent_once(shoald, capsys):
+    async with new_trial(shoald, "") as trial:
+        proxy, target = trial.proxy, trial._target
+        proxy.gateway, proxy.lost = True, 1
+        with pytest.raises(ShoalError) as raised:
+            await asyncio.to_thread(token_client.create_token, target, "read", "", [], 0)
+        assert (raised.value.outcome, proxy.requests) == ("unknown", 1)
+        proxy.lost = 2
+        async with cluster_client.open_cluster(target) as client:
+            await inviter._revoke_elsewhere(target, {"members": [{"url": target.urls[0]}]}, client._exchange)
+        assert (proxy.requests, "may be left over" in capsys.readouterr().err) == (2, True)
 
 
 async def test_no_call_is_left_out():

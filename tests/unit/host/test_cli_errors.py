@@ -215,7 +215,7 @@ def test_no_two_names_look_alike() -> None:
 def test_a_missing_package_of_the_host_extra_is_reported_with_the_install_command(
     monkeypatch: pytest.MonkeyPatch, package: str
 ) -> None:
-    def needing() -> None:
+    def needing(**_) -> None:
         raise ModuleNotFoundError(f"No module named {package!r}", name=package)
 
     monkeypatch.setattr("shoal_host.group.main", needing)

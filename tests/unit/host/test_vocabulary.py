@@ -12,9 +12,11 @@ from shoal_host.arguments.options import former_option
 from tests.support.fixtures.cli import COMMANDS, run
 
 SHARED = {"--type", "--tag", "--any-tag", "--pattern", "--since", "--until", "--backward", "--data-dir"}
-OWN = {("append", "--tag"), ("aggregate", "--until"), ("ca rename", "--data-dir"), ("lab", "--data-dir")} | {
-    (command, "--data-dir") for command in ("restore", "ca init", "ca issue")
-}
+OWN = (
+    {("append", "--tag"), ("aggregate", "--until"), ("ca rename", "--data-dir"), ("lab", "--data-dir")}
+    | {(command, "--data-dir") for command in ("restore", "ca init", "ca issue")}
+    | {("restore", "--until"), ("verify", "--until")}
+)
 """The (command, option) pairs in which an option from `SHARED` has a different meaning than elsewhere."""
 
 

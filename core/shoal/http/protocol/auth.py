@@ -160,6 +160,10 @@ class Authenticator:
         """Return why the tokens cannot be read, in which case nobody gets in."""
         if self.stale:
             await self.refresh()
+            if (
+                not self._requires_token
+            ):  # A probe must not keep the node open after its first token was made.
+                self._loaded_at = float("-inf")
         return self._refusal if isinstance(self._refusal, ConfigError) else None
 
     async def authorize(self, role: Role, authorization: str | None) -> Access:

@@ -21,7 +21,7 @@ _LISTEN: Final = "0.0.0.0:4591"
 _data_dir_option: Final = click.option(
     "--data-dir",
     type=DIRECTORY,
-    help="The data directory of a node without a service, which you start yourself.",
+    help="The node's data directory, on this machine.",
 )
 _yes_option: Final = click.option("--yes", is_flag=True, help="Do not ask. For scripts.")
 
@@ -72,7 +72,8 @@ def invite(
     Pass the line to `shoal cluster join` on the new board. This command runs until that board votes, and Ctrl-C
     withdraws the invitation. The first invitation turns a single node into a cluster of one, after asking.
 
-    On a machine without a node, pass --url, an admin token, and a copy of the authority.
+    For a node without a service, pass --data-dir. On a machine without a node, pass --url, an admin token, and a
+    copy of the authority.
     """
     from shoal.config import load
     from shoal.system.ownership import is_root
@@ -125,7 +126,7 @@ def join(invitation: str, *, data_dir: Path | None, yes: bool, as_json: bool) ->
     other users of this machine cannot see it.
 
     If the node has events of its own, the command asks before it moves them aside. It ends when the node votes. After
-    an interruption, run it again.
+    an interruption, run it again. For a node without a service, pass --data-dir.
     """
     from shoal_host.invitations.board import find_board
     from shoal_host.invitations.joiner import Joiner

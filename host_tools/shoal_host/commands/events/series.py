@@ -53,9 +53,15 @@ _Read = Callable[..., Awaitable[Series]]
 )
 @click.option("--increase", is_flag=True, help="Add how much a counter grew in each interval.")
 @click.option(
-    "--since", metavar="TIME", help="From this time on: yesterday, 30d, 2026-12-12, '2026-12-12 18:00'."
+    "--since",
+    metavar="TIME",
+    help="Events that happened at or after this time: yesterday, 2h, 2026-12-12, '2026-12-12 18:00'.",
 )
-@click.option("--until", metavar="TIME", help="Up to this time; a date includes the whole day.")
+@click.option(
+    "--until",
+    metavar="TIME",
+    help="Events that happened at or before this time; a date includes the whole day.",
+)
 @click.option("--csv", "as_csv", is_flag=True, help="Print CSV.")
 @target_options
 def series(
