@@ -193,7 +193,7 @@ class Shoald:
             feature.listening(host, self.urls)
         if mode is not None:
             await mode.join()
-        await self._service.context.authenticator.refresh()  # it logs a damaged file before anybody asks
+        await self._service.context.authenticator.file_error()  # it logs damage before anybody asks
         self._diagnostics.log.add(clock.wall().epoch_us, "info", self.ready_line())
 
     async def _open_node(self, clock: Clock) -> _Mode | None:
