@@ -6,7 +6,6 @@ import re
 from collections import defaultdict
 from collections.abc import Container, Iterable, Sequence
 from itertools import islice, pairwise
-from statistics import median_low
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -157,7 +156,7 @@ def _described(
             return None
     # Ignore gaps under 1 ms when estimating how often the field is reported. Such close events came in one batch.
     distances = [later - earlier for (later, _), (earlier, _) in pairwise(kept) if later - earlier >= 1_000]
-    interval_us = median_low(distances) if distances else None
+    interval_us = sorted(distances)[(len(distances) - 1) // 2] if distances else None
     steady = sum(abs(each - interval_us) <= interval_us / 2 for each in distances) if interval_us else 0
     # If a boolean or text field never has the same value twice in a row, assume that it is sent only when it changes.
     # Such a field has no regular reporting interval.

@@ -10,7 +10,6 @@ A node whose own clock is synchronised uses that clock. Any other node uses the 
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from statistics import median_low
 from typing import Final, Literal, NamedTuple, get_args
 
 import msgspec
@@ -158,7 +157,7 @@ def _middle(each: Iterable[KnownTime], before: KnownTime | None = None) -> Known
     nearest: dict[str, KnownTime] = {}
     for one in sorted(each, key=lambda one: one.hops):
         nearest.setdefault(one.known_by, one)
-    middle_us = median_low(one.offset_us for one in nearest.values())
+    middle_us = sorted(one.offset_us for one in nearest.values())[(len(nearest) - 1) // 2]
     same = None if before is None else nearest.get(before.known_by)
     if same is not None and abs(same.offset_us - middle_us) <= same.error_us:
         return same

@@ -8,7 +8,6 @@ from __future__ import annotations
 import math
 from collections import Counter, defaultdict
 from collections.abc import Collection, Mapping, Sequence
-from statistics import fmean
 from typing import Final, NamedTuple
 
 from shoal.model.machine.retention_policies import governs
@@ -124,7 +123,7 @@ def with_large_streams(
     by_name = {each.stream_id: each for each in streams}
     for latest, counts, _ in large:
         if rate := growth_per_day(counts):
-            last, size = latest[-1], fmean(each.bytes for each in latest)
+            last, size = latest[-1], sum(each.bytes for each in latest) / len(latest)
             age_days = _age_days(last, now_us)
             by_name[last.stream_id] = Growing(
                 store, last.stream_id, rate * size, rate, size, last.stream_events, age_days, has_ended=False

@@ -8,7 +8,6 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import pairwise
-from statistics import fmean, median
 from typing import Final
 
 import msgspec
@@ -110,10 +109,11 @@ def _usual_day(hours: list[float]) -> float:
     An import that crosses the end of a day would pass for two busy days, so each hour is tried as that end.
     """
     rotations = (hours[first:] + hours[:first] for first in range(24))
-    return median(
+    sums = sorted(
         _without_outliers([sum(rotated[first : first + 24]) for first in range(0, len(hours), 24)])
         for rotated in rotations
     )
+    return (sums[11] + sums[12]) / 2  # the median, without the memory that the module statistics takes
 
 
 def _without_outliers(days: list[float]) -> float:
@@ -121,4 +121,4 @@ def _without_outliers(days: list[float]) -> float:
     lowest, *middle, highest = sorted(days)
     if not middle:  # of two days that disagree, either may be the exception
         return (lowest + highest) / 2 if highest <= 1.5 * lowest else 0.0
-    return fmean([middle[0], *middle, middle[-1]])
+    return (middle[0] + sum(middle) + middle[-1]) / len(days)
