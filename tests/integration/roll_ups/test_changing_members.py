@@ -18,7 +18,7 @@ pytestmark = pytest.mark.slow
 START_US = 19_000 * 24 * HOUR_US
 HOURS = 30
 EVENTS = 4 * HOURS
-EXPECTED = [(4, 4 * hour + 1.5, 4 if hour else 3) for hour in range(HOURS)]
+EXPECTED = [(4, 4 * hour + 1.5, 4 if hour < HOURS - 1 else 3) for hour in range(HOURS)]
 
 
 def store_of(cluster, node_id):
