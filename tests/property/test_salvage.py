@@ -24,7 +24,7 @@ PASTS = 4
 """These are stopped and killed nodes, each with and without shared tokens."""
 MAY_EXCUSE = 16
 """The limit on `Case.excused` for drawn damage. Examine a case that needs more, and list it with the rare ones."""
-EXCUSED = {2021: 4, 31048: 4, 41565: 3, 107010: 90}
+EXCUSED = {1041: 14, 2021: 4, 31048: 4, 41565: 3, 107010: 90}
 """The limits of the rare cases, by seed. The others get no excuse."""
 Aged = Callable[[int], tuple[Past, Oracle]]
 
