@@ -46,7 +46,7 @@ async def test_a_changed_byte_is_found_and_repaired(tmp_path, monkeypatch, mode,
         with monkeypatch.context() as patched:
             patched.setattr(scrub, "START_S", 1.0)
             member = (await cluster.start(victim, **SMALL)).node
-            # A member works on until it has a copy, and `shoald` then opens it again. A cache is simply filled anew.
+            # A member keeps working until it has a copy, and `shoald` then opens it again. A cache is filled again.
             await until(member.must_reopen.is_set if mode == "cluster" else member.node.failed.done)
         assert member.node.failed.done() == (mode == "jetstream")
         assert "position 1 cannot be read" in member.node.info()["damage"][0]

@@ -73,7 +73,7 @@ class SystemClock:
 
 def has_hardware_clock() -> bool:
     """Return whether the machine has a clock that runs while it is off. Every PC and Mac is assumed to."""
-    return is_personal_computer() or os.path.exists("/sys/class/rtc/rtc0")  # noqa: PTH110
+    return is_personal_computer() or os.path.exists("/sys/class/rtc/rtc0")  # noqa: PTH110 - never raises
 
 
 class _Timex(ctypes.Structure):

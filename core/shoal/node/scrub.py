@@ -120,7 +120,7 @@ class Scrub(Job):
             try:
                 if self._has_databases():
                     await self._verify_if_due(sleep)
-            except Exception as error:  # noqa: BLE001 - it only reads, so the node can go on
+            except Exception as error:  # noqa: BLE001 - it only reads, so the node can continue
                 self._failures.report(_JOB, error)
             if not self._closed:
                 await sleep(LOOK_S)

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Final, Literal
 
 OnSalvage = Literal["copy", "rebuild"]
-"""`copy`: a JSON file that stays true of the same node. `rebuild`: the salvage or the node makes it anew."""
+"""`copy`: a JSON file that stays true of the same node. `rebuild`: the salvage or the node makes it again."""
 
 _DECLARED: Final[dict[str, OnSalvage]] = dict.fromkeys(("db", "journal", "summaries"), "rebuild")
 

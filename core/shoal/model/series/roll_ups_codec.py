@@ -14,7 +14,7 @@ A column refers to three parts, which have an item for each interval in which th
 - Timing is five arrays of i64: the interval's number, the count, the time from the interval's start to the first
   value, the time from the last value to its end, and the last value's position minus that of the item before.
 - Values of numbers are a byte for each `head` and then each `tail` (see `roll_ups_runs`), and arrays of doubles:
-  minimum, maximum, sum, last, first and `extra`. Version 1 goes on with the readings of the heads and then of the
+  minimum, maximum, sum, last, first and `extra`. Version 1 continues with the readings of the heads and of the
   tails, and version 2 with `area`, all `inner` readings and all `offsets_us`.
   Values of states are MessagePack arrays of minimum, maximum and last.
   The part is empty if the column is an opening, and each of its items is the single number `first` of the whole.

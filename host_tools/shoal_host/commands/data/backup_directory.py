@@ -95,7 +95,7 @@ class HttpSource:
 async def keep(
     path: Path, target: Target, params: dict[str, str], every_ms: int | None, *, as_json: bool
 ) -> None:
-    """Make one round, or with a positive `every_ms` go on for ever."""
+    """Make one round, or with a positive `every_ms` continue until stopped."""
     worker = ThreadWorker("shoal-backup", asyncio.get_running_loop())
     has_worked, failure = False, ""
 
