@@ -7,6 +7,7 @@ from random import Random
 
 import pytest
 
+from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions import lag
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.http_node import running_node
@@ -70,3 +71,23 @@ async def test_metrics_count_the_lag_without_a_consumer_or_an_earlier_request(tm
     async with running_node(tmp_path) as node:
         lines = (await node.call("GET", "/metrics")).body.decode().splitlines()
     assert [line.split()[-1] for line in lines if line.startswith("shoal_subscription_lag")] == ["1.0"]
+
+
+async def test_an_event_that_is_parked_during_the_count_is_still_counted(tmp_path: Path, monkeypatch) -> None:
+    async with opened(small(tmp_path)) as node:
+        streams, subscriptions = node.store("main").streams, node.store("main").subscriptions
+        await streams.append("s", ANY_VERSION, [NewEvent("t", {})])
+        await subscriptions.create("all", None, "sub")
+        leases = [each.lease for each in await subscriptions.pull("sub", 1)]
+        read = StoreContext.read_applied
+
+        async def read_then_park(context, query, *arguments):
+            result = await read(context, query, *arguments)
+            if query is context.queries.parked_count and leases:
+                await subscriptions.nack("sub", [leases.pop()], "park")
+            return result
+
+        monkeypatch.setattr(StoreContext, "read_applied", read_then_park)
+        stats = await subscriptions.stats("sub")
+        assert not leases
+        assert stats.lag + stats.parked == 1

@@ -12,6 +12,8 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
 
+from msgspec.structs import replace
+
 from shoal import telemetry
 from shoal.base.findings import Finding
 from shoal.errors import (
@@ -648,7 +650,6 @@ class LocalSubscriptions(Subscriptions):
     async def _stats(self, name: str, sharing: int) -> SubscriptionStats:
         context = self._context
         created_us = self._state(name).created_us
-        parked = await context.read_applied(context.queries.parked_count, name)
         await self._count(self._require_same(name, created_us), sharing)
         state, head = self._require_same(name, created_us), context.memory.state.position
         lag = self._lag(state)
@@ -656,20 +657,24 @@ class LocalSubscriptions(Subscriptions):
         delivered, redeliveries = self._delivered(name)
         delivery = self._dispatchers[name].delivery if name in self._dispatchers else None
         kept = hold_expired_us(context, state) is None and reached < head
-        return SubscriptionStats(
+        stats = SubscriptionStats(
             name=name,
             checkpoint=state.checkpoint,
             head=head,
             lag=lag.events,
             in_flight=0 if delivery is None else delivery.in_flight,
             waiting=0 if delivery is None else delivery.waiting,
-            parked=parked,
+            parked=0,
             delivered=delivered,
             redeliveries=redeliveries,
             consumers=[] if delivery is None else delivery.consumers.names,
             holds_after=reached if kept else None,
             uncounted=lag.uncounted,
         )
+        # Count the parked events last. Otherwise an event that is parked meanwhile would be in neither figure.
+        parked = await context.read_applied(context.queries.parked_count, name)
+        self._require_same(name, created_us)
+        return replace(stats, parked=parked)
 
     async def all_stats(self) -> builtins.list[SubscriptionStats]:
         found = []
