@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -54,11 +55,22 @@ def nested(levels: int) -> Any:
     return {"a": value}
 
 
+def test_deep_nesting_is_refused() -> None:
+    """These are not `@example`s, because Hypothesis formats each example recursively before it runs it."""
+    deep = nested(100_000)
+    for definition in (
+        ("event_payload", deep, None),
+        ("event_payload", nested(199), None),
+        ("tags", deep, None),
+        (deep, None, deep),
+    ):
+        with pytest.raises(InvalidRequest):
+            make_definition(*definition, LIMITS)
+    with pytest.raises(InvalidRequest):
+        make_options({"backoff_ms": deep, NO_REPR: 1})
+
+
 @given(st.sampled_from(TYPES) | ANYTHING, ANYTHING, st.none() | ANYTHING)
-@example("event_payload", nested(100_000), None)
-@example("event_payload", nested(199), None)
-@example("tags", nested(100_000), None)
-@example(nested(100_000), None, nested(100_000))
 def test_any_definition_is_accepted_or_refused(type: Any, selector: Any, start_from: Any) -> None:  # noqa: A002
     try:
         made = make_definition(type, selector, start_from, LIMITS)
@@ -80,7 +92,6 @@ def test_any_definition_is_accepted_or_refused(type: Any, selector: Any, start_f
     )
     | ANYTHING
 )
-@example({"backoff_ms": nested(100_000), NO_REPR: 1})
 @example({NO_REPR: 1})
 def test_any_options_are_accepted_or_refused(fields: Any) -> None:
     try:
