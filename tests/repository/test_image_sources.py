@@ -19,7 +19,7 @@ def test_an_image_has_all_that_shoald_needs_in_the_tested_versions() -> None:
     assert set(pins) <= set((ROOT / "constraints.txt").read_text().splitlines())
     project = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]
     extras = project["optional-dependencies"]
-    waiting, needed = project["dependencies"] + extras["speed"] + extras["zstd"], set()
+    waiting, needed = project["dependencies"] + extras["zstd"], set()
     while waiting:
         each = Requirement(waiting.pop())
         if each.marker is None or each.marker.evaluate({"extra": "", "python_version": recipe().python}):

@@ -6,22 +6,22 @@ import asyncio
 import errno
 import os
 import socket
-from collections.abc import AsyncIterator, Mapping
+from collections.abc import AsyncIterator, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
 from functools import lru_cache, partial
 from io import BytesIO
 from math import inf
 from pathlib import Path
 from types import SimpleNamespace
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
-from shoal.base.futures import run_detached
+from shoal.base.futures import cancel_and_wait, run_detached
 from shoal.base.portable.machine import IS_POSIX
 from shoal.base.processes import Home, own
 from shoal.client.http_messages import HISTORY, HttpRequest, Response
 from shoal.client.problems import error_of
-from shoal.errors import ConfigError, Outcome, ShoalError, ShuttingDown, Timeout, Unreachable
+from shoal.errors import ConfigError, Outcome, ShoalError, ShuttingDown, Timeout, Unavailable, Unreachable
 from shoal.model.capabilities import SUPPORTS
 from shoal.system.text_files import read_text
 from shoal.types import JSON
@@ -33,9 +33,6 @@ if TYPE_CHECKING:
     from aiohappyeyeballs import AddrInfoType
     from yarl import URL
 
-    from shoal.client.small_post import PostConnection, PostPool
-
-_SMALL_BYTES = 2**18
 _LARGE_BYTES = 2**20
 _CLOSING_TURNS = 10
 _OTHER_HOST = frozenset({62, 64})
@@ -45,20 +42,10 @@ _OTHER_HOST = frozenset({62, 64})
 class SendState:
     """Records whether a request obtained a connection. If not, the node cannot have received the request."""
 
-    __slots__ = ("connected", "post", "waited_ms")
+    __slots__ = ("connected",)
 
     def __init__(self) -> None:
         self.connected = False
-        self.post: PostConnection | None = None
-        """The connection on which the request is in flight, if it is a small POST."""
-        self.waited_ms = 0
-        """The time that `HttpExchange.try_post` has already spent waiting for this request's response."""
-
-    def release(self) -> None:
-        """Release the connection that `self.post` holds, if any."""
-        if self.post is not None:
-            self.post.release()
-            self.post = None
 
 
 class HttpExchange:
@@ -70,7 +57,7 @@ class HttpExchange:
         self._tls = True if tls is None else tls
         self._session: aiohttp.ClientSession | None = None
         self._sockets: WeakSet[socket.socket] = WeakSet()
-        self._posts: dict[str, PostPool] = {}
+        self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
         self._home: Home | None = None
         own(self)
@@ -110,6 +97,8 @@ class HttpExchange:
         if self._home is not None and self._home.is_inherited:
             return
         self._closed = True
+        if self._tasks:
+            await cancel_and_wait(*self._tasks)
         if self._session is None:
             return
         await self._session.close()
@@ -127,25 +116,12 @@ class HttpExchange:
         if self._home is not None and not self._closed:
             self._home.call_soon(partial(run_detached, self.close))
 
-    async def try_post(
-        self, url: str, outgoing: HttpRequest, wait_ms: int, sending: SendState
-    ) -> Response | None:
-        """Send a small POST on an idle connection, and return the response if it succeeds within `wait_ms`.
-
-        Otherwise return None. The caller can then pass the same `sending` to `send`, which resumes the request without
-        sending it twice. The caller must always release `sending` afterwards.
-        """
-        pool = self._posts.get(url)
-        if pool is None or self._closed or not _is_small_post(outgoing):
-            return None
-        post = sending.post = pool.send_if_idle(outgoing)
-        if post is None:
-            return None
-        sending.connected = True
-        await post.wait(wait_ms / 1000)
-        if post.outcome is None:
-            sending.waited_ms = wait_ms
-        return post.outcome if isinstance(post.outcome, Response) and post.outcome.status < 300 else None
+    def start(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
+        """Run `work` in a task that `close` cancels."""
+        task = asyncio.create_task(work, name=name)
+        self._tasks.add(task)
+        task.add_done_callback(self._tasks.discard)
+        return task
 
     async def send(
         self,
@@ -163,11 +139,7 @@ class HttpExchange:
 
         sending = sending or SendState()
         try:
-            if _is_small_post(outgoing) and (pool := self._posts.get(url) or self._add_pool(url)):
-                async with asyncio.timeout((timeout_ms - sending.waited_ms) / 1000):
-                    reply = await self._post(pool, outgoing, connect_ms, sending)
-            else:
-                reply = await self._request(url, outgoing, timeout_ms, connect_ms, sending)
+            reply = await self._request(url, outgoing, timeout_ms, connect_ms, sending)
         except aiohttp.ConnectionTimeoutError as error:
             raise _unreachable(url, error, outgoing, sending) from error
         except TimeoutError as error:
@@ -179,35 +151,6 @@ class HttpExchange:
         if reply.status >= 300:
             raise _with_headers(error_of(reply.status, reply.body), reply.headers)
         return reply
-
-    def _add_pool(self, url: str) -> PostPool | None:
-        """Create and return the connection pool for small POST requests to `url`.
-
-        Returns None if the URL or a header looks invalid. The request then goes through aiohttp, which validates both.
-        """
-        from shoal.client.small_post import PostPool
-
-        connector, text = self._open().connector, "".join([url, *self._headers.values()])
-        if connector is not None and url.startswith(("http://", "https://")) and text.isprintable():
-            self._posts[url] = PostPool(connector, url, self._headers, tls=self._tls)
-        return self._posts.get(url)
-
-    async def _post(
-        self, pool: PostPool, outgoing: HttpRequest, connect_ms: int, sending: SendState
-    ) -> Response:
-        if sending.post is None:
-            self._open()  # Raises if closed, or if used in a forked child.
-            sending.post = pool.send_if_idle(outgoing) or await pool.connect_and_send(outgoing, connect_ms)
-            sending.connected = True
-        post = sending.post
-        try:
-            while (outcome := post.outcome) is None:
-                await post.wait(None)
-        finally:
-            sending.release()
-        if isinstance(outcome, Exception):
-            raise outcome
-        return outcome
 
     async def _request(
         self, url: str, outgoing: HttpRequest, timeout_ms: int, connect_ms: int, sending: SendState
@@ -264,6 +207,50 @@ class HttpExchange:
         except (aiohttp.ClientError, OSError) as error:
             raise _unreachable(url, error, outgoing, sending) from error
 
+    @asynccontextmanager
+    async def websocket(
+        self, url: str, path: str, timeout_ms: int, connect_ms: int
+    ) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
+        """Open a WebSocket, and abort its connection afterwards.
+
+        Raises Unreachable if there is no connection to `url`, and Unavailable if that is not turned into a WebSocket.
+        """
+        import aiohttp
+
+        responses: list[aiohttp.ClientResponse] = []
+
+        async def upgrade(
+            request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
+        ) -> aiohttp.ClientResponse:
+            responses.append(response := await _send_once(request, handler))
+            if response.status != 101:  # otherwise aiohttp would follow a redirect
+                raise aiohttp.ClientConnectionError(f"the status is {response.status}")
+            return response
+
+        # `ws_connect` takes these settings only from its session.
+        session = aiohttp.ClientSession(
+            connector=self._open().connector,
+            connector_owner=False,
+            cookie_jar=aiohttp.DummyCookieJar(),
+            timeout=aiohttp.ClientTimeout(total=timeout_ms / 1000, sock_connect=connect_ms / 1000),
+            middlewares=(upgrade,),
+        )
+        try:
+            try:
+                opened = await session.ws_connect(_url(url, path), headers=self._headers, ssl=self._tls)
+            except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
+                raise Unreachable(f"no connection to {url}: {error}") from error
+            except (aiohttp.ClientError, OSError) as error:
+                raise Unavailable(f"{url} opened no WebSocket: {error}") from error
+            yield opened
+        finally:
+            session.detach()
+            for response in responses:
+                # `close` alone would first flush the send buffer, which never ends if the node hangs.
+                if response.connection is not None and response.connection.transport is not None:
+                    response.connection.transport.abort()
+                response.close()
+
     def _make_socket(self, address: AddrInfoType) -> socket.socket:
         family, kind, protocol, _, _ = address
         made = socket.socket(family, kind, protocol)
@@ -289,18 +276,6 @@ class HttpExchange:
                 trace_configs=[_connection_trace()],
             )
         return self._session
-
-
-def _is_small_post(outgoing: HttpRequest) -> bool:
-    """Whether the request is a small POST that needs no escaping and has no query parameters or extra headers."""
-    return (
-        outgoing.method == "POST"
-        and outgoing.body is not None
-        and len(outgoing.body) <= _SMALL_BYTES
-        and not outgoing.params
-        and not outgoing.headers
-        and f"{outgoing.path}{outgoing.content_type}{outgoing.history}".isprintable()
-    )
 
 
 def _connection_trace() -> aiohttp.TraceConfig:
@@ -374,6 +349,16 @@ def _unreachable(url: str, error: Exception, outgoing: HttpRequest, sending: Sen
         outcome=_outcome(outgoing, sending),
         url=url,
         connection="lost" if sending.connected else unconnected,
+    )
+
+
+def lost_connection(url: str) -> Unreachable:
+    """Return the error for an append whose channel broke while the append was in flight."""
+    return Unreachable(
+        f"no response from {url} (the connection was closed); is shoald running there?",
+        outcome="unknown",
+        url=url,
+        connection="lost",
     )
 
 

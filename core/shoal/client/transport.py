@@ -13,6 +13,7 @@ import msgspec
 
 from shoal.base.clock import Clock
 from shoal.client import wire
+from shoal.client.channel import Channel
 from shoal.client.http_messages import HISTORY, HttpRequest, Response
 from shoal.client.http_request import HttpExchange, SendState
 from shoal.client.liveness import LivenessCheck
@@ -20,6 +21,7 @@ from shoal.client.members import MemberDiscovery, all_tls
 from shoal.client.node_selection import Endpoint, NodePool
 from shoal.client.retry import Effect, RetryPolicy, awaits_election, final_error, may_repeat
 from shoal.errors import InvalidRequest, OtherHistory, ShoalError, ShuttingDown, Timeout, TooBusy, Unreachable
+from shoal.model import append_frames
 from shoal.model.capabilities import CHECK_HASHES
 from shoal.store.common.checks import check_history
 from shoal.store.common.copying import COPYING
@@ -76,7 +78,7 @@ class Request(NamedTuple):
 
 
 class Attempt(NamedTuple):
-    """A request that was sent to `node` with `send_once`, and the future for its result."""
+    """An append that was sent to `node` on a channel, and the future for its result."""
 
     node: Endpoint
     reply: asyncio.Future[Response]
@@ -147,10 +149,10 @@ class HttpTransport:
         """Like `call`, but return the body of the response, decoded as `shape`."""
         return wire.decode((await self.call(request)).body, shape)
 
-    async def resume(self, request: Request, began_ms: int, first: Attempt | None) -> Response:
+    async def resume(self, request: Request, began_ms: int, first: Attempt | Endpoint | None) -> Response:
         """Continue a call that began at `began_ms`, with the same retries as `call`.
 
-        `first` is the call's first attempt, if one was already made and has failed or is overdue.
+        `first` is the call's first attempt, if one has failed or is overdue, or else the node that was picked for it.
         """
         outgoing = self._outgoing(request)
         if request.wait_ms:  # Long polls bypass `MAX_CONCURRENT_CALLS`: a consumer sends only one at a time.
@@ -160,24 +162,10 @@ class HttpTransport:
             await self._slots.acquire()
         elif reply := await self._wait_for_slot(request.effect, began_ms, first):
             return reply
-        sending = SendState()
         try:
-            if first is not None:
-                return await self._attempts(request, outgoing, began_ms).resume(first)
-            if request.effect is not Effect.KEYED:
-                return await self._attempts(request, outgoing, began_ms).run()
-            # Fast path: most writes succeed on the first attempt, so try once before setting up a task and retry state.
-            now_ms, options = self.options.clock.monotonic_ms(), self.options
-            node = self.nodes.pick(now_ms, leader_first=True)
-            timeout_ms = max(1, began_ms + options.timeout_ms - now_ms)
-            reply = await self._exchange.try_post(
-                node.url, outgoing, min(options.attempt_ms, timeout_ms), sending
-            )
-            if reply is None:
-                return await self._attempts(request, outgoing, began_ms).take_over(node, timeout_ms, sending)
-            return self._accept(node, outgoing, reply)
+            attempts = self._attempts(request, outgoing, began_ms)
+            return await (attempts.resume(first) if isinstance(first, Attempt) else attempts.run(first))
         finally:
-            sending.release()
             self._slots.release()
 
     def _attempts(self, request: Request, outgoing: HttpRequest, began_ms: int) -> _Attempts:
@@ -189,6 +177,15 @@ class HttpTransport:
             lambda: self._exchange.closed,
             request,
             began_ms,
+        )
+
+    def open_channel(self, node: Endpoint, *, on_trial: bool) -> Channel:
+        """Begin to open an append channel to `node`."""
+        options, exchange = self.options, self._exchange
+        path = self._path + append_frames.PATH
+        socket = exchange.websocket(node.url, path, options.timeout_ms, options.connect_timeout_ms)
+        return Channel(
+            socket, exchange.start, self.nodes, node, options.clock.monotonic_ms, on_trial=on_trial
         )
 
     async def send_once(self, node: Endpoint, request: Request, timeout_ms: int) -> Response:
@@ -210,7 +207,9 @@ class HttpTransport:
             {**request.headers, CHECK_HASHES: "true"} if COPYING.get() else request.headers,
         )
 
-    async def _wait_for_slot(self, effect: Effect, began_ms: int, first: Attempt | None) -> Response | None:
+    async def _wait_for_slot(
+        self, effect: Effect, began_ms: int, first: Attempt | Endpoint | None
+    ) -> Response | None:
         """Wait until this call may start under the `MAX_CONCURRENT_CALLS` limit, and then return None.
 
         `first` is this call's first attempt, if one was already sent. If the wait times out but `first` has succeeded,
@@ -224,7 +223,7 @@ class HttpTransport:
             error: ShoalError = Timeout(
                 f"{MAX_CONCURRENT_CALLS} calls are already in flight, and none finished within {timeout_ms} ms"
             )
-            if first is None:
+            if not isinstance(first, Attempt):
                 raise error from cause
             if first.reply.done():
                 try:
@@ -365,18 +364,13 @@ class _Attempts:
         self._unknown = False
         self._returned_error: ShoalError | None = None
 
-    async def run(self) -> Response:
-        """Send the request, with retries, and return the response.
+    async def run(self, picked: Endpoint | None = None) -> Response:
+        """Send the request, with retries, and return the response. Begin at `picked`, unless that has failed since.
 
         Raises ShoalError. The error's `outcome` says whether any of the attempts may have been applied.
         """
-        self._start()
+        self._start(picked)
         return await self._continue()
-
-    async def take_over(self, node: Endpoint, timeout_ms: int, sending: SendState) -> Response:
-        """Like `run`, but first continue an attempt on `node` that `HttpExchange.try_post` may have begun."""
-        self._add(asyncio.ensure_future(self._send(node, timeout_ms, sending)), node, sending)
-        return await self._continue(overdue=self._options.attempt_ms <= sending.waited_ms < timeout_ms)
 
     async def resume(self, first: Attempt) -> Response:
         """Continue like `run`, after the attempt `first` has failed or has taken too long."""
@@ -403,10 +397,11 @@ class _Attempts:
         finally:
             await _cancel(self._open)
 
-    def _start(self) -> None:
+    def _start(self, node: Endpoint | None = None) -> None:
         self._began_ms = now_ms = self._options.clock.monotonic_ms()
         busy = [each.node for each in self._open.values()]
-        node = self._nodes.pick(now_ms, self._tried, busy, leader_first=self._leader_first)
+        if node is None or node.avoid_until_ms > now_ms:
+            node = self._nodes.pick(now_ms, self._tried, busy, leader_first=self._leader_first)
         timeout_ms = max(1, self._deadline_ms - now_ms)
         if self._effect is Effect.ONCE:
             # This request must not be executed twice, so nodes are tried one at a time. Give each node only a share of

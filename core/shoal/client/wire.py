@@ -6,7 +6,7 @@ metadata contains binary data. Fields that older nodes omit have defaults here.
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from datetime import datetime
 from decimal import Decimal, InvalidOperation
@@ -19,6 +19,7 @@ from shoal.base.decimals import exact_value, read_number
 from shoal.base.ids import unpack
 from shoal.client.selections import UNLIMITED
 from shoal.errors import InternalError, InvalidRequest
+from shoal.model import append_frames
 from shoal.model.encoding.values import encode_value
 from shoal.model.event_json import ReadEvent, ReadSnapshot, microseconds
 from shoal.model.machine.commands import ProposedEvent, Write
@@ -117,19 +118,6 @@ class AppendedManyResponse(msgspec.Struct):
     duplicate: bool = False
 
 
-class AppendOutcome(msgspec.Struct):
-    """The outcome of one append in a request that batches several: a response, or an error (`problem`)."""
-
-    appended: Raw = Raw()
-    problem: Raw = Raw()
-
-
-class AppendOutcomes(msgspec.Struct):
-    """The response to a request that combines several appends, with one outcome for each append."""
-
-    outcomes: list[AppendOutcome]
-
-
 class ReadSubscription(SubscriptionOptions, frozen=True, kw_only=True, forbid_unknown_fields=False):
     """A subscription in a response, with its options as top-level fields. Unknown fields are ignored."""
 
@@ -189,7 +177,7 @@ def decode(raw: bytes, shape: type[T]) -> T:
     try:
         return msgspec.json.decode(raw, type=shape)
     except (msgspec.MsgspecError, UnicodeDecodeError) as error:
-        raise _not_understood(error) from error
+        raise not_understood(error) from error
 
 
 class _SeriesPoint(msgspec.Struct, frozen=True, gc=False):
@@ -231,11 +219,12 @@ def folded(raw: bytes, *, exact: bool) -> tuple[int, dict[str, Any]]:
             FoldedResponse,
         )
     except (msgspec.MsgspecError, cbor2.CBORError) as error:
-        raise _not_understood(error) from error
+        raise not_understood(error) from error
     return response.version, response.state
 
 
-def _not_understood(error: Exception) -> InternalError:
+def not_understood(error: Exception) -> InternalError:
+    """Return the error for a response that cannot be decoded."""
     return InternalError(
         f"the node's response is not understood ({error}); do client and node run the same release?",
         outcome="unknown",
@@ -248,22 +237,25 @@ def append_body(events: Sequence[ProposedEvent], expected_version: int, reuse_id
     return _body(_write_fields(events, expected_version, reuse_ids, cbor=cbor), cbor=cbor)
 
 
-def appends_body(appends: Iterable[tuple[str, Body, bool]]) -> bytes:
-    """Encode several appends as one request body. Each is given as (stream id, JSON body, `skip_known`)."""
-    items = [
-        b'{"stream_id":%b,%b%b'
-        % (_encode(stream_id), b'"skip_known":true,' if skip_known else b"", body.raw[1:])
-        for stream_id, body, skip_known in appends
+def framed_append(write: Write, reuse_ids: int | None, *, skip_known: bool) -> bytes | None:
+    """Encode an append as a `SentAppend` of `shoal.model.append_frames`. Return None if a number is too large."""
+    events = [
+        (
+            *((each.event_id, None) if type(each.event_id) is bytes else (None, each.event_id)),
+            each.event_type,
+            each.data,
+            each.content_type,
+            each.metadata,
+            each.metadata_type,
+            each.tags,
+            None if each.occurred_us is None else _sent_time(each.occurred_us),
+        )
+        for each in write.events
     ]
-    return b'{"appends":[%b]}' % b",".join(items)
-
-
-def outcomes(raw: bytes, count: int) -> list[AppendOutcome]:
-    """Decode the response to a request that combined `count` appends. Raises InternalError."""
-    found = decode(raw, AppendOutcomes).outcomes
-    if len(found) != count:
-        raise InternalError(f"the node returned {len(found)} outcomes for {count} appends", outcome="unknown")
-    return found
+    try:
+        return append_frames.encode((write.stream_id, write.expected_version, events, reuse_ids, skip_known))
+    except OverflowError:
+        return None
 
 
 def _write_fields(
@@ -351,11 +343,13 @@ def _event(event: ProposedEvent, *, cbor: bool) -> dict[str, Any]:
     if event.tags is not None:
         fields["tags"] = event.tags
     if event.occurred_us is not None:
-        # Send a time near 1970 as a string. The node refuses a small numeric timestamp, which usually means that the
-        # caller passed seconds or milliseconds instead of microseconds.
-        small = abs(event.occurred_us) < YEAR_US
-        fields["occurred_at"] = timestamp(event.occurred_us) if small else event.occurred_us
+        fields["occurred_at"] = _sent_time(event.occurred_us)
     return fields
+
+
+def _sent_time(time_us: int) -> int | str:
+    """Send a time near 1970 as text. The node takes a small number for seconds or milliseconds, and refuses it."""
+    return timestamp(time_us) if abs(time_us) < YEAR_US else time_us
 
 
 def _value(raw: bytes, content_type: str | None, *, cbor: bool) -> Any:

@@ -129,6 +129,6 @@ def connect(*urls: str, **options: Any) -> Store:
     ConfigError.
     """
     # A child that is forked while the store's thread imports a module would wait forever for that import.
-    for module in ("encodings.idna", "shoal.system.resolver", "shoal.client.small_post"):
+    for module in ("encodings.idna", "shoal.system.resolver", "aiohttp"):
         import_module(module)
     return Store(lambda: client.connect(*urls, **options))

@@ -1,4 +1,4 @@
-"""Tests for `POST /v1/appends` and its client: each append in a batch behaves as if it were sent alone."""
+"""Tests for `POST /v1/appends` and concurrent appends: each append in a batch behaves as if it were sent alone."""
 
 from __future__ import annotations
 
@@ -132,7 +132,7 @@ async def test_the_client_keeps_order_options_and_access_checks(tmp_path: Path) 
     assert (conflict.expected, conflict.actual, conflict.outcome) == (7, 1, "not-applied")
     assert more == list(range(20))
     answers = {line.split('"')[1]: float(line.split()[-1]) for line in metrics if "answers_total{" in line}
-    assert (answers["403"], answers["409"], answers.get("201")) == (1, 1, None)
+    assert (answers["403"], answers["409"], answers.get("201")) == (1, 1, 22)
 
 
 async def test_a_cancelled_request_reports_the_end_of_each_append(server: HttpNode) -> None:

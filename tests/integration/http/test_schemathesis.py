@@ -33,6 +33,10 @@ checks.positive_data_acceptance.enabled = false
 checks.negative_data_rejection.enabled = false
 
 [[operations]]
+include-name = "GET /v1/append-channel"  # a WebSocket
+checks.positive_data_acceptance.enabled = false
+
+[[operations]]
 include-method = "POST"
 checks.positive_data_acceptance.enabled = false
 

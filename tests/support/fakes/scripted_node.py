@@ -32,7 +32,7 @@ class ScriptedNode:
 
     A client's background requests are not part of the script. `cluster` handles `GET /v1/cluster`, by default as a
     single node does. `alive` handles `GET /livez`. `attended` handles a consumer's keep-alive requests, by default
-    as a node of the first release does.
+    as a node of the first release does. `channel` handles the opening of an append channel, by default likewise.
     """
 
     def __init__(self, *script: Step, tls: ssl.SSLContext | None = None) -> None:
@@ -41,6 +41,7 @@ class ScriptedNode:
         self.asked_for_members = 0
         self.cluster = problem(404, "not-found")
         self.attended = problem(404, "not-found")
+        self.channel = problem(404, "not-found")
         self.alive = json_response({"status": "alive"})
         self.url = ""
         self._tls = tls
@@ -66,6 +67,8 @@ class ScriptedNode:
             return await self.cluster(request)
         if request.path.endswith("/attend"):
             return await self.attended(request)
+        if request.path.endswith("/append-channel"):
+            return await self.channel(request)
         if request.path == "/livez":
             return await self.alive(request)
         self.seen.append(

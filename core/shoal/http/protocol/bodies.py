@@ -207,7 +207,12 @@ def _needed_bytes(raw: bytes, content_type: str, max_events: int) -> int:
     if content_type == CBOR:
         return (_COPIES + _VALUE_BYTES) * len(raw)
     events = min(raw.count(b'"event_type"'), max_events)
-    return _COPIES * len(raw) + _VALUE_BYTES * raw.count(b",") + _EVENT_BYTES * events
+    return stored_bytes(len(raw), events) + _VALUE_BYTES * raw.count(b",")
+
+
+def stored_bytes(size: int, events: int) -> int:
+    """Estimate the memory for storing `events` events that arrived in `size` bytes."""
+    return _COPIES * size + _EVENT_BYTES * events
 
 
 def _inflate(raw: bytes, limit: int) -> bytes | None:

@@ -649,7 +649,9 @@ class LocalSubscriptions(Subscriptions):
 
     async def _stats(self, name: str, sharing: int) -> SubscriptionStats:
         context = self._context
-        created_us = self._state(name).created_us
+        state = self._state(name)
+        created_us, progress = state.created_us, (state.checkpoint, len(state.settled))
+        parked = await context.read_applied(context.queries.parked_count, name)
         await self._count(self._require_same(name, created_us), sharing)
         state, head = self._require_same(name, created_us), context.memory.state.position
         lag = self._lag(state)
@@ -664,17 +666,17 @@ class LocalSubscriptions(Subscriptions):
             lag=lag.events,
             in_flight=0 if delivery is None else delivery.in_flight,
             waiting=0 if delivery is None else delivery.waiting,
-            parked=0,
+            parked=parked,
             delivered=delivered,
             redeliveries=redeliveries,
             consumers=[] if delivery is None else delivery.consumers.names,
             holds_after=reached if kept else None,
             uncounted=lag.uncounted,
         )
-        # Count the parked events last. Otherwise an event that is parked meanwhile would be in neither figure.
-        parked = await context.read_applied(context.queries.parked_count, name)
-        self._require_same(name, created_us)
-        return replace(stats, parked=parked)
+        if (state.checkpoint, len(state.settled)) == progress:
+            return stats
+        # An event that was parked meanwhile has left the lag, and would be in neither figure.
+        return replace(stats, parked=await context.read_applied(context.queries.parked_count, name))
 
     async def all_stats(self) -> builtins.list[SubscriptionStats]:
         found = []

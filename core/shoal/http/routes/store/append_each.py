@@ -15,7 +15,7 @@ from msgspec import UNSET, Meta, UnsetType
 from shoal.errors import BodyTooLarge, ShoalError
 from shoal.http.formats import responses
 from shoal.http.protocol import bodies, negotiation, preconditions, problems
-from shoal.http.protocol.context import Call
+from shoal.http.protocol.context import Call, Context
 from shoal.http.protocol.params import ExpectedVersion, NoQuery, ReuseIds, SkipKnown, Text
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.http.routes.store.append import SentEvent, propose_all
@@ -85,12 +85,9 @@ async def append_each(call: Call, query: NoQuery) -> web.StreamResponse:
         while started:
             outcomes.append(await _finish(call, *started.popleft()))
     finally:
-        # If the handler is cancelled, cancel the remaining appends too. Let each append start running first, because a
-        # coroutine that has not started cannot handle a cancellation.
         for _, result in started:
             if not isinstance(result, ShoalError):
-                waiting = asyncio.ensure_future(result)
-                waiting.get_loop().call_soon(waiting.cancel)
+                abandon(result)
     return call.respond(AppendOutcomes(outcomes), headers=call.context.response_headers(store))
 
 
@@ -143,9 +140,19 @@ async def _finish(
 
 
 def _failed(call: Call, sent: SentAppend, error: ShoalError) -> AppendOutcome:
-    """Return the outcome of one failed append. Count and log the failure as if it were an HTTP error response."""
-    status = problems.status_of(error)
-    call.context.requests[status] += 1
-    if status == 500:
-        _log.error("an append to %r failed", sent.stream_id, exc_info=error)
+    count_failure(call.context, sent.stream_id, error)
     return AppendOutcome(problem=msgspec.json.decode(problems.encode(error)))
+
+
+def count_failure(context: Context, stream_id: str, error: ShoalError) -> None:
+    """Count and log the failure of one append among several, as if it were the response to a request."""
+    status = problems.status_of(error)
+    context.requests[status] += 1
+    if status == 500:
+        _log.error("an append to %r failed", stream_id, exc_info=error)
+
+
+def abandon(result: Awaitable[AppendedMany]) -> None:
+    """Cancel a submitted append. It is started first, because only a running coroutine can handle a cancellation."""
+    waiting = asyncio.ensure_future(result)
+    waiting.get_loop().call_soon(waiting.cancel)

@@ -1,4 +1,4 @@
-"""Tests that appends on a reused connection handle unusual responses, closed connections and cancellation.
+"""Tests that requests on a reused connection handle unusual responses, closed connections and cancellation.
 
 A call never receives the response to another request.
 """
@@ -14,10 +14,10 @@ from contextlib import asynccontextmanager
 
 import pytest
 
-from shoal.client import RetryPolicy, small_post
+from shoal.client import RetryPolicy
 from shoal.client.http_messages import HttpRequest
-from shoal.client.http_request import HttpExchange, SendState
-from shoal.errors import OutcomeUnknown, ShuttingDown, Timeout, TooBusy
+from shoal.client.http_request import HttpExchange
+from shoal.errors import OutcomeUnknown, ShuttingDown, TooBusy
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.clients import Clients
@@ -78,9 +78,7 @@ async def raw_node(*script: list[bytes]) -> AsyncIterator[RawNode]:
 
 
 @pytest.fixture
-async def clients(monkeypatch):
-    # Disable the idle timeout, so that it cannot be what closes a connection.
-    monkeypatch.setattr(small_post, "IDLE_S", 3_600)
+async def clients():
     made = Clients()
     yield made
     await made.close()
@@ -119,10 +117,8 @@ BROKEN = {
     "half a head": [stored(1)[:20], CLOSE],
     "half a body": [stored(1)[:-3], CLOSE],
     "half of the chunks": [CHUNKED, b"1\r\n{\r\n", CLOSE],
-    "bad chunk": [CHUNKED, b"zz\r\n"],
     "bad compression": [response(document(1), b"Content-Encoding: gzip\r\n")],
     "not HTTP": [b"SSH-2.0-OpenSSH\r\n\r\n"],
-    "upgrade": [b"HTTP/1.1 101 Switching\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n"],
 }
 
 
@@ -162,14 +158,6 @@ async def test_a_response_on_an_idle_connection_is_not_taken_for_the_next_one(cl
         assert await append(store) == 1
 
 
-async def test_an_idle_connection_is_closed(clients, monkeypatch):
-    monkeypatch.setattr(small_post, "IDLE_S", 0.01)
-    async with raw_node([stored(0)]) as node:
-        await append(clients.connect(node.url))
-        await until(node.writers[0].is_closing)
-        assert len(node.requests) == 1
-
-
 @pytest.mark.parametrize("parts", [[], [stored(1)[:-3]]])
 async def test_cancelling_an_append_closes_its_connection(clients, parts):
     async with raw_node([stored(0)], parts, [stored(2)]) as node:
@@ -193,19 +181,6 @@ async def test_closing_the_client_ends_the_append_in_flight(clients):
             await call
         with pytest.raises(ShuttingDown):
             await append(store)
-
-
-async def test_a_request_that_is_continued_is_not_sent_again_and_times_out():
-    exchange, outgoing, sending = HttpExchange(None), HttpRequest("POST", "/", body=b"{}"), SendState()
-    async with raw_node([stored(0)], []) as node:
-        await exchange.send(node.url, outgoing, 60_000, 60_000)
-        assert await exchange.try_post(node.url, outgoing, 10, sending) is None
-        await until(lambda: len(node.requests) == 2)
-        with pytest.raises(Timeout, match="within 30 ms") as caught:
-            await exchange.send(node.url, outgoing, 30, 60_000, sending)
-        await until(node.writers[1].is_closing)
-        await exchange.close()
-    assert (caught.value.outcome, len(node.requests)) == ("unknown", 2)
 
 
 async def test_a_slow_first_attempt_can_still_succeed_after_another_node_was_tried(clients):

@@ -1,0 +1,147 @@
+"""Sends the first attempt of each append on a channel to the leader.
+
+If that attempt fails or is slow, or if there is no channel, the append continues with requests, and has the same
+retries, deadline and errors as any other call.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import msgspec
+
+from shoal.base import futures
+from shoal.client import wire
+from shoal.client.channel import APPEND_BYTES, Channel, Outcome
+from shoal.client.http_messages import Response
+from shoal.client.node_selection import Endpoint
+from shoal.client.retry import Effect
+from shoal.client.selections import stream_path
+from shoal.client.transport import Attempt, HttpTransport, Request
+from shoal.errors import ShoalError, Timeout
+from shoal.model.append_frames import Stored
+from shoal.model.machine.commands import Write
+
+MAX_CONCURRENT_APPENDS: Final = 1_024
+"""Further appends wait, to avoid flooding the node."""
+REFUSED_MS: Final = 10_000
+"""How long appends are sent as requests before a channel that was refused is tried again."""
+IDLE_MS: Final = 15_000
+"""A channel that was idle for this long is replaced, as in aiohttp's pool, because a router may have forgotten it."""
+
+
+class Appends:
+    """The appends of one client."""
+
+    def __init__(self, transport: HttpTransport) -> None:
+        self._transport = transport
+        self._now_ms = transport.options.clock.monotonic_ms
+        self._slots = asyncio.Semaphore(MAX_CONCURRENT_APPENDS)
+        self._channels: dict[str, Channel] = {}
+        self._latest: Channel | None = None
+
+    async def send(
+        self, write: Write, reuse_ids: int | None, *, skip_known: bool
+    ) -> Stored | wire.AppendedResponse:
+        """Send an append with retries, and return its result. Raises the errors of `HttpTransport.call`."""
+        transport, began_ms = self._transport, self._now_ms()
+        transport.require_home()
+        await (self._wait_for_slot() if self._slots.locked() else self._slots.acquire())
+        try:
+            encoded = wire.framed_append(write, reuse_ids, skip_known=skip_known)
+            if encoded is None or len(encoded) > APPEND_BYTES:
+                return await self._resume(_request(write, reuse_ids, skip_known=skip_known), began_ms, None)
+            if not (channel := self._channel()).accepts:
+                return await self._resume(
+                    _request(write, reuse_ids, skip_known=skip_known), began_ms, channel.node
+                )
+            left_ms = began_ms + transport.options.timeout_ms - self._now_ms()
+            progress = await channel.send(encoded, min(transport.options.attempt_ms, left_ms))
+            transport.history = transport.history or channel.history
+            if isinstance(progress, Stored):
+                return progress
+            request = _request(write, reuse_ids, skip_known=skip_known)
+            if progress is None:
+                return await self._resume(request, began_ms, channel.node)
+            if isinstance(progress, ShoalError):
+                futures.fail(failed := asyncio.Future[Response](), progress)
+                return await self._resume(request, began_ms, Attempt(channel.node, failed))
+            reply = asyncio.create_task(self._late_reply(request, began_ms, channel, progress))
+            try:
+                return await self._resume(request, began_ms, Attempt(channel.node, reply))
+            finally:
+                reply.cancel()
+                progress.cancel()
+        finally:
+            self._slots.release()
+
+    async def _wait_for_slot(self) -> None:
+        timeout_ms = self._transport.options.timeout_ms
+        try:
+            async with asyncio.timeout(timeout_ms / 1000):
+                await self._slots.acquire()
+        except TimeoutError as error:
+            raise Timeout(
+                f"this append waited {timeout_ms} ms for earlier ones and was not sent; start fewer appends at once"
+            ) from error
+
+    def _channel(self) -> Channel:
+        """Pick the node for the next append, and return its channel."""
+        if self._latest is not None and self._latest.gathering is not None:
+            return self._latest  # appends that begin together stay in order, even if no leader is known
+        transport, now_ms = self._transport, self._now_ms()
+        transport.members.refresh_if_due()
+        node = transport.nodes.pick(now_ms, leader_first=True)
+        channel = self._channels.get(node.url)
+        if channel is None or channel.node is not node or _is_spent(channel, now_ms):
+            if channel is not None:
+                channel.close()
+            channel = self._channels[node.url] = transport.open_channel(
+                node, on_trial=bool(channel and channel.refused)
+            )
+        self._latest = channel
+        return channel
+
+    async def _resume(
+        self, request: Request, began_ms: int, first: Attempt | Endpoint | None
+    ) -> wire.AppendedResponse:
+        return wire.decode(
+            (await self._transport.resume(request, began_ms, first)).body, wire.AppendedResponse
+        )
+
+    async def _late_reply(
+        self, request: Request, began_ms: int, channel: Channel, late: asyncio.Future[Outcome]
+    ) -> Response:
+        """Wait for an overdue outcome until the call's deadline, and return it as if a request had been sent."""
+        transport, url = self._transport, channel.node.url
+        timeout_ms = transport.options.timeout_ms
+        try:
+            async with asyncio.timeout((began_ms + timeout_ms - self._now_ms()) / 1000):
+                outcome = await late
+        except TimeoutError as error:
+            channel.close()
+            raise Timeout(
+                f"{url} did not respond within {timeout_ms} ms", outcome="unknown", url=url
+            ) from error
+        if outcome is None:
+            return await transport.send_once(
+                channel.node, request, max(1, began_ms + timeout_ms - self._now_ms())
+            )
+        if isinstance(outcome, ShoalError):
+            raise outcome
+        transport.history = transport.history or channel.history
+        return Response(200, {}, msgspec.json.encode({"stream_id": "", **msgspec.structs.asdict(outcome)}))
+
+
+def _request(write: Write, reuse_ids: int | None, *, skip_known: bool) -> Request:
+    body = wire.append_body(write.events, write.expected_version, reuse_ids)
+    params = {"skip_known": "true"} if skip_known else {}
+    return Request("POST", stream_path(write.stream_id), Effect.KEYED, params, body.raw, body.content_type)
+
+
+def _is_spent(channel: Channel, now_ms: int) -> bool:
+    """Whether a new channel must take the place of this one."""
+    if channel.task.done():
+        return not channel.refused or now_ms >= channel.used_ms + REFUSED_MS
+    return now_ms >= channel.used_ms + IDLE_MS and channel.is_idle
