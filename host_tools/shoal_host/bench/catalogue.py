@@ -14,6 +14,7 @@ from shoal_host.bench.scenarios import (
     causation,
     connectors,
     export,
+    first_view,
     footprint,
     http,
     idle,
@@ -81,6 +82,7 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario(
             "interleaved", "50 interleaved streams: verification, new nodes, a pattern", interleaved.rows
         ),
+        Scenario("first-view", "the first latest values and charts of 50 streams", first_view.rows),
         Scenario("idle", "wake-ups of an idle node", idle.wake_ups),
         Scenario("roll-up-size", "bytes at rest for one rolled-up hour", roll_ups.size),
         Scenario("roll-up-series", "a series of ten years of roll-ups, and of one", roll_ups.years),

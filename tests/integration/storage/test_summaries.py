@@ -37,14 +37,14 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.fixture
 def chunks_read(monkeypatch: pytest.MonkeyPatch) -> list[range]:
-    """Records the range of positions that is passed to each `read_chunk` call."""
+    """Records the range of positions that is passed to each `read_chunks` call."""
     gaps: list[range] = []
 
     def recorded(*arguments: Any) -> Any:
         gaps.append(arguments[-1])
-        return series_chunks.read_chunk(*arguments)
+        return series_chunks.read_chunks(*arguments)
 
-    monkeypatch.setattr(summaries, "read_chunk", recorded)
+    monkeypatch.setattr(summaries, "read_chunks", recorded)
     return gaps
 
 
@@ -250,7 +250,8 @@ async def test_series_stay_exact_if_the_file_cannot_be_created(tmp_path, caplog)
 
 
 async def test_at_the_limit_only_idle_series_are_evicted(tmp_path, monkeypatch, caplog):
-    other, clock = ALL._replace(fields=Fields(("m",))), FakeClock()
+    # A series with extremes is never built before it is asked for.
+    other, clock = ALL._replace(fields=Fields(("m",), ("m",))), FakeClock()
     async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
         await fill(node)
         await exact(node)

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from itertools import compress
 from typing import Any, NamedTuple
 
@@ -146,7 +147,9 @@ def sorted_values(found: Values, *, states: bool) -> Values:
 
 def _converted(found: Sequence[Any], *, states: bool = False) -> Sequence[Any]:
     """Convert each item to a number, or with `states` to a state such as "on". Invalid items become None."""
-    if not states and {*map(type, found)} == {float} and math.isfinite(sum(found)):
-        return found  # fast path: all items are already finite floats
+    if not states and {*map(type, found)} <= {float, int}:
+        with suppress(OverflowError):
+            if math.isfinite(sum(numbers := [*map(float, found)])):
+                return numbers  # fast path: all items are finite numbers
     convert = state_in if states else number_in
     return [*map(convert, found)]

@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import re
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Iterator
+from collections.abc import Hashable, Iterable, Iterator, Sequence
 from heapq import nlargest
 from itertools import islice
-from math import isfinite
+from math import inf, isfinite
+from operator import itemgetter
 from typing import Any, Final, NamedTuple
 
 import msgspec
@@ -20,6 +22,10 @@ KEPT_VALUES: Final = 4
 KEPT_FIELDS: Final = 512
 _PATH_CHARACTERS: Final = 1_024
 _DEPTH: Final = 32
+_SAME_DIGITS: Final = bytes.maketrans(b"0123456789", b"1" * 10)
+_KEY_WITH_DIGIT: Final = re.compile(rb'"[^"1]*+1[^"]*+(?="\s*:)')
+_DIGITS_MATTER: Final = re.compile(rb"\\|1(?:\.?[eE]\+?111|1{308})")
+"""An escape, or a number that may be too large for a float."""
 
 FieldKey = tuple[str, FieldPath]
 """An event type, and a path in the data of such events."""
@@ -71,7 +77,7 @@ class FieldIndex(msgspec.Struct, array_like=True):
         # Most events of a stream have the same fields, so only the newest of each shape need to be taken apart.
         shapes: dict[tuple[str, Hashable], list[Sample]] = defaultdict(list)
         for event_type, event in events:
-            shapes[event_type, _shape(event.value, _DEPTH)].append(event)
+            shapes[event_type, shape_of(event.value)].append(event)
         for (event_type, _), alike in shapes.items():
             alike.sort(reverse=True)
             dropped = max((each.version for each in alike[KEPT_VALUES:]), default=-1)
@@ -96,6 +102,18 @@ class FieldIndex(msgspec.Struct, array_like=True):
                 field.dropped = max(field.dropped, field.samples.pop().version)
         if next(found, None) is not None:
             self.overflow = max(self.overflow, event.version, dropped)
+
+    def settled_until_us(self, event_type: str, data: Any) -> float:
+        """Return the time up to which an event below `low` with the shape of `data` would not change the index."""
+        found, until_us = leaves(data), inf
+        for steps, value in islice(found, LEAVES):
+            if (kind := _kind(value)) is None or not _is_storable(steps):
+                continue
+            field = self.fields.get((event_type, steps, kind))
+            if field is None or len(field.samples) < KEPT_VALUES or field.dropped < self.low:
+                return -inf
+            until_us = min(until_us, field.samples[-1].time_us)
+        return until_us if self.overflow >= self.low or next(found, None) is None else -inf
 
     def remove_before(self, first: int) -> bool:
         """Forget the versions below `first`. Return False if the index must be built again.
@@ -127,7 +145,7 @@ class FieldIndex(msgspec.Struct, array_like=True):
 class Indexed(NamedTuple):
     """A stream's indexed `fields`, and whether they cover all its stored events.
 
-    `cost` says how much had to be read to update them: one for each event, and one for each KiB of data.
+    `cost` says how much had to be read to update them: one for each event, and one for each KiB that was decoded.
     """
 
     fields: FieldIndex
@@ -148,12 +166,31 @@ def _is_storable(steps: FieldPath) -> bool:
     return sum(map(len, steps)) <= _PATH_CHARACTERS
 
 
-def _shape(data: Any, depth: int) -> Hashable:
+def outlines(texts: Sequence[bytes]) -> Sequence[Hashable]:
+    """Return a key for each of one or more JSON texts. Texts with equal keys have the same `shape_of` their data.
+
+    Readings mostly differ only in their digits, and comparing the rest is several times quicker than decoding them.
+    """
+    masked = b"\0".join(texts).translate(_SAME_DIGITS).split(b"\0")
+    kept = {}
+    for each in {*masked}:
+        if _DIGITS_MATTER.search(each):
+            kept[each] = itemgetter(slice(None))
+        elif keys := [slice(*key.span()) for key in _KEY_WITH_DIGIT.finditer(each)]:
+            kept[each] = itemgetter(*keys)
+    if not kept:
+        return masked
+    return [
+        (each, kept[each](text)) if each in kept else each for each, text in zip(masked, texts, strict=True)
+    ]
+
+
+def shape_of(data: Any, depth: int = _DEPTH) -> Hashable:
     """Return a key that is equal for data with the same fields and the same kinds of values."""
     if type(data) is float and isfinite(data):
         return "number"
     if depth and isinstance(data, dict):
-        return (*map(str, data),), *[_shape(each, depth - 1) for each in data.values()]
+        return (*map(str, data),), *[shape_of(each, depth - 1) for each in data.values()]
     if depth and isinstance(data, list):
-        return None, *[_shape(each, depth - 1) for each in data[: LEAVES + 1]]
+        return None, *[shape_of(each, depth - 1) for each in data[: LEAVES + 1]]
     return "number" if type(data) is int and data.bit_length() <= 64 else _kind(data)

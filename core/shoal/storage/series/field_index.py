@@ -1,61 +1,66 @@
-"""Brings the field indexes of streams (shoal.model.series.field_index) up to date, in steps of limited size."""
+"""Brings the field indexes of streams (shoal.model.series.field_index) up to date, in steps of limited size.
+
+Streams share the pages of the file, so the events of all streams are read together, in the order of their positions.
+"""
 
 from __future__ import annotations
 
 import json
 from collections import Counter, defaultdict
-from collections.abc import Iterator, Mapping, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Hashable, Mapping, Sequence
+from heapq import nlargest
+from itertools import accumulate, compress
+from math import inf
+from typing import Any, Final, NamedTuple
 
 import apsw
 
-from shoal.model.series.field_index import FieldIndex, Indexed, Sample
+from shoal.model.series.field_index import KEPT_VALUES, FieldIndex, Indexed, Sample, outlines, shape_of
 from shoal.storage.extents import (
     altered_ranges,
     is_altered,
 )
 from shoal.storage.filters import happened_at, scalar
+from shoal.storage.series.columns import LISTED, data_at, json_texts, read_columns, split_texts
 from shoal.storage.tables.schema import CORRECTIONS
 from shoal.storage.tables.time_index import CLOCK_US
 from shoal.store.common.ports import ScanView
 from shoal.types import decode_payload
 
 STEP_EVENTS: Final = 2_048
-STEP_BYTES: Final = 256 * 1024
+"""A step is the work of adding this many events of up to `EVENT_BYTES`, or of skipping `SKIPPED` times as many."""
+EVENT_BYTES: Final = 128
+SKIPPED: Final = 8
 REQUEST_STEPS: Final = 12
 """How many steps a request waits for. Longer streams are indexed in the background."""
-
-
-class _Gap(NamedTuple):
-    """Versions that an index lacks. They are read from `near`, which borders on the index, towards `far`."""
-
-    name: str
-    near: int
-    far: int
+SCAN_EVENTS: Final = 12_288
+SCAN_BYTES: Final = 1024 * 1024
+_OUTLINED_BYTES: Final = 1_024
+"""Larger events are always decoded. Their size is unknown before a scan, whose memory this limits."""
+_SHORT: Final = 8
+"""A gap is short if the longest one is this many times as long."""
 
 
 def update(
     connection: apsw.Connection, view: ScanView, known: Mapping[str, FieldIndex | None], steps: int
 ) -> dict[str, Indexed]:
-    """Drop what is outdated from the `known` indexes, and add events to them for at most `steps` steps."""
+    """Drop what is outdated from the `known` indexes, and add events to them for about `steps` steps."""
     corrections = scalar(connection, "SELECT value FROM meta WHERE key = :key", key=CORRECTIONS)
     indexes = {name: FieldIndex() for name in known}
-    lasts = dict.fromkeys(known, -1)
-    for name, first, last, chain in _extents(connection, view, known):
+    streams: dict[int, _Stream] = {}
+    for name, number, first, last, chain in _extents(connection, view, known):
         index = known[name]
         is_current = index and index.high <= last and (index.chain, index.corrections) == (chain, corrections)
         if not (index and is_current and not _has_altered(index) and index.remove_before(first)):
             index = FieldIndex(first, last + 1, last, corrections=corrections)
-        indexes[name], lasts[name] = index, last
-    costs: Counter[str] = Counter()
-    for _ in range(steps):
-        if gaps := [gap for name, index in indexes.items() if (gap := _gap(name, index, lasts[name]))]:
-            costs += _read(connection, indexes, gaps)
-    for name, _, _, chain in _extents(connection, view, indexes):
+        indexes[name], streams[number] = index, _Stream(name, index, last)
+    reader = _Reader(connection, streams, steps * STEP_EVENTS)
+    reader.read()
+    for name, *_, chain in _extents(connection, view, indexes):
         indexes[name].chain = chain
+    incomplete = {each.name for each in streams.values() if each.gap()}
     return {
-        name: Indexed(index, costs[name], _gap(name, index, lasts[name]) is None)
-        for name, index in indexes.items()
+        name: Indexed(index, reader.costs[name], name not in incomplete) for name, index in indexes.items()
     }
 
 
@@ -67,10 +72,10 @@ def _has_altered(index: FieldIndex) -> bool:
 
 def _extents(
     connection: apsw.Connection, view: ScanView, indexes: Mapping[str, FieldIndex | None]
-) -> list[tuple[str, int, int, str]]:
-    """Return the name, the first and last stored version, and the hash at the index's end, for each readable stream."""
+) -> list[tuple[str, int, int, int, str]]:
+    """Return each readable stream's name, number, first and last stored version, and the hash at its index's end."""
     sql = """
-        SELECT json_group_array(json_array(name, max(visible_from, j.value ->> 0), (
+        SELECT json_group_array(json_array(name, s.id, max(visible_from, j.value ->> 0), (
             SELECT e.version FROM event e WHERE e.stream = s.id AND e.position <= :base ORDER BY e.version DESC LIMIT 1
         ), (SELECT hex(e.chain) FROM event e WHERE e.stream = s.id AND e.version = j.value ->> 1)))
         FROM json_each(:streams) j CROSS JOIN stream s ON name = j.key WHERE NOT tombstoned
@@ -78,70 +83,199 @@ def _extents(
     streams = {name: (view.hidden.get(name, 0), each.high if each else -1) for name, each in indexes.items()}
     rows = json.loads(scalar(connection, sql, streams=json.dumps(streams), base=view.base))
     return [
-        (name, first, last, chain) for name, first, last, chain in rows if last is not None and first <= last
+        (name, number, first, last, chain)
+        for name, number, first, last, chain in rows
+        if last is not None and first <= last
     ]
 
 
-def _gap(name: str, index: FieldIndex, last: int) -> _Gap | None:
-    if index.high < last:
-        return _Gap(name, index.high + 1, last)
-    return _Gap(name, index.low - 1, index.first) if index.low > index.first else None
+class _Stream(NamedTuple):
+    name: str
+    fields: FieldIndex
+    last: int
+
+    def gap(self) -> range:
+        """Return versions that the index lacks, beginning next to it. The newer ones come first."""
+        index = self.fields
+        return range(index.high + 1, self.last + 1) or range(index.low - 1, index.first - 1, -1)
 
 
-def _read(connection: apsw.Connection, indexes: Mapping[str, FieldIndex], gaps: list[_Gap]) -> Counter[str]:
-    """Add one step's worth of events to the indexes, and return the cost for each stream.
-
-    Short gaps come first, so that no long one delays them.
-    """
-    wanted: dict[str, range] = {}
-    left = STEP_EVENTS
-    for name, near, far in sorted(gaps, key=lambda gap: abs(gap.far - gap.near)):
-        direction = 1 if near <= far else -1
-        if versions := range(near, far + direction, direction)[:left]:
-            wanted[name] = versions
-            left -= len(versions)
-    sql = f"""
-        SELECT json_group_array(json_array(
-            s.name, e.version, e.position, {CLOCK_US}, {happened_at(connection)}, t.name, e.content_type, length(e.data)
-        )) FROM json_each(:versions) j CROSS JOIN stream s ON s.name = j.key
-        CROSS JOIN event e ON e.stream = s.id AND e.version BETWEEN j.value ->> 0 AND j.value ->> 1
-        CROSS JOIN type t ON t.id = e.type
-    """  # noqa: S608 - constants
-    limits = json.dumps({name: sorted((each[0], each[-1])) for name, each in wanted.items()})
-    rows = {(row[0], row[1]): row for row in json.loads(scalar(connection, sql, versions=limits))}
-    if altered_ranges():
-        rows = {key: row for key, row in rows.items() if not is_altered(row[2])}
-    costs: Counter[str] = Counter()
-    chosen, left_bytes = [], STEP_BYTES
-    for name, versions in wanted.items():
-        index = indexes[name]
-        for version in versions:
-            if left_bytes <= 0:
-                break
-            costs[name] += 1
-            if row := rows.get((name, version)):
-                chosen.append(row)
-                left_bytes -= row[-1]
-                costs[name] += row[-1] // 1024
-            if version > index.high:
-                index.high = version
-            else:
-                index.low = version
-    data = dict(payloads_at(connection, [row[2] for row in chosen]))
-    events = defaultdict(list)
-    for name, version, position, arrived_us, own_us, event_type, content_type, _ in chosen:
-        value = decode_payload(data[position], content_type)
-        events[name].append((event_type, Sample(min(own_us, arrived_us), position, version, own_us, value)))
-    for name, found in events.items():
-        indexes[name].add(found)
-    return costs
-
-
-def payloads_at(connection: apsw.Connection, positions: Sequence[int]) -> Iterator[tuple[int, bytes]]:
-    """Yield the position and the data of each stored event among `positions`."""
-    sql = (
-        "SELECT json_group_array(json_array(e.position, hex(e.data))) "
-        "FROM json_each(:positions) j CROSS JOIN event e ON e.position = j.value"
+def _next_gaps(streams: Mapping[int, _Stream], events: float) -> dict[int, range]:
+    """Return gaps of one direction. Short ones of up to `events` in all come first, so that no long one delays them."""
+    gaps = sorted(
+        ((number, gap) for number, each in streams.items() if (gap := each.gap())),
+        key=lambda each: len(each[1]),
     )
-    for position, data in json.loads(scalar(connection, sql, positions=json.dumps(positions))):
-        yield position, bytes.fromhex(data)
+    gaps = [each for each in gaps if each[1].step > 0] or gaps
+    sizes = [len(gap) for _, gap in gaps]
+    short = [
+        _SHORT * size <= sizes[-1] and total <= events
+        for size, total in zip(sizes, accumulate(sizes), strict=True)
+    ]
+    return dict(compress(gaps, short)) or dict(gaps)
+
+
+def _window(
+    connection: apsw.Connection, gaps: Mapping[int, range], events: int
+) -> tuple[dict[int, range], list[int]]:
+    """Return the beginnings of `gaps` that lie in one range of positions and have at most about `events` events.
+
+    Also return the first and the last position of that range.
+    """
+    total, step = sum(map(len, gaps.values())), next(iter(gaps.values())).step
+    # Positions are multiplied by `step`, so that they ascend in either direction.
+    of_gap = "FROM event e WHERE e.stream = j.value ->> 0 AND e.version"
+    columns = [f"(SELECT :step * e.position {of_gap} = j.value ->> {at})" for at in (1, 2, 3)]
+    shares = {number: -(-events * len(gap) // total) for number, gap in gaps.items()}
+    probes = [(number, gap[0], gap[-1], *gap[shares[number] :][:1]) for number, gap in gaps.items()]
+    source, arguments = "json_each(:gaps) j", {"gaps": json.dumps(probes), "step": step}
+    starts, ends, beyond = (
+        [*filter(None, each)] for each in read_columns(connection, columns, source, arguments)
+    )
+    start = min(starts, default=0)
+    stop = max(min(beyond), start + events if starts else -inf) if beyond else max(ends, default=inf) + 1
+    between, order = ("1 AND j.value ->> 2", "ASC") if step > 0 else ("2 AND j.value ->> 1", "DESC")
+    column = (
+        f"(SELECT e.version {of_gap} BETWEEN j.value ->> {between} AND :step * e.position >= :stop "
+        f"ORDER BY e.version {order} LIMIT 1)"
+    )
+    (stops,) = read_columns(connection, [column], source, arguments | {"stop": stop})
+    taken = {
+        number: range(gap.start, gap.stop if at is None else at, step)
+        for (number, gap), at in zip(gaps.items(), stops, strict=True)
+        if at != gap.start
+    }
+    return taken, sorted((step * start, step * (stop - 1)))
+
+
+class _Reader:
+    """Adds events to the indexes of `streams`, which are keyed by their numbers, until `budget` events are spent."""
+
+    def __init__(self, connection: apsw.Connection, streams: Mapping[int, _Stream], budget: float) -> None:
+        self._connection = connection
+        self._streams = streams
+        self._budget = budget
+        self._own_us = happened_at(connection)
+        self._time_us = f"min({self._own_us}, {CLOCK_US})"
+        self._settled: dict[tuple[int, Hashable], float] = {}
+        self.costs: Counter[str] = Counter()
+
+    def read(self) -> None:
+        """Scan the gaps, in parts whose number of events follows the size of the previous ones."""
+        events = STEP_EVENTS // 2
+        while self._budget > 0 and (gaps := _next_gaps(self._streams, self._budget)):
+            taken, positions = _window(self._connection, gaps, events)
+            count = sum(map(len, taken.values()))
+            *found, size = self._scan(taken, *positions)
+            if size <= SCAN_BYTES or events == 1:
+                self._add(taken, *found)
+                self._budget -= max(count, size / EVENT_BYTES) / SKIPPED
+                events = min(SCAN_EVENTS, 2 * events)
+            # Aim below the limit, so that few scans have to be repeated.
+            fitting = events if not size else int(0.8 * count * SCAN_BYTES / size)
+            events = max(1, min(events if size <= SCAN_BYTES else events // 2, fitting))
+
+    def _scan(self, taken: Mapping[int, range], low: int, high: int) -> list[Any]:
+        """Return the events' positions, origins (stream and type as one number), JSON, newest time and total size."""
+        source = (
+            "event e WHERE e.position IN (SELECT i.position FROM json_each(:versions) j CROSS JOIN event i "
+            "ON i.stream = j.value ->> 0 AND i.version BETWEEN j.value ->> 1 AND j.value ->> 2)"
+        )
+        # Where the streams fill the range, passing over the other events is quicker than using the index. A single
+        # stream always uses the index, so that the damaged pages of others do not affect it.
+        if len(taken) > 1 and high - low < 2 * sum(map(len, taken.values())):
+            source = (
+                "event e NOT INDEXED WHERE e.position BETWEEN :low AND :high "
+                "AND e.stream IN (SELECT value ->> 0 FROM json_each(:versions))"
+            )
+        versions = json.dumps([(number, *sorted((each[0], each[-1]))) for number, each in taken.items()])
+        return read_columns(
+            self._connection,
+            ["e.position", "e.stream << 32 | e.type"],
+            source,
+            {"versions": versions, "low": low, "high": high},
+            json_texts(f"length(e.data) <= {_OUTLINED_BYTES}"),
+            f"max({self._own_us})",
+            "total(length(e.data))",
+        )
+
+    def _add(
+        self,
+        taken: Mapping[int, range],
+        positions: list[int],
+        origins: list[int],
+        joined: bytes | None,
+        newest_us: int,
+    ) -> None:
+        """Add the events of a scan that can change an index, and extend the indexes over the `taken` versions."""
+        texts = split_texts(joined, len(positions))
+        if altered_ranges():
+            texts = [b"" if is_altered(at) else text for at, text in zip(positions, texts, strict=True)]
+        keys = outlines(texts) if texts else []
+        is_forward = next(iter(taken.values())).step > 0
+        wanted = {
+            kind
+            for kind, text in dict(zip(zip(origins, keys, strict=True), texts, strict=True)).items()
+            if is_forward or not text or not self._is_settled(kind, text, newest_us)
+        }
+        if wanted:
+            kinds = [*zip(origins, keys, strict=True)]
+            events = compress(
+                zip(positions, zip(kinds, texts, strict=True), strict=True), map(wanted.__contains__, kinds)
+            )
+            self._add_newest(taken, {at: event for at, event in events if not is_altered(at)})
+        for number, versions in taken.items():
+            name, index, _ = self._streams[number]
+            index.low, index.high = min(index.low, versions[-1]), max(index.high, versions[-1])
+            self.costs[name] += len(versions)
+
+    def _is_settled(self, kind: tuple[int, Hashable], text: bytes, newest_us: int) -> bool:
+        """Whether the index already has newer values of every field in the events of this origin and outline."""
+        if self._settled.get(kind, -inf) < newest_us:
+            self._budget -= max(1, len(text) / EVENT_BYTES)
+            origin, data = kind[0], decode_payload(text, None)
+            # Many outlines have one shape, such as those of texts that differ in letters.
+            shape = origin, shape_of(data)
+            if self._settled.get(shape, -inf) < newest_us and (stream := self._streams.get(origin >> 32)):
+                name = scalar(
+                    self._connection, "SELECT name FROM type WHERE id = :id", id=origin & 0xFFFF_FFFF
+                )
+                self._settled[shape] = stream.fields.settled_until_us(name, data)
+            self._settled[kind] = self._settled.get(shape, -inf)
+        return self._settled[kind] >= newest_us
+
+    def _add_newest(self, taken: Mapping[int, range], events: Mapping[int, tuple[Hashable, bytes]]) -> None:
+        """Decode and add the newest events of each kind. `events` has the kind and the JSON by position."""
+        columns = [
+            self._time_us,
+            "e.position",
+            "e.version",
+            self._own_us,
+            "e.stream",
+            "t.name",
+            "length(e.data)",
+        ]
+        source = f"{LISTED} CROSS JOIN type t ON t.id = e.type"
+        alike = defaultdict(list)
+        for row in zip(
+            *read_columns(self._connection, columns, source, {"positions": json.dumps([*events])}),
+            strict=True,
+        ):
+            if row[2] in taken.get(row[4], ()):
+                kind, text = events[row[1]]
+                alike[kind if text else row[1]].append(row)
+        chosen: list[Sequence[Any]] = []
+        for rows in alike.values():
+            rows.sort(reverse=True)
+            # An index also records the highest version that it does not keep.
+            chosen += rows[:KEPT_VALUES] + nlargest(1, rows[KEPT_VALUES:], key=lambda row: row[2])
+        data = dict(data_at(self._connection, [row[1] for row in chosen if not events[row[1]][1]]))
+        found = defaultdict(list)
+        for time_us, position, version, own_us, number, event_type, size in chosen:
+            value = decode_payload(text, None) if (text := events[position][1]) else data[position]
+            found[number].append((event_type, Sample(time_us, position, version, own_us, value)))
+            self.costs[self._streams[number].name] += size // 1024
+            self._budget -= max(1, size / EVENT_BYTES)
+        self._budget -= len(events) / SKIPPED
+        for number, samples in found.items():
+            self._streams[number].fields.add(samples)

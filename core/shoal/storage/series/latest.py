@@ -49,7 +49,8 @@ from shoal.storage.filters import (
     visible_arguments,
 )
 from shoal.storage.series import roll_ups
-from shoal.storage.series.field_index import REQUEST_STEPS, payloads_at, update
+from shoal.storage.series.columns import LISTED
+from shoal.storage.series.field_index import REQUEST_STEPS, update
 from shoal.storage.tables import time_index
 from shoal.store.common.ports import ScanView
 from shoal.types import LOST_MARK, MAX_VERSION, decode_payload, timestamp
@@ -202,7 +203,7 @@ def latest(
         small = [each for each in events if each.size <= RECENT_BYTES]
         decoded[name] = small[: sum(size <= RECENT_BYTES for size in accumulate(each.size for each in small))]
         payloads |= {row[POSITION]: row[DATA] for row in rows}
-    payloads |= payloads_at(connection, [each.position for events in decoded.values() for each in events])
+    payloads |= _payloads_at(connection, [each.position for events in decoded.values() for each in events])
     rolled_up = roll_ups.with_roll_ups(
         connection, view.roll_ups, [n for n in heads if indexes[n].is_complete]
     )
@@ -252,6 +253,12 @@ def _with_altered(connection: apsw.Connection, view: ScanView) -> set[str]:
         f"ON e.position BETWEEN j.value ->> 0 AND j.value ->> 1 CROSS JOIN stream s ON s.id = e.stream WHERE {VISIBLE}"
     )
     return {*json.loads(scalar(connection, sql, ranges=json.dumps(ranges), **visible_arguments(view)))}
+
+
+def _payloads_at(connection: apsw.Connection, positions: Sequence[int]) -> dict[int, bytes]:
+    sql = f"SELECT json_group_array(json_array(e.position, hex(e.data))) FROM {LISTED}"  # noqa: S608 - constants
+    rows = json.loads(scalar(connection, sql, positions=json.dumps(positions)))
+    return {position: bytes.fromhex(data) for position, data in rows}
 
 
 def _decoded(event: _Event, data: bytes) -> tuple[str, Sample]:

@@ -1,13 +1,10 @@
-"""Computes a time series.
-
-SQLite extracts the fields, and `Timeline` aggregates them.
-"""
+"""Computes a time series from its events, whose values `Timeline` aggregates."""
 
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from itertools import chain, islice, product
+from collections.abc import Iterator, Sequence
+from itertools import accumulate, chain, groupby, islice
 from typing import Any, Final, NamedTuple
 
 import apsw
@@ -20,8 +17,6 @@ from shoal.model.series.series import (
     Fields,
     Series,
     SeriesQuery,
-    interpretations,
-    is_index,
     numeric_fields,
     value_at,
 )
@@ -31,11 +26,12 @@ from shoal.storage.extents import (
     reads,
     without_altered,
 )
-from shoal.storage.filters import happened_at
-from shoal.storage.series.series_candidates import LISTED, candidates, cost_of, matching
+from shoal.storage.filters import COST, happened_at
+from shoal.storage.series.columns import LISTED, data_at, json_texts, read_columns, split_texts
+from shoal.storage.series.series_candidates import candidates, cost_of, matching
 from shoal.storage.series.series_roll_ups import RollUpReader, without_removed
 from shoal.store.common.ports import ScanView
-from shoal.types import CBOR, decode_payload
+from shoal.types import decode_payload
 
 SUGGESTED_FIELDS: Final = 20
 SUGGESTING_BYTES: Final = 64 * 1024
@@ -45,11 +41,8 @@ A larger payload would take too long to search.
 """
 BATCH_EVENTS: Final = 8_192
 BATCH_BYTES: Final = 4 * 1024 * 1024
-_NESTED_CHARACTERS: Final = 512
-"""The length limit for JSON arrays and objects that the series query returns.
-
-Such values matter only as counter increments, such as `{"$sum": 1}`, which are always shorter.
-"""
+_DECODED_BYTES: Final = 64 * 1024
+"""About this much JSON is decoded at once, because its objects take many times the memory."""
 
 
 class _Events(NamedTuple):
@@ -77,8 +70,8 @@ def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> S
         arguments["until_us"] = until_us
 
     def values_of(batch: list[int]) -> Values:
-        read, _ = read_fields(connection, condition, arguments, batch, query.fields)
-        return sorted_values(read, states=query.fields.states)
+        rows = read_rows(connection, condition, arguments, batch)
+        return read_values(connection, [*rows.values()], [query.fields])[0]
 
     loose = chain([tail_values(view, query.fields)], map(values_of, _batches(connection, sorted(positions))))
     found = roll_ups.completed(timeline.series(roll_ups.parts(timeline), (), loose, sampled=sampled))
@@ -139,68 +132,48 @@ def _span(
     return Span(min(times, default=0), max(times, default=0))
 
 
-def read_fields(
-    connection: apsw.Connection, condition: str, arguments: dict[str, Any], listed: list[int], fields: Fields
-) -> tuple[Values, dict[str, int]]:
-    """Read the raw values of `fields` from the `listed` events that meet `condition`, in no particular order.
+EventRow = tuple[int, int, str, int, str, int, bytes]
+"""An event's position, time, stream, version, type, `COST` and JSON (see `split_texts`)."""
 
-    Also return the lowest selected version of each stream.
-    """
-    named = {"value": fields.value, "minimum": fields.minimum, "maximum": fields.maximum}
-    paths = {name: _json_paths(name, path) for name, path in named.items() if path is not None}
-    texts = ", ".join(
-        f"iif(e.content_type IS NULL, {_text_at(each)}, NULL) AS {name}" for name, each in paths.items()
-    )
-    lists = ", ".join(
-        f"'[' || ifnull(group_concat(iif({name} IS NULL OR ({name} GLOB '[[{{]*' "
-        f"AND length({name}) > {_NESTED_CHARACTERS}), 'null', {name})), '') || ']'"
-        for name in paths
-    )
-    # Fetch each column as one JSON array, because fetching row by row would reacquire the GIL for every row.
-    sql = f"""
-        WITH found AS MATERIALIZED (
-            SELECT e.stream, e.version, e.position, e.content_type, {happened_at(connection)} AS time_us, {texts}
-            FROM {LISTED} {condition}
-        ), firsts AS (SELECT stream, min(version) AS first FROM found GROUP BY stream)
-        SELECT (SELECT json_group_object(s.name, first) FROM firsts JOIN stream s ON s.id = stream),
-            json_group_array(time_us), json_group_array(position),
-            json_group_array(position) FILTER (WHERE content_type = '{CBOR}'), {lists}
-        FROM found
-    """  # noqa: S608 - constants
+
+def read_rows(
+    connection: apsw.Connection, condition: str, arguments: dict[str, Any], listed: list[int]
+) -> dict[int, EventRow]:
+    """Read the `listed` events that meet `condition`, by position."""
+    columns = ["e.position", happened_at(connection), "s.name", "e.version", "t.name", COST]
     # An altered event may not even be JSON. The series that could include it are refused, and the others must work.
     arguments = arguments | {"positions": json.dumps(without_altered(listed))}
-    row = connection.execute(sql, arguments | dict(chain.from_iterable(map(dict.items, paths.values())))).get
-    versions, times_us, positions, in_cbor = map(json.loads, row[:4])
-    columns = dict(zip(paths, map(_parsed, row[4:]), strict=True))
-    indexes = {position: index for index, position in enumerate(positions)} if in_cbor else {}
-    sql = f"SELECT e.position, e.data FROM {LISTED}"  # noqa: S608 - constants
-    for position, raw in connection.execute(sql, {"positions": json.dumps(in_cbor)}):
-        data = decode_payload(raw, CBOR)
-        for name, column in columns.items():
-            column[indexes[position]] = value_at(data, named[name] or ())
-    return Values(times_us, positions, *(columns.get(name, ()) for name in named)), versions
+    # Unusually large events are left out, so that the memory is limited even if their sizes are not known yet.
+    texts = json_texts("length(e.data) <= :longest")
+    arguments["longest"] = 4 * BATCH_BYTES // max(1, len(listed))
+    *found, joined = read_columns(connection, columns, f"{LISTED} {condition}", arguments, texts)
+    return dict(zip(found[0], zip(*found, split_texts(joined, len(found[0])), strict=True), strict=True))
 
 
-def _parsed(text: str) -> list[Any]:
-    """Decode a JSON array of field values, replacing each `{"$sum": n}` with n."""
-    items: list[Any] = json.loads(text, parse_int=float)
-    return [value_at(item, ()) for item in items] if "{" in text else items
+def read_values(
+    connection: apsw.Connection, rows: Sequence[EventRow], wanted: Sequence[Fields]
+) -> list[Values]:
+    """Return the sorted values of each of the `wanted` fields. Each event is decoded once for all of them."""
+    positions, times_us, *_, costs, texts = zip(*rows, strict=True) if rows else [()] * 7
+    paths = [path for fields in wanted for path in fields[:3]]
+    columns: list[list[Any]] = [[] for _ in paths]
+    others = data_at(connection, [at for at, text in zip(positions, texts, strict=True) if not text])
+    batches = [size // _DECODED_BYTES for size in accumulate(costs)]
+    for _, batch in groupby(range(len(texts)), batches.__getitem__):
+        data = [decode_payload(texts[at], None) if texts[at] else next(others)[1] for at in batch]
+        for column, path in zip(columns, paths, strict=True):
+            if path is not None:
+                column.extend(_values_at(data, path))
+    return [
+        sorted_values(Values(times_us, positions, *columns[3 * at : 3 * at + 3]), states=fields.states)
+        for at, fields in enumerate(wanted)
+    ]
 
 
-def _json_paths(name: str, path: FieldPath) -> dict[str, str]:
-    """Return the possible SQLite JSON paths for `path`, as named SQL arguments.
-
-    There can be several, because a number in `path` may be an object key or an array index.
-    """
-    tried = chain.from_iterable(product(*map(_json_steps, steps)) for steps in interpretations(path))
-    return {f"{name}_{index}": "$" + "".join(each) for index, each in enumerate(tried)}
-
-
-def _json_steps(step: str) -> tuple[str, ...]:
-    return (f'."{step}"', f"[{step}]") if is_index(step) else (f".{json.dumps(step)}",)
-
-
-def _text_at(paths: dict[str, str]) -> str:
-    """Return SQL for the JSON text at the first of the paths that exists in an event's data."""
-    tried = ", ".join(f"nullif(CAST(e.data AS TEXT) -> :{name}, 'null')" for name in paths)
-    return f"coalesce({tried}, NULL)"
+def _values_at(data: list[Any], path: FieldPath) -> list[Any]:
+    """Return the field's value in each item of `data`. Objects and arrays become None, so that none stays in memory."""
+    if len(path) == 1 and {*map(type, data)} == {dict}:
+        key = path[0]
+        if {*map(type, found := [each.get(key) for each in data])} <= {float, int, bool, str, type(None)}:
+            return found
+    return [None if isinstance(value := value_at(each, path), dict | list) else value for each in data]

@@ -26,6 +26,7 @@ from shoal.storage.filters import (
     version_after,
     visible_arguments,
 )
+from shoal.storage.series.columns import LISTED
 from shoal.storage.tables.time_index import candidate_ranges
 from shoal.store.common.ports import ScanView, Scope
 
@@ -37,8 +38,6 @@ SAMPLE_ROWS: Final = 6_000
 SAMPLE_BYTES: Final = 32 * 1024 * 1024
 MAX_RANGES: Final = 256
 """The maximum number of position ranges to take from the time index. One extra range covers all older ones."""
-
-LISTED: Final = "json_each(:positions) j CROSS JOIN event e ON e.position = j.value"
 
 
 class _IndexPart(NamedTuple):

@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 import json
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+from itertools import accumulate, chain, islice
 from typing import Final, NamedTuple
 
 import apsw
 
-from shoal.model.series.blocks import Values, sorted_values
-from shoal.model.series.series import SeriesQuery
+from shoal.errors import InvalidRequest
+from shoal.model.series.blocks import Values
+from shoal.model.series.series import Fields, SeriesQuery, field_name, field_path, leaves, number_in
 from shoal.model.time.timestamps import ALWAYS
 from shoal.storage.extents import (
+    altered_ranges,
     of_series,
     reads,
 )
-from shoal.storage.filters import scalar, version_after
-from shoal.storage.series.series import read_fields
+from shoal.storage.filters import JOINS, VISIBLE, scalar, version_after, visible_arguments
+from shoal.storage.series.columns import data_at
+from shoal.storage.series.series import SUGGESTING_BYTES, read_rows, read_values
 from shoal.storage.series.series_candidates import cost_of, matching
 from shoal.storage.series.summaries_db import Changes, Chunk
 from shoal.storage.tables.schema import CORRECTIONS
@@ -26,6 +33,14 @@ DIRECT_EVENTS: Final = 1_024
 """A time series with at most this many events is computed directly, without precomputed summaries."""
 CHUNK_EVENTS: Final = 16_384
 CHUNK_BYTES: Final = 4 * 1024 * 1024
+STEP_VALUES: Final = 131_072
+"""About how many values the chunks of one step have together."""
+COMPANION_FIELDS: Final = 8
+COMPANION_STREAMS: Final = 64
+_SIZE_SAMPLES: Final = 16
+NEAR_POSITIONS: Final = 1_024
+SIMILAR_RATE: Final = 4
+"""A companion's stream has at most this many times as many events, or as few, within `NEAR_POSITIONS`."""
 
 
 class Read(NamedTuple):
@@ -82,29 +97,100 @@ def _listed(connection: apsw.Connection, query: SeriesQuery, positions: range, c
     return sorted(json.loads(scalar(connection, sql, name=name, start=start, stop=stop, count=count)))
 
 
-def read_chunk(connection: apsw.Connection, view: ScanView, query: SeriesQuery, gap: range) -> Read:
-    """Read a chunk of a time series' events, starting at the first position in `gap`.
+def count_events(connection: apsw.Connection, query: SeriesQuery, gap: range, most: int) -> int:
+    """Count the events of the query's stream or type in `gap`, up to `most`."""
+    return len(_listed(connection, query, gap, most))
 
-    The query's time range is ignored. `CHUNK_EVENTS` and `CHUNK_BYTES` limit the size of the chunk.
+
+def companions(
+    connection: apsw.Connection, view: ScanView, query: SeriesQuery, gap: range, *, neighbours: bool
+) -> list[SeriesQuery]:
+    """Return the series that come from the same pages of the file as the beginning of `gap`.
+
+    Those are the numbers in the stream's first event there, and with `neighbours` in those of similar streams nearby.
     """
-    positions = _listed(connection, query, gap, CHUNK_EVENTS)
-    is_cut = len(positions) == CHUNK_EVENTS
-    while len(positions) > 1 and (cost := cost_of(connection, positions)) > CHUNK_BYTES:
-        positions, is_cut = positions[: max(1, int(0.9 * len(positions) * CHUNK_BYTES / cost))], True
-    condition, arguments = matching(connection, view, query._replace(since_us=None, until_us=None))
-    found, versions = read_fields(connection, condition, arguments, positions, query.fields)
-    values = sorted_values(found, states=query.fields.states)
-    anchor = max(positions, default=0)
-    chunk = Chunk(
-        gap.start,
-        anchor + 1 if is_cut else gap.stop,
-        anchor,
-        chain_at(connection, anchor),
-        min(found.times_us, default=None),
-        max(found.times_us, default=None),
-        has_only_values=len(values.values) == len(found.values),
-    )
-    return Read(chunk, values, len(positions), versions)
+    if query.stream_id is None or altered_ranges() or not (first := _listed(connection, query, gap, 1)):
+        return []
+    sql = f"""
+        SELECT json_group_array(json_array(name, events, position, type)) FROM (
+            SELECT s.name, count(*) AS events, min(e.position) AS position, t.name AS type
+            FROM event e NOT INDEXED {JOINS}
+            WHERE e.position BETWEEN :low AND :high AND length(e.data) <= {SUGGESTING_BYTES} AND {VISIBLE}
+            GROUP BY e.stream ORDER BY position
+        )
+    """  # noqa: S608 - constants
+    high = min(gap[-1], first[0] + NEAR_POSITIONS * neighbours)
+    near = json.loads(scalar(connection, sql, low=first[0], high=high, **visible_arguments(view)))
+    own = next((events for name, events, *_ in near if name == query.stream_id), 0)
+    similar = [each for each in near if own / SIMILAR_RATE <= each[1] <= own * SIMILAR_RATE][
+        :COMPANION_STREAMS
+    ]
+    found = []
+    for name, _, position, event_type in similar:
+        ((_, data),) = data_at(connection, [position])
+        numbers = (
+            steps
+            for steps, value in leaves(data)
+            if not isinstance(value, bool) and number_in(value) is not None
+        )
+        other = query._replace(stream_id=name, event_type=query.event_type and event_type)
+        for steps in islice(numbers, COMPANION_FIELDS):
+            with suppress(InvalidRequest):  # no request can name this field
+                found.append(other._replace(fields=Fields(field_path(field_name(steps), "field"))))
+    return found
+
+
+def _next_events(
+    connection: apsw.Connection, queries: Sequence[SeriesQuery], gap: range
+) -> tuple[dict[str | None, list[int]], int]:
+    """Return the positions of each stream's events in as much of `gap` as one step reads, and where that part ends."""
+    most = min(CHUNK_EVENTS, max(1, STEP_VALUES // len(queries)))
+    streams = {query.stream_id: query for query in queries}
+    listed = {name: _listed(connection, query, gap, most) for name, query in streams.items()}
+    stop = min((each[-1] + 1 for each in listed.values() if len(each) == most), default=gap.stop)
+    positions = sorted(at for at in chain(*listed.values()) if at < stop)
+    # The sizes come from a sample, because asking for all of them would read each page twice.
+    sample = positions[:: len(positions) // _SIZE_SAMPLES + 1]
+    fitting = max(1, int(0.9 * CHUNK_BYTES * len(sample) / max(1, cost_of(connection, sample))))
+    stop = min([stop, *positions[fitting:][:1]])
+    return {name: [at for at in each if at < stop] for name, each in listed.items()}, stop
+
+
+def read_chunks(
+    connection: apsw.Connection, view: ScanView, queries: Sequence[SeriesQuery], gap: range
+) -> list[Read]:
+    """Read a chunk of each series, starting at the first position in `gap`. The events are read once, in order.
+
+    The queries' time ranges are ignored. Several queries must each name a stream.
+    """
+    listed, stop = _next_events(connection, queries, gap)
+    unlimited = queries[0]._replace(event_type=None, stream_id=None, since_us=None, until_us=None)
+    rows = read_rows(connection, *matching(connection, view, unlimited), sorted(chain(*listed.values())))
+    spent = zip([*rows][1:], accumulate(row[5] for row in rows.values()), strict=False)
+    stop = next((position for position, cost in spent if cost > CHUNK_BYTES), stop)
+    alike = defaultdict(list)
+    for query in queries:
+        alike[query.stream_id, query.event_type].append(query.fields)
+    found = {}
+    for (name, event_type), wanted in alike.items():
+        positions = [at for at in listed[name] if at < stop]
+        own = [row for row in map(rows.get, positions) if row and event_type in {None, row[4]}]
+        times_us, versions = [row[1] for row in own], {row[2]: row[3] for row in reversed(own)}
+        anchor = max(positions, default=0)
+        ends = min(times_us, default=None), max(times_us, default=None)
+        chunk = Chunk(gap.start, stop, anchor, chain_at(connection, anchor), *ends)
+        found[name, event_type] = iter(
+            [
+                Read(
+                    chunk._replace(has_only_values=len(values.values) == len(own)),
+                    values,
+                    len(positions),
+                    versions,
+                )
+                for values in read_values(connection, own, wanted)
+            ]
+        )
+    return [next(found[query.stream_id, query.event_type]) for query in queries]
 
 
 def position_from(connection: apsw.Connection, stream_id: str, version: int) -> int | None:

@@ -12,10 +12,11 @@ import json
 import logging
 import time
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import AbstractAsyncContextManager
 from functools import partial
 from hashlib import sha256
-from itertools import chain
-from typing import Any, Final, Protocol
+from itertools import chain, islice
+from typing import Any, Final, NamedTuple, Protocol
 
 import apsw
 
@@ -39,10 +40,12 @@ from shoal.storage.series.series_chunks import (
     Read,
     chain_at,
     changes,
+    companions,
+    count_events,
     is_large,
     position_from,
     positions_of,
-    read_chunk,
+    read_chunks,
 )
 from shoal.storage.series.series_roll_ups import RollUpReader, without_removed
 from shoal.storage.series.summaries_db import Changes, Chunk, SummariesDb, SummariesLostError
@@ -57,12 +60,19 @@ PARTIAL_CHUNKS: Final = 16
 """When a time series summary has more partly filled chunks than this, they are rebuilt as larger chunks."""
 REQUEST_STEPS: Final = 3
 """How many summary chunks are built while a time series request waits. The rest are built in the background."""
+ALONE_STREAMS: Final = 3
+"""Once this many streams have needed summaries within `ALONE_S`, those of further streams are built together.
+
+Streams share pages, so reading a few streams one by one already reads as much as the whole file.
+"""
+ALONE_S: Final = 300
 WAITING_SERIES: Final = 256
 WAITING_STREAMS: Final = 1_024
 SAVED_COST: Final = 32
 """A field index is saved only once updating it costs this much, so that a refresh rarely writes to disk."""
-BACKGROUND_STEPS: Final = 2
-"""How many steps of a field index are built in the background before requests get their turn."""
+INDEXED_TOGETHER: Final = 200
+BACKGROUND_STEPS: Final = 12
+"""How many steps of field indexes are built in the background before requests get their turn."""
 BUSY_PAUSE: Final = 4
 """While appends arrive, the summary builder sleeps after each step for the step's duration times this factor."""
 
@@ -82,6 +92,16 @@ class WorkerReader(Reader, Protocol):
 
 class _SummariesFullError(Exception):
     """The cache of time series summaries is full, and nothing can be evicted because all of it is in use."""
+
+
+class _Job(NamedTuple):
+    """One step of a series. `key` returns the cache key of a query, and `neighbours` is passed to `companions`."""
+
+    view: ScanView
+    query: SeriesQuery
+    key: Callable[[SeriesQuery], bytes]
+    neighbours: bool
+    timeout_ms: int
 
 
 class StoreSummaries:
@@ -111,33 +131,50 @@ class StoreSummaries:
         self._timeout_ms = timeout_ms
         self._waiting: dict[bytes, tuple[Callable[[], ScanView], SeriesQuery]] = {}
         self._building: asyncio.Task[None] | None = None
+        self._built_at: dict[str, float] = {}
         self._unindexed: dict[str, Callable[[], ScanView]] = {}
         self._indexing: asyncio.Task[None] | None = None
         self._is_closed = self._logged_full = False
 
-    async def series(self, view: Callable[[], ScanView], query: SeriesQuery) -> Series | None:
-        """Compute the exact time series from the cached summaries of its events.
+    async def series(
+        self,
+        view: Callable[[], ScanView],
+        query: SeriesQuery,
+        turn: Callable[[], AbstractAsyncContextManager[None]],
+    ) -> Series | None:
+        """Compute the exact time series from the cached summaries of its events. Each step runs within a `turn`.
 
         Returns None if the query is small enough to read the events directly, or if the summaries are still incomplete.
         """
-        first = view()
-        if not first.base or not await self._readers.run(is_large, first, query):
-            return None
-        for _ in range(REQUEST_STEPS):
-            try:
-                if (found := await self._step(view(), query)) is not None:
-                    return found
-            except _SummariesFullError:
+        async with turn():
+            first = view()
+            if not first.base or not await self._readers.run(is_large, first, query):
                 return None
-            except SummariesLostError:
-                continue
-            except Timeout:
-                break
+        steps, deadline = REQUEST_STEPS, time.monotonic() + self._timeout_ms / 1_000
+        while steps:
+            async with turn():
+                # After the store's timeout, a request works for its own stream only.
+                neighbours = self._is_one_of_many(query) and time.monotonic() < deadline
+                steps -= not neighbours
+                try:
+                    if (found := await self._step(view(), query, neighbours=neighbours)) is not None:
+                        return found
+                except _SummariesFullError:
+                    return None
+                except SummariesLostError:
+                    deadline = 0
+                except Timeout:
+                    break
         if len(self._waiting) < WAITING_SERIES and not self._is_closed:
-            self._waiting[self._key(query, first.scope)] = view, query
+            self._waiting[_key(self._history(), first.scope, query)] = view, query
             if self._building is None or self._building.done():
                 self._building = asyncio.create_task(self._build())
         return None
+
+    def _is_one_of_many(self, query: SeriesQuery) -> bool:
+        since = time.monotonic() - ALONE_S
+        others = sum(at > since for name, at in self._built_at.items() if name != query.stream_id)
+        return query.stream_id is not None and others >= ALONE_STREAMS
 
     async def wait_built(self) -> None:
         """Wait until the summaries that are being built are complete, or their build has stopped."""
@@ -151,7 +188,7 @@ class StoreSummaries:
             view, query = self._waiting.pop(key)
             try:
                 began, head = time.monotonic(), self._head()
-                if await self._step(view(), query.outline()) is None:
+                if await self._step(view(), query.outline(), neighbours=self._is_one_of_many(query)) is None:
                     self._waiting.setdefault(key, (view, query))
                 if self._head() != head:
                     await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))
@@ -176,18 +213,24 @@ class StoreSummaries:
         return found
 
     async def _finish_indexes(self) -> None:
+        together = INDEXED_TOGETHER
         while self._unindexed:
-            name, view = next(iter(self._unindexed.items()))
+            names = [*islice(self._unindexed, together)]
             began, head = time.monotonic(), self._head()
             try:
-                if (await self._index(view(), [name], BACKGROUND_STEPS))[name].is_complete:
-                    del self._unindexed[name]
+                for name, each in (
+                    await self._index(self._unindexed[names[0]](), names, BACKGROUND_STEPS)
+                ).items():
+                    if each.is_complete:
+                        del self._unindexed[name]
             except SummariesLostError:
                 self._unindexed.clear()  # already logged; the next request tries again
             except Exception as error:  # noqa: BLE001 - the next request for this stream tries again
                 if not isinstance(error, DatabaseCorrupt):  # damage is a finding of its own
                     self._failures.report(_INDEXING, error)
-                del self._unindexed[name]
+                if len(names) == 1:
+                    del self._unindexed[names[0]]
+                together = 1  # so that one bad stream does not stop the others
             if self._head() != head:
                 await asyncio.sleep(BUSY_PAUSE * (time.monotonic() - began))
 
@@ -204,24 +247,15 @@ class StoreSummaries:
         for task in filter(None, (self._building, self._indexing)):
             task.cancel()
 
-    def _key(self, query: SeriesQuery, scope: Scope) -> bytes:
-        """Return the cache key of a time series.
-
-        The key includes the token's scope, so that a cached summary never includes streams that the token may not read.
-        """
-        fields = [interpretations(each) if isinstance(each, tuple) else each for each in query.fields]
-        parts = [self._history(), query.event_type, query.stream_id, fields, scope]
-        return sha256(json.dumps(parts).encode()).digest()
-
-    async def _step(self, view: ScanView, query: SeriesQuery) -> Series | None:
+    async def _step(self, view: ScanView, query: SeriesQuery, *, neighbours: bool) -> Series | None:
         """Run one step of a time series query on the worker thread.
 
         Each step reads the store as of its `view`. Steps with older views run first, so no cached summary is newer than
         `view`.
         """
-        arguments = (self._db, self._key(query, view.scope), view, query, self._timeout_ms)
+        job = _Job(view, query, partial(_key, self._history(), view.scope), neighbours, self._timeout_ms)
         try:
-            found = await self._readers.run_briefly(self._worker, None, _step, *arguments)
+            found, has_built = await self._readers.run_briefly(self._worker, None, _step, self._db, job)
         except _SummariesFullError:
             if not self._logged_full:
                 _log.warning(
@@ -230,9 +264,23 @@ class StoreSummaries:
                 )
             self._logged_full = True
             raise
+        if has_built and query.stream_id is not None:
+            self._built_at[query.stream_id] = time.monotonic()
+            self._built_at = dict(
+                sorted(self._built_at.items(), key=lambda each: each[1])[-ALONE_STREAMS - 1 :]
+            )
         if found is not None:
             self._failures.clear(_BUILDING)
         return found
+
+
+def _key(history: str, scope: Scope, query: SeriesQuery) -> bytes:
+    """Return the cache key of a time series.
+
+    The key includes the token's scope, so that a cached summary never includes streams that the token may not read.
+    """
+    fields = [interpretations(each) if isinstance(each, tuple) else each for each in query.fields]
+    return sha256(json.dumps([history, query.event_type, query.stream_id, fields, scope]).encode()).digest()
 
 
 @reads(only_sound)
@@ -256,23 +304,65 @@ def _index(
     return found
 
 
-@reads(lambda found, _db, _key, view, query, _timeout_ms: of_series(found, view, query))
-def _step(
-    connection: apsw.Connection,
-    db: SummariesDb,
-    key: bytes,
-    view: ScanView,
-    query: SeriesQuery,
-    timeout_ms: int,
-) -> Series | None:
-    """Run one step of a time series query, summarising at most one more chunk of events.
+@reads(lambda found, _db, job: of_series(found, job.view, job.query))
+def _step(connection: apsw.Connection, db: SummariesDb, job: _Job) -> tuple[Series | None, bool]:
+    """Run one step of a time series query, summarising at most one more chunk of its events.
 
-    Returns the series, or None if more steps are needed.
+    Returns the series, or None if more steps are needed, and whether a chunk was stored.
     """
-    deadline = time.monotonic() + timeout_ms / 1_000
+    deadline, view, query = time.monotonic() + job.timeout_ms / 1_000, job.view, job.query
     db.prepare()
+    series, chunks = _current_chunks(connection, db, job, query)
+    db.mark_used(series)
+    wanted = positions_of(connection, view, query)
+    newest, has_built = None, False
+    if gaps := _gaps(chunks.values(), wanted):
+        gap = gaps[0]
+        if gap.stop == wanted.stop and count_events(connection, query, gap, STORED_EVENTS) < STORED_EVENTS:
+            (read,) = read_chunks(connection, view, [query], gap)
+            newest = read if read.chunk.stop == gap.stop else None
+        if has_built := newest is None:
+            number, chunk = _add_chunks(connection, db, job, series, gap, wanted.stop)
+            chunks[number] = chunk
+            if len(gaps) > 1 or chunk.stop < gap.stop:
+                return None, True
+    view = without_removed(connection, view)
+    return _computed(
+        db, chunks, newest, view, query, RollUpReader(connection, view, query), deadline
+    ), has_built
+
+
+def _add_chunks(
+    connection: apsw.Connection, db: SummariesDb, job: _Job, series: int, gap: range, end: int
+) -> tuple[int, Chunk]:
+    """Store the first chunk in a gap of the job's series, and return it with its id. `end` is where its range ends.
+
+    The companions that lack the same positions get their chunks too.
+    """
+    if not db.evict():
+        raise _SummariesFullError
+    queries = {series: job.query}
+    for query in (
+        companions(connection, job.view, job.query, gap, neighbours=job.neighbours) if db.has_room() else ()
+    ):
+        other, chunks = _current_chunks(connection, db, job, query)
+        if other not in queries and (gaps := _gaps(chunks.values(), gap)) and gaps[0].start == gap.start:
+            queries[other], gap = query, gaps[0]
+    found = read_chunks(connection, job.view, [*queries.values()], gap)
+    new = [
+        (each, read.chunk._replace(is_partial=read.chunk.stop == end), read.values, read.versions)
+        for each, read in zip(queries, found, strict=True)
+    ]
+    return db.add(new)[0], new[0][1]
+
+
+def _current_chunks(
+    connection: apsw.Connection, db: SummariesDb, job: _Job, query: SeriesQuery
+) -> tuple[int, dict[int, Chunk]]:
+    """Delete the outdated chunks of a series. Return the id of the series, and its other chunks."""
+    view = job.view
     now, readable_from = changes(connection, view, query.stream_id)
-    if (found := db.series(key, now)) is None:
+    if (found := db.series(job.key(query), now)) is None:
         raise _SummariesFullError
     series, known = found
     chunks = db.chunks(series)
@@ -288,23 +378,7 @@ def _step(
     if obsolete or known != now:
         db.remove(series, obsolete, now)
         chunks = db.chunks(series)
-    wanted = positions_of(connection, view, query)
-    gaps = _gaps(chunks.values(), wanted)
-    newest = None
-    if gaps:
-        read = read_chunk(connection, view, query, gaps[0])
-        is_last = read.chunk.stop == wanted.stop
-        if is_last and read.events < STORED_EVENTS:
-            newest = read
-        elif db.evict():
-            chunk = read.chunk._replace(is_partial=is_last)
-            chunks[db.add(series, chunk, read.values, read.versions)] = chunk
-        else:
-            raise _SummariesFullError
-        if len(gaps) > 1 or read.chunk.stop < gaps[0].stop:
-            return None
-    view = without_removed(connection, view)
-    return _computed(db, chunks, newest, view, query, RollUpReader(connection, view, query), deadline)
+    return series, chunks
 
 
 def _trim(

@@ -241,6 +241,15 @@ class SummariesDb:
 
     # -- series and their chunks -----------------------------------------------------------------
 
+    def has_room(self) -> bool:
+        """Whether half of the cache is free, so that series may be built before anybody asks for them."""
+        count = self._rows("SELECT count(*) FROM series")[0][0]
+        return bool(2 * self._bytes() < self._limit_bytes and 2 * count < MAX_SERIES)
+
+    def mark_used(self, series: int) -> None:
+        """Protect a series from eviction for a while."""
+        self._used_ms[series] = self._clock.monotonic_ms()
+
     def series(self, key: bytes, now: Changes) -> tuple[int, Changes] | None:
         """Find or create the series `key`. Returns None if the series is new and there is no space for it.
 
@@ -252,7 +261,6 @@ class SummariesDb:
             return None
         sql = "INSERT INTO series VALUES (NULL, ?, ?, ?) RETURNING id, removed, corrections"
         series, *known = (rows or self._rows(sql, key, *now))[0]
-        self._used_ms[series] = self._clock.monotonic_ms()
         return series, Changes(*known)
 
     def chunks(self, series: int) -> dict[int, Chunk]:
@@ -277,17 +285,23 @@ class SummariesDb:
         """Map each stream that a summary chunk covers to the version of its first event in that chunk."""
         return dict(self._unpacked("SELECT versions FROM chunk WHERE id = ?", chunk))
 
-    def add(self, series: int, chunk: Chunk, values: Values, versions: dict[str, int]) -> int:
-        """Store one chunk of a time series' cached summary, and return the chunk's id."""
-        blocks = values.split(BLOCK_VALUES)
-        row = (series, *chunk, _packed(Blocks.of(blocks)), _packed(versions))
-        packed = [*map(_packed, blocks)]
-        sql = f"BEGIN; INSERT INTO chunk VALUES (NULL{', ?' * len(row)}) RETURNING id"  # noqa: S608 - placeholders
-        ((number,),) = self._rows(sql, *row)
-        for index, data in enumerate(packed):
-            self._rows("INSERT INTO block VALUES (?, ?, ?)", number, index, data)
+    def add(self, chunks: Iterable[tuple[int, Chunk, Values, dict[str, int]]]) -> list[int]:
+        """Store chunks, each with the id of its series, its values and its `versions`. Return the chunks' ids."""
+        packed = []
+        for series, chunk, values, versions in chunks:
+            blocks = values.split(BLOCK_VALUES)
+            packed.append(
+                ((series, *chunk, _packed(Blocks.of(blocks)), _packed(versions)), [*map(_packed, blocks)])
+            )
+        numbers = []
+        self._rows("BEGIN")
+        for row, data in packed:
+            sql = f"INSERT INTO chunk VALUES (NULL{', ?' * len(row)}) RETURNING id"  # noqa: S608 - placeholders
+            numbers.append(int(self._rows(sql, *row)[0][0]))
+            for index, each in enumerate(data):
+                self._rows("INSERT INTO block VALUES (?, ?, ?)", numbers[-1], index, each)
         self._rows("COMMIT")
-        return int(number)
+        return numbers
 
     def trim(self, chunk: int, position: int, versions: dict[str, int]) -> None:
         """Delete a chunk's values before `position`, unless none would stay. Only changed blocks are written."""
@@ -328,14 +342,15 @@ class SummariesDb:
             return {key: _decode_index(zlib.decompress(bytes.fromhex(data))) for key, data in found.items()}
 
     def save_field_indexes(self, indexes: Mapping[str, FieldIndex]) -> None:
-        """Store field indexes by key. Beyond a quarter of the size limit, those that were saved first are evicted."""
+        """Store field indexes by key. Beyond a quarter of the size limit, the oldest of the others are evicted."""
         self._rows(
             "BEGIN; REPLACE INTO field_index SELECT NULL, key, unhex(value) FROM json_each(?); "
             "DELETE FROM field_index WHERE id IN (SELECT id FROM ("
             "SELECT id, sum(length(data) + 2 * length(key)) OVER (ORDER BY id DESC) AS bytes FROM field_index"
-            ") WHERE bytes > ?); COMMIT",
+            ") WHERE bytes > ? AND id <= (SELECT max(id) FROM field_index) - ?); COMMIT",
             json.dumps({key: _packed(index).hex() for key, index in indexes.items()}),
             self._limit_bytes // 4,
+            len(indexes),
         )
 
 

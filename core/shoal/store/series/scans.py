@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Container, Mapping, Sequence
-from contextlib import suppress
+from contextlib import AbstractAsyncContextManager, suppress
 from datetime import UTC
 from functools import partial, reduce
 from typing import Final, Protocol
@@ -45,11 +45,16 @@ _BUILDS: Final = 12
 class Summaries(Protocol):
     """Computes large time series from pre-aggregated summaries, which it builds on demand."""
 
-    async def series(self, view: Callable[[], ScanView], query: SeriesQuery) -> Series | None:
+    async def series(
+        self,
+        view: Callable[[], ScanView],
+        query: SeriesQuery,
+        turn: Callable[[], AbstractAsyncContextManager[None]],
+    ) -> Series | None:
         """Return the time series, computed from cached summaries rather than by sampling.
 
-        `view` returns the store's current state. Returns None if the series is too small to have summaries, or if they
-        are still being built.
+        `view` returns the store's current state, and each step waits for a `turn`. Returns None if the series is too
+        small to have summaries, or if they are still being built.
         """
 
     async def wait_built(self) -> None:
@@ -163,11 +168,11 @@ class LocalScans:
         context = self._context
         types = () if query.event_type is None else (query.event_type,)
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
+        view = partial(scan_view, context, scope, selection, query.stream_id)
+        exact = await self._summaries.series(view, query, self._limiter.take)
+        if exact is not None and (exact.points or exact.roll_up_us or exact.ignored):
+            return exact
         async with self._limiter.take():
-            view = partial(scan_view, context, scope, selection, query.stream_id)
-            exact = await self._summaries.series(view, query)
-            if exact is not None and (exact.points or exact.roll_up_us or exact.ignored):
-                return exact
             try:
                 found = await context.reader.run(context.queries.series, view(), query)
             except Timeout:

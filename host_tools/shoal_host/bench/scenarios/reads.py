@@ -10,7 +10,7 @@ from typing import Final
 
 import shoal
 from shoal.store.api import Store
-from shoal.types import ANY_VERSION, NewEvent
+from shoal.types import ANY_VERSION, NewEvent, decode_payload
 from shoal_host.bench.harness.bench import PHASES, Bench
 from shoal_host.bench.harness.load import drive
 from shoal_host.bench.harness.processes import call
@@ -20,6 +20,8 @@ from shoal_host.bench.harness.workload import RARE_TYPE, Append, fill, mixed_typ
 LONG_STREAM: Final = "long"
 STREAM: Final = "stream"
 _PAGE: Final = 1_000
+_DATA: Final = 8
+"""The index of the column `data` in the table `event`."""
 
 
 async def pages(bench: Bench) -> list[Row]:
@@ -30,26 +32,29 @@ async def pages(bench: Bench) -> list[Row]:
         f"read {events:,} events of a stream in pages of 1,000, data",
         "raw apsw reading the same rows",
     )
-    plain, touched, raw = zip(*phases, strict=True)
+    plain, touched, raw, decoded = zip(*phases, strict=True)
     return [
-        compared(name, f"{what} {touch}", "events/s", zip(rates, raw, strict=True), against)
-        for name, touch, rates in (
-            ("read-pages", "not touched", plain),
-            ("read-pages-data", "touched", touched),
+        compared(name, f"{what} {touch}", "events/s", zip(rates, base, strict=True), against + more)
+        for name, touch, rates, base, more in (
+            ("read-pages", "not touched", plain, raw, ""),
+            ("read-pages-data", "touched", touched, decoded, " and decoding their JSON"),
         )
     ]
 
 
 async def read_phases(directory: str, events: int, seconds: float) -> list[list[float]]:
-    """Measure three read rates in each phase. Runs in a child process.
+    """Measure four read rates in each phase. Runs in a child process.
 
-    The rates are for reading events without accessing `data`, reading them with `data`, and querying SQLite directly.
+    The rates are for reading events without and with their `data`, and then for the same from SQLite directly.
     """
     from shoal.storage.tables.database import open_connection
 
-    async def read_rows() -> None:
+    async def read_rows(*, touch: bool) -> None:
         sql = "SELECT * FROM event WHERE stream=1 AND version>=? ORDER BY version LIMIT ?"
-        found = sum(len(connection.execute(sql, (at, _PAGE)).fetchall()) for at in range(0, events, _PAGE))
+        found = 0
+        for at in range(0, events, _PAGE):
+            page = connection.execute(sql, (at, _PAGE)).fetchall()
+            found += len([decode_payload(row[_DATA], None) for row in page] if touch else page)
         check_count("read", found, events)
 
     # Close and reopen the store after filling it, so that the reads come from the database file.
@@ -59,7 +64,7 @@ async def read_phases(directory: str, events: int, seconds: float) -> list[list[
         path = _database(Path(directory))
         with closing(open_connection(path, cache_bytes=8 * 1024 * 1024, read_only=True)) as connection:
             reads: list[Append] = [partial(read_whole, store, events, touch=touch) for touch in (False, True)]
-            reads.append(read_rows)
+            reads += [partial(read_rows, touch=touch) for touch in (False, True)]
             return [[(await drive([read], seconds)).rate * events for read in reads] for _ in range(PHASES)]
 
 
