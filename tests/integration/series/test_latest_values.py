@@ -45,7 +45,7 @@ def values(stream: LatestStream) -> dict[str, Any]:
 async def test_a_rare_field_is_found_in_the_background_and_at_once_after_a_restart(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(field_index, "STEP_EVENTS", 10)
+    monkeypatch.setattr(field_index, "STEP_EVENTS", 2)
     wanted = {"celsius": 20, "battery": 80, "door": "open"}
     async with opened(small(tmp_path)) as node:
         await record(node, {"battery": 81}, {"battery": 80, "door": "open"}, *[{"celsius": 20}] * 400)

@@ -138,10 +138,12 @@ def sorted_values(found: Values, *, states: bool) -> Values:
         [value if bound is None else bound for bound, value in zip(_converted(each), values, strict=False)]
         for each in (((), ()) if states else (found.minima, found.maxima))
     )
+    columns = (found.times_us, found.positions, values, minima, maxima)
+    if None not in values and all([*each] == sorted(each) for each in columns[:2]):
+        return Values(*([*each] for each in columns))
     order = [*compress(range(len(values)), [value is not None for value in values])]
     order.sort(key=found.positions.__getitem__)
     order.sort(key=found.times_us.__getitem__)
-    columns = (found.times_us, found.positions, values, minima, maxima)
     return Values(*([*map(column.__getitem__, order)] if column else [] for column in columns))
 
 

@@ -162,7 +162,7 @@ class _Reader:
 
     def read(self) -> None:
         """Scan the gaps, in parts whose number of events follows the size of the previous ones."""
-        events = STEP_EVENTS // 2
+        events = STEP_EVENTS // 2  # the first events are all decoded
         while self._budget > 0 and (gaps := _next_gaps(self._streams, self._budget)):
             taken, positions = _window(self._connection, gaps, events)
             count = sum(map(len, taken.values()))
