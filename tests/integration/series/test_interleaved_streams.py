@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import closing
 from pathlib import Path
 from random import Random
 from typing import Any
 
+import apsw
 import pytest
 
 from shoal.model.series.field_index import FieldIndex, Sample, outlines
@@ -123,3 +125,26 @@ async def test_later_streams_are_summarised_together_and_exactly(
                 assert point.total == pytest.approx(sum(values))
     assert {name for name, _ in together[0]} == {"s0"}
     assert {(name, path) for name in NAMES[3:] for path in (("l1",), ("m",))} in together
+
+
+def spoil_the_last_stream(data_dir: Path) -> None:
+    with closing(apsw.Connection(str(next(data_dir.glob("db/*/main-*.db"))))) as connection:
+        connection.execute(
+            "UPDATE event SET data = x'7b00' WHERE version = 3 AND stream = (SELECT max(id) FROM stream)"
+        )
+
+
+async def test_a_damaged_neighbour_spoils_no_other_stream(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr(series_chunks, "DIRECT_EVENTS", 0)
+    monkeypatch.setattr(summaries, "STORED_EVENTS", 1)
+    async with opened(small(tmp_path)) as node:
+        for name in NAMES * 30:
+            await node.store("main").streams.append(name, ANY_VERSION, [NewEvent("t", {"m": 1})])
+    await asyncio.to_thread(spoil_the_last_stream, tmp_path)
+    async with opened(small(tmp_path)) as node:
+        scans = node.store("main").scans
+        for name in NAMES[:-1]:
+            found = await scans.series(SeriesQuery(None, name, Fields(("m",)), None, None, 1), Scope())
+            assert [each.events for each in found.points.values()] == [30]
+        found = await scans.latest(NAMES, Scope())
+        assert [each.incomplete or None for each in found] == [None] * 5 + ["damaged"]

@@ -117,7 +117,7 @@ def _next_gaps(streams: Mapping[int, _Stream], events: float) -> dict[int, range
 
 def _window(
     connection: apsw.Connection, gaps: Mapping[int, range], events: int
-) -> tuple[dict[int, range], list[int]]:
+) -> tuple[dict[int, range], list[float]]:
     """Return the beginnings of `gaps` that lie in one range of positions and have at most about `events` events.
 
     Also return the first and the last position of that range.
@@ -175,7 +175,7 @@ class _Reader:
             fitting = events if not size else int(0.8 * count * SCAN_BYTES / size)
             events = max(1, min(events if size <= SCAN_BYTES else events // 2, fitting))
 
-    def _scan(self, taken: Mapping[int, range], low: int, high: int) -> list[Any]:
+    def _scan(self, taken: Mapping[int, range], low: float, high: float) -> list[Any]:
         """Return the events' positions, origins (stream and type as one number), JSON, newest time and total size."""
         source = (
             "event e WHERE e.position IN (SELECT i.position FROM json_each(:versions) j CROSS JOIN event i "

@@ -264,6 +264,12 @@ class StoreSummaries:
                 )
             self._logged_full = True
             raise
+        except DatabaseCorrupt:
+            if not neighbours:
+                raise
+            # The reader has reported the damage. It may be in another stream, so the next step reads this one alone.
+            self._built_at.clear()
+            return None
         if has_built and query.stream_id is not None:
             self._built_at[query.stream_id] = time.monotonic()
             self._built_at = dict(

@@ -6,7 +6,7 @@ import time
 from contextlib import closing
 from functools import partial
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import shoal
 from shoal.store.api import Store
@@ -53,7 +53,7 @@ async def read_phases(directory: str, events: int, seconds: float) -> list[list[
         sql = "SELECT * FROM event WHERE stream=1 AND version>=? ORDER BY version LIMIT ?"
         found = 0
         for at in range(0, events, _PAGE):
-            page = connection.execute(sql, (at, _PAGE)).fetchall()
+            page: list[Any] = connection.execute(sql, (at, _PAGE)).fetchall()
             found += len([decode_payload(row[_DATA], None) for row in page] if touch else page)
         check_count("read", found, events)
 
