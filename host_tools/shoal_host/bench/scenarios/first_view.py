@@ -6,6 +6,7 @@ import asyncio
 import os
 import shutil
 from collections.abc import Awaitable, Callable
+from http import HTTPStatus
 from pathlib import Path
 from typing import Any, Final, NamedTuple
 
@@ -55,7 +56,9 @@ async def rows(bench: Bench) -> list[Row]:
         compared("first-latest", values, "s", [(latest.cpu_s, fewer.cpu_s)], f"with {events // 10:,}"),
         compared("first-charts-read", f"read for {fields}", "MB", read, "the size of the store"),
     ]
-    if bench.release is not None:
+    if bench.release is not None and not old:
+        bench.log(f"release {bench.release.name} has no latest values: compare with 0c4588e or a later one")
+    elif bench.release is not None:
         release = f"release {bench.release.name}"
         found += [
             compared("first-latest-release", values, "s", [(latest.cpu_s, old[0].cpu_s)], release),
@@ -67,7 +70,7 @@ async def rows(bench: Bench) -> list[Row]:
 
 
 async def first_costs(data_dir: str, events: int) -> list[Cost]:
-    """Return the costs of complete latest values, and then of exact charts. Runs in a child process."""
+    """Return the costs of complete latest values and of exact charts, if the node has both. Runs in a child process."""
 
     async def get(path: str, is_final: Callable[[Any], bool], **query: str) -> Any:
         while True:
@@ -95,5 +98,8 @@ async def first_costs(data_dir: str, events: int) -> list[Cost]:
     if await asyncio.to_thread((cache := Path(data_dir, "summaries")).exists):
         await asyncio.to_thread(shutil.rmtree, cache)
     async with shoald(Path(data_dir)) as node, aiohttp.ClientSession(raise_for_status=True) as session:
+        async with session.get(f"{node.url}/v1/latest?prefix=none", raise_for_status=False) as response:
+            if response.status == HTTPStatus.NOT_FOUND:
+                return []
         latest = get("latest", lambda found: not any(each.get("incomplete") for each in found["streams"]))
         return [await cost(latest), await cost(charts())]
