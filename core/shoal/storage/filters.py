@@ -200,6 +200,11 @@ def glob_literal(text: str) -> str:
     return "".join(f"[{c}]" if c in "*?[" else c for c in text)
 
 
+def literal_start(pattern: str) -> str:
+    """Return the text with which every name that matches a pattern begins."""
+    return pattern.partition("*")[0].partition("?")[0]
+
+
 def glob(pattern: str) -> str:
     """Convert a pattern with the wildcards `*` and `?` to a GLOB pattern, in which `[` must be escaped."""
     return pattern.replace("[", "[[]")

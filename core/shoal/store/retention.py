@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 import builtins
 import logging
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
 from shoal.base.findings import Finding, command
 from shoal.errors import DatabaseCorrupt, DiskFull, StreamNotFound, StreamTombstoned
-from shoal.model.encoding.names import check_subscription_name
+from shoal.model.encoding.names import SYSTEM_PREFIX, check_subscription_name
 from shoal.model.machine.commands import RemoveRetention, retention_command
 from shoal.model.machine.feature_levels import CUTS, ROLL_UPS, require_level
 from shoal.model.machine.retention_policies import (
@@ -19,7 +19,9 @@ from shoal.model.machine.retention_policies import (
     check_policy,
     check_roll_up,
     end_limited_by_snapshot,
+    governs,
     policy_named,
+    share_streams,
     with_archive,
     with_conflicts,
     with_roll_up,
@@ -33,11 +35,11 @@ from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.pages import first_survivor
 from shoal.store.common.ports import Surplus
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.retention_holds import backlogs
+from shoal.store.reads.retention_holds import backlogs, may_hold
 from shoal.store.reads.stream_reads import live_head
 from shoal.store.series.roll_up_reports import RollUpReports, blocked_note, left_out_note
 from shoal.store.series.rolling_up import try_out
-from shoal.store.streams.retention_due import may_be_due
+from shoal.store.streams.near_limits import NearLimits
 from shoal.store.streams.scavenging import Options, first_retained, remove_before, require_archive
 from shoal.store.streams.streams import LocalStreams
 from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
@@ -55,7 +57,9 @@ HELD_S: Final = 600.0
 """If a subscription still needs a stream's old events, retention skips that stream for this many seconds."""
 
 REVIEW_FACTOR: Final = 500
-"""Like PAUSE_FACTOR, for looking at every stream to find out what keeps its old events."""
+"""Like PAUSE_FACTOR, for finding out what keeps old events."""
+TRIALS_S: Final = 3_600.0
+"""How often roll-ups are tried out in the background."""
 
 NOTES_MAX: Final = 10
 """The most streams that get their own note in a `RetentionPlan` because their old events cannot be removed."""
@@ -80,6 +84,14 @@ def _expired_before_us(policy: RetentionPolicy, now_us: int | None) -> int | Non
     return max(EARLIEST_US + 1, now_us - policy.max_age_ms * 1_000)
 
 
+class _Planned(NamedTuple):
+    """A plan, its notes as findings, and what the trials of roll-ups have found in each stream."""
+
+    plan: RetentionPlan
+    findings: list[Finding]
+    tried: dict[str, Finding]
+
+
 class _Found(NamedTuple):
     """The events that a retention policy would remove from one stream.
 
@@ -91,48 +103,79 @@ class _Found(NamedTuple):
     recent: int
 
 
+async def _shared(
+    context: StoreContext, one: RetentionPolicy, other: RetentionPolicy, count: int
+) -> list[str]:
+    """Return the first `count` streams that both policies match."""
+    if not share_streams(one.pattern, other.pattern):
+        return []
+    system = one.pattern.startswith(SYSTEM_PREFIX)
+    found = await context.read_applied(
+        context.queries.streams, "", one.pattern, None, count, system, other.pattern
+    )
+    return [each.stream_id for each in found]
+
+
 class _RollUpNotes:
-    """Collects the notes of a plan about roll-ups. The first of `policies` is the planned one."""
+    """Collects the notes of a plan about roll-ups. The first of `policies` is the planned one.
+
+    If `tried` has what earlier trials found in each stream, no roll-ups are tried out.
+    """
 
     def __init__(
-        self, context: StoreContext, reports: RollUpReports, policies: Sequence[RetentionPolicy], trials: int
+        self,
+        context: StoreContext,
+        reports: RollUpReports,
+        policies: Sequence[RetentionPolicy],
+        tried: dict[str, Finding] | None,
     ) -> None:
         self._context, self._reports, self._policies = context, reports, policies
         self._intervals = {**context.memory.state.roll_up_ms, policies[0].name: policies[0].roll_up_ms or 0}
         self._notes: list[Finding] = []
         self._other_interval: Finding | None = None
-        self._trials, self._noted = trials, 0
+        self._trials, self._noted = SAMPLED_MAX if tried is None else 0, 0
+        self.tried = tried or {}
 
-    async def examine(self, stream_id: str) -> None:
+    async def collect(self) -> list[Finding]:
+        """Examine the streams that have reports, and the first of each policy with roll-ups. Return the notes."""
+        policy = self._policies[0]
+        names = {name for name in (*self._reports.stream_ids(), *self.tried) if governs(policy, name)}
+        count = self._trials + len(names) if self._trials else 1
+        for other in self._policies:
+            if self._intervals.get(other.name):
+                names.update(await _shared(self._context, policy, other, count))
+        for stream_id in sorted(names):
+            with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
+                await self._examine(stream_id)
+        more = self._noted - NOTES_MAX
+        what = f"the roll-ups of {more:,} more streams also leave out fields or fail"
+        rest = self._of_policy("more", what, _NAMED_FIRST) if more > 0 else None
+        return [*filter(None, [self._other_interval, *self._notes, rest])]
+
+    async def _examine(self, stream_id: str) -> None:
         """Note what the stream's roll-ups leave out, and why they fail. Raises StreamNotFound, StreamTombstoned."""
         roll_up_ms = roll_up_ms_of(self._policies, self._intervals, stream_id)
         if roll_up_ms is None:
             return
+        notes = [*self._reports.notes(stream_id, await live_head(self._context, stream_id))]
         if roll_up_ms != self._policies[0].roll_up_ms and self._other_interval is None:
             what = (
                 f"because of another policy, streams such as {stream_id!r} are rolled up in intervals of "
                 f"{duration(roll_up_ms)}"
             )
             self._other_interval = self._of_policy("interval", what, "Give the policies the same interval")
-        notes = [*self._reports.notes(stream_id, await live_head(self._context, stream_id))]
         if not notes and self._trials:
             self._trials -= 1
             try:
-                merged = await try_out(self._context, stream_id, roll_up_ms)
+                if (merged := await try_out(self._context, stream_id, roll_up_ms)).left_out:
+                    self.tried[stream_id] = left_out_note(stream_id, merged)
             except DatabaseCorrupt as error:
-                notes = [blocked_note(stream_id, error)]
-            else:
-                notes = [left_out_note(stream_id, merged)] if merged.left_out else []
+                self.tried[stream_id] = blocked_note(stream_id, error)
+        if not notes and stream_id in self.tried:
+            notes = [self.tried[stream_id]]
         self._noted += bool(notes)
         if self._noted <= NOTES_MAX:
             self._notes += notes
-
-    def notes(self) -> list[Finding]:
-        """Return the notes about the examined streams."""
-        more = self._noted - NOTES_MAX
-        what = f"the roll-ups of {more:,} more streams also leave out fields or fail"
-        rest = self._of_policy("more", what, _NAMED_FIRST) if more > 0 else None
-        return [*filter(None, [self._other_interval, *self._notes, rest])]
 
     def _of_policy(self, subject: str, what: str, remedy: str) -> Finding:
         return Finding("retention-roll-ups", "info", what, remedy, f"{self._policies[0].name}/{subject}")
@@ -148,7 +191,10 @@ class LocalRetention(Retention):
         self._loop = context.loop
         self._evaluation: asyncio.Task[None] | None = None
         self._job = f"the retention of store {context.name!r}"
-        self._took_s = self._review_at_s = 0.0
+        self._took_s = self._review_at_s = self._trials_at_s = 0.0
+        self._near = NearLimits(context)
+        self._tried: dict[str, dict[str, Finding]] = {}
+        """For each policy, what its latest trials of roll-ups have found in each stream."""
         self._noted: dict[str, builtins.list[Finding]] = {}
         """The findings in the latest plan of each policy."""
         self._held: dict[str, float] = {}
@@ -174,11 +220,11 @@ class LocalRetention(Retention):
         named = pattern if name is None else name
         policy = with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive)
         # The removal begins as soon as the policy is stored, so a later plan could miss what is already gone.
-        plan, found = await self._plan(await self._checked(policy, roll_up_ms), context.steady_us())
+        planned = await self._plan(await self._checked(policy, roll_up_ms), context.steady_us())
         if not roll_up_ms and context.leadership.feature_level < ROLL_UPS:
             roll_up_ms = None  # There are none to end.
         await context.submit(retention_command(context.name, policy, roll_up_ms), policy.name, 0)
-        self._noted[policy.name] = found
+        plan, self._noted[policy.name], self._tried[policy.name] = planned
         return plan
 
     async def preview(self, policy: RetentionPolicy, roll_up_ms: int | None) -> RetentionPlan:
@@ -187,8 +233,7 @@ class LocalRetention(Retention):
         Age counts even while the clock is not trusted, because those events go as soon as it is.
         """
         checked = await self._checked(policy, roll_up_ms)
-        plan, _ = await self._plan(checked, self._context.clock_state().reading.epoch_us)
-        return plan
+        return (await self._plan(checked, self._context.clock_state().reading.epoch_us)).plan
 
     async def _checked(self, policy: RetentionPolicy, roll_up_ms: int | None) -> RetentionPolicy:
         """Return `policy` with the roll-ups that it has once it is set. Raises InvalidRequest if it cannot be set."""
@@ -211,10 +256,18 @@ class LocalRetention(Retention):
     async def explain(self, name: str) -> tuple[RetentionPlan, builtins.list[Finding]]:
         """Like `get`, and also return the plan's notes as findings."""
         check_subscription_name(name, self._context.limits)
-        plan, self._noted[name] = await self._plan(
+        plan, self._noted[name], self._tried[name] = await self._plan(
             policy_named(await self.list(), name), self._context.steady_us()
         )
         return plan, self._noted[name]
+
+    async def examine(self, name: str) -> builtins.list[Finding]:
+        """Return only the findings of `explain`, which costs much less. They repeat the latest trials of roll-ups."""
+        check_subscription_name(name, self._context.limits)
+        policy, tried = policy_named(await self.list(), name), self._tried.get(name, {})
+        planned = await self._plan(policy, self._context.steady_us(), tried=tried, amounts=False)
+        self._noted[name] = planned.findings
+        return planned.findings
 
     def findings(self) -> builtins.list[Finding]:
         """Return what the latest plans have found, without reading anything. The node reports the archives."""
@@ -234,28 +287,32 @@ class LocalRetention(Retention):
         await self._context.submit(RemoveRetention(self._context.name, name), name, 0)
 
     async def _plan(
-        self, policy: RetentionPolicy, now_us: int | None, *, thorough: bool = True
-    ) -> tuple[RetentionPlan, builtins.list[Finding]]:
-        """Only a `thorough` plan tries out roll-ups, checks the archives, and fails at a damaged stream."""
+        self,
+        policy: RetentionPolicy,
+        now_us: int | None,
+        *,
+        tried: dict[str, Finding] | None = None,
+        amounts: bool = True,
+        thorough: bool = True,
+    ) -> _Planned:
+        """Only a `thorough` plan checks the archives, and fails at a damaged stream.
+
+        Without `amounts`, only its notes are complete. Roll-ups are tried out unless `tried` is given.
+        """
         clock, before_us = self._context.clock_state(), _expired_before_us(policy, now_us)
         streams = events = size = blocked = 0
         reason = None if policy.max_age_ms is None else waiting_reason(clock)
         notes = [] if reason is None else [reason]
-        archives = set() if policy.archive is None else {policy.archive}
         policies = [
             policy,
             *(each for each in self._context.memory.state.policies if each.name != policy.name),
         ]
-        roll_ups = _RollUpNotes(
-            self._context, self._streams.roll_up_reports, policies, SAMPLED_MAX if thorough else 0
-        )
-        async for found in self._surpluses(policy, before_us, skip_damaged=not thorough):
-            archives |= archives_of(policies, found.stream_id)
+        chosen = await self._worth_planning(policy, before_us, amounts=amounts)
+        async for found in self._surpluses(policy, before_us, chosen, skip_damaged=not thorough):
             streams += found.surplus.end > found.surplus.first
             events += found.surplus.end - found.surplus.first
             size += found.surplus.bytes
             with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
-                await roll_ups.examine(found.stream_id)
                 if kept := await self._why_kept(found, before_us):
                     blocked += 1
                     if blocked <= NOTES_MAX:
@@ -265,8 +322,9 @@ class LocalRetention(Retention):
             what = f"{blocked - NOTES_MAX:,} more streams also have old events that cannot be removed yet"
             notes.append(Finding("retention-held", "warning", what, _NAMED_FIRST, f"{policy.name}/more"))
         if thorough:
-            notes += filter(None, [await self._context.archives.problem(name) for name in sorted(archives)])
-        notes += roll_ups.notes()
+            notes += await self._archive_problems(policies)
+        roll_ups = _RollUpNotes(self._context, self._streams.roll_up_reports, policies, tried)
+        notes += await roll_ups.collect()
         plan = RetentionPlan(
             *(policy.name, policy.pattern, policy.max_age_ms, policy.max_count, policy.max_bytes),
             archive=policy.archive,
@@ -277,7 +335,33 @@ class LocalRetention(Retention):
             age_counts=clock.steady_us is not None,
             notes=[*map(str, notes)],
         )
-        return with_conflicts(plan, policies), [each.in_store(self._context.name) for each in notes]
+        findings = [each.in_store(self._context.name) for each in notes]
+        return _Planned(with_conflicts(plan, policies), findings, roll_ups.tried)
+
+    async def _worth_planning(
+        self, policy: RetentionPolicy, before_us: int | None, *, amounts: bool
+    ) -> builtins.list[StreamInfo] | None:
+        """Return the streams that may get a note or add to the `amounts`, or None if any stream may."""
+        beyond = await self._near.beyond(policy, before_us, lambda _: 1)
+        misdated = [] if before_us is None else await self._near.misdated(policy.pattern, before_us)
+        if beyond is None or misdated is None:
+            return None
+        chosen = {each.stream_id: each for each in misdated}
+        held = may_hold(self._context)
+        for stream, _, has_snapshot in beyond:
+            if amounts or has_snapshot or held(stream.stream_id):
+                chosen[stream.stream_id] = stream
+        return [chosen[name] for name in sorted(chosen)]
+
+    async def _archive_problems(self, policies: Sequence[RetentionPolicy]) -> builtins.list[Finding]:
+        """Check the archives that get the events which the first of `policies` removes."""
+        context, policy = self._context, policies[0]
+        names = {
+            each.archive
+            for each in policies
+            if each.archive is not None and (each is policy or await _shared(context, policy, each, 1))
+        }
+        return [*filter(None, [await context.archives.problem(name) for name in sorted(names)])]
 
     async def _why_kept(self, found: _Found, before_us: int | None) -> tuple[str, str] | None:
         """Return why a stream's events beyond the policy's limits cannot be removed and what to do, or None."""
@@ -311,11 +395,15 @@ class LocalRetention(Retention):
         return _expired_before_us(policy, self._context.steady_us())
 
     async def _surpluses(
-        self, policy: RetentionPolicy, before_us: int | None, *, skip_damaged: bool = False
+        self,
+        policy: RetentionPolicy,
+        before_us: int | None,
+        chosen: Iterable[StreamInfo] | None,
+        *,
+        skip_damaged: bool,
     ) -> AsyncIterator[_Found]:
-        """Yield the events that the policy would remove from each matching stream."""
-        page_streams = self._context.limits.page_events
-        async for stream in self._streams.matching(policy.pattern, None, page_streams, "local"):
+        """Yield the events that the policy would remove from each `chosen` stream, or else from each matching one."""
+        async for stream in self._among(policy, chosen):
             try:
                 found = await self._surplus(policy, stream, before_us)
             except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
@@ -325,6 +413,17 @@ class LocalRetention(Retention):
                     continue
                 raise
             yield found
+
+    async def _among(
+        self, policy: RetentionPolicy, chosen: Iterable[StreamInfo] | None
+    ) -> AsyncIterator[StreamInfo]:
+        if chosen is None:
+            async for stream in self._streams.matching(
+                policy.pattern, None, self._context.limits.page_events, "local"
+            ):
+                yield stream
+        for stream in chosen or ():
+            yield stream
 
     async def _surplus(self, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None) -> _Found:
         """Return the events that the policy would remove from a stream. Raises StreamNotFound, StreamTombstoned."""
@@ -351,7 +450,7 @@ class LocalRetention(Retention):
         # Every node samples its clock, so that it already knows whether the clock is reliable if it becomes leader.
         context.steady_us()
         if not (context.is_open and context.leadership.serves and context.memory.state.policies):
-            self._noted, self._review_at_s = {}, 0.0
+            self._noted, self._tried, self._review_at_s, self._trials_at_s = {}, {}, 0.0, 0.0
             context.failures.clear(self._job)
             self._timer = self._loop.call_later(INTERVAL_S, self._poll)
             return
@@ -364,12 +463,18 @@ class LocalRetention(Retention):
             return
         policies = self._policies()
         self._noted = {each.name: self._noted.get(each.name, []) for each in policies}
+        self._tried = {each.name: self._tried[each.name] for each in policies if each.name in self._tried}
+        has_trials = began_s >= self._trials_at_s
         for policy in policies:
+            tried = None if has_trials else self._tried.get(policy.name)
             with suppress(DatabaseCorrupt):  # damage is a finding of its own
-                _, self._noted[policy.name] = await self._plan(
-                    policy, self._context.steady_us(), thorough=False
+                _, self._noted[policy.name], self._tried[policy.name] = await self._plan(
+                    policy, self._context.steady_us(), tried=tried, amounts=False, thorough=False
                 )
-        self._review_at_s = began_s + min(PAUSE_MAX_S, REVIEW_FACTOR * (self._loop.time() - began_s))
+        if has_trials:
+            self._trials_at_s = began_s + TRIALS_S
+        else:
+            self._review_at_s = began_s + min(PAUSE_MAX_S, REVIEW_FACTOR * (self._loop.time() - began_s))
 
     def _log_wait(self) -> None:
         """Log why the clock is not yet trusted for removing events by age. An unchanged reason is not repeated."""
@@ -409,13 +514,13 @@ class LocalRetention(Retention):
         failed: set[str] = set()
         nearly_due: builtins.list[tuple[RetentionPolicy, str, int]] = []
         for policy in self._context.memory.state.policies:
-            if self._context.sequencer.disk_full is None and not await may_be_due(
-                self._context, policy, self._before_us(policy), _least_of, set(self._held)
-            ):
-                continue
-            async for stream_id, found, _ in self._surpluses(
-                policy, self._before_us(policy), skip_damaged=True
-            ):
+            before_us = self._before_us(policy)
+            if self._context.sequencer.disk_full is None:
+                due = await self._due(policy, before_us, 1)
+                if due is not None and all(each.stream_id in self._held for each in due):
+                    continue
+            chosen = await self._due(policy, before_us, 2)
+            async for stream_id, found, _ in self._surpluses(policy, before_us, chosen, skip_damaged=True):
                 events, least = found.end - found.first, _least_of(found.version + 1 - found.first)
                 if events >= least:
                     removed += await self._remove(policy, stream_id, found.end, failed, force=force)
@@ -426,6 +531,13 @@ class LocalRetention(Retention):
             for policy, stream_id, end in nearly_due:
                 removed += await self._remove(policy, stream_id, end, failed, force=force)
         return removed
+
+    async def _due(
+        self, policy: RetentionPolicy, before_us: int | None, divisor: int
+    ) -> builtins.list[StreamInfo] | None:
+        """Return the streams that may have 1/`divisor` of the events for a removal, or None if any stream may."""
+        beyond = await self._near.beyond(policy, before_us, lambda events: -(-_least_of(events) // divisor))
+        return None if beyond is None else [each.stream for each in beyond if each.is_due]
 
     async def _remove(
         self, policy: RetentionPolicy, stream_id: str, end: int, failed: builtins.set[str], *, force: bool

@@ -110,10 +110,10 @@ def overrules(policy: RetentionPolicy, other: RetentionPolicy) -> bool:
     """
     limits = ((getattr(policy, name), getattr(other, name)) for name in _LIMITS)
     stricter = any(own is not None and (others is None or own < others) for own, others in limits)
-    return stricter and policy.name != other.name and _share_streams(policy.pattern, other.pattern)
+    return stricter and policy.name != other.name and share_streams(policy.pattern, other.pattern)
 
 
-def _share_streams(one: str, other: str) -> bool:
+def share_streams(one: str, other: str) -> bool:
     """Return whether some stream id matches both patterns. Wildcards never match a leading `$`."""
     system = one.startswith(SYSTEM_PREFIX)
     return system == other.startswith(SYSTEM_PREFIX) and overlap(one, other, "" if system else SYSTEM_PREFIX)

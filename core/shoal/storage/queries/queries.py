@@ -7,7 +7,6 @@ field order of `shoal.types.Event`.
 from __future__ import annotations
 
 import json
-import re
 from collections import Counter
 from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
@@ -45,6 +44,7 @@ from shoal.storage.filters import (
     happened_in,
     in_order,
     in_scope,
+    literal_start,
     page_of,
     select,
 )
@@ -59,6 +59,10 @@ from shoal.storage.queries.placeholders import is_placeholder as is_placeholder 
 from shoal.storage.queries.places import Places, places_of
 from shoal.storage.queries.places import first_possible as first_possible  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - re-exported for Queries
+from shoal.storage.queries.retention import has_expired as has_expired  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.retention import misdated_streams as misdated_streams  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.retention import near_limits as near_limits  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.retention import written_after as written_after  # noqa: PLC0414 - a part of Queries
 from shoal.storage.series.latest import latest as latest  # noqa: PLC0414 - re-exported for Queries
 from shoal.storage.series.latest import stream_ids as stream_ids  # noqa: PLC0414 - a part of Queries
 from shoal.storage.series.roll_ups import roll_up_page as roll_up_page  # noqa: PLC0414 - a part of Queries
@@ -483,18 +487,19 @@ def streams(
     after: str | None,
     count: int,
     system: bool,  # noqa: FBT001 - the reader thread passes arguments by position
+    also: str | None = None,
 ) -> list[StreamInfo]:
-    """Readable streams sorted by id."""
+    """Readable streams sorted by id. They match both `pattern` and `also`."""
     sql = "SELECT name, version FROM stream WHERE version >= visible_from AND tombstoned = 0"
     # SQLite cannot use the index for a GLOB pattern that is a parameter, so give it an explicit range. The range ends
     # at `start` plus the byte FF, which never occurs in UTF-8.
     # Without a prefix, a pattern that begins with a wildcard leaves no range, and may scan every stream.
-    start = max(prefix, re.split(r"[*?]", pattern or "")[0], key=len)
+    patterns = [each for each in (pattern, also) if each is not None]
+    start = max([prefix, *map(literal_start, patterns)], key=len)
     sql += " AND name >= max(?1, ?2) AND name < ?1 || x'ff' AND name <> ?2 AND name GLOB ?3"
     arguments = [start, after or "", glob_literal(prefix) + "*"]
-    if pattern is not None:
-        sql += " AND name GLOB ?"
-        arguments.append(glob(pattern))
+    sql += " AND name GLOB ?" * len(patterns)
+    arguments += map(glob, patterns)
     if not system and not prefix.startswith("$"):
         sql += " AND substr(name, 1, 1) <> '$'"
     rows = connection.execute(f"{sql} ORDER BY name LIMIT ?", (*arguments, count))

@@ -24,7 +24,7 @@ from shoal.raft.log import Configuration
 from shoal.raft.messages import Entry
 from shoal.raft.state import Own
 from shoal.store.common.causation_walk import Lookups
-from shoal.types import Direction, EventFilter, Query, Snapshot, StreamInfo
+from shoal.types import Direction, EventFilter, Query, RetentionPolicy, Snapshot, StreamInfo
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -332,6 +332,16 @@ class Surplus(NamedTuple):
     bytes: int
 
 
+class NearLimit(NamedTuple):
+    """A stream with the versions `first` to `last` that may exceed a limit of a retention policy."""
+
+    stream_id: str
+    first: int
+    last: int
+    may_be_large: bool
+    may_be_old: bool
+
+
 class Queries(Protocol):
     """Queries on a store's database, through the given connection. `shoal.model.rows` describes the rows."""
 
@@ -386,6 +396,32 @@ class Queries(Protocol):
         `before_us` and `before_version` select the events before that time or version. `max_count` and `max_bytes`
         limit how much of the stream is kept.
         """
+
+    def near_limits(
+        self,
+        connection: Any,
+        policy: RetentionPolicy,
+        horizon_us: int | None,
+        names: Sequence[str] | None,
+        after: str,
+    ) -> tuple[list[NearLimit], str | None]:
+        """Return the next streams that may have too many events or bytes, or a first event before `horizon_us`.
+
+        Only the sorted `names` are searched, if they are given. Also returns the id to continue after, or None.
+        """
+
+    def has_expired(
+        self, connection: Any, stream_id: str, version: int, is_expired: Callable[[int, int], bool]
+    ) -> bool:
+        """Return whether an event is lost, or `is_expired` holds for its time and the time of its arrival."""
+
+    def written_after(self, connection: Any, position: int) -> list[str]:
+        """Return the streams that have an event after `position`."""
+
+    def misdated_streams(
+        self, connection: Any, pattern: str, before_us: int, after: int
+    ) -> tuple[list[StreamInfo], int | None]:
+        """Return streams in which an event before `before_us` follows a newer one, and where to continue."""
 
     def roll_up_page(
         self, connection: Any, stream_id: str, since_us: int | None, until_us: int | None, max_bytes: int
@@ -463,6 +499,7 @@ class Queries(Protocol):
         after: str | None,
         count: int,
         system: bool,  # noqa: FBT001 - the reader queue passes arguments by position
+        also: str | None = None,
     ) -> list[StreamInfo]:
         """Return up to `count` readable streams, sorted by id."""
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -82,6 +82,14 @@ async def backlogs(
             held = max(begin, old.end)
         found.append(Backlog(each.name, begin, held))
     return found
+
+
+def may_hold(context: StoreContext) -> Callable[[str], bool]:
+    """Return a test of whether any subscription may have a backlog in a stream, which reads nothing."""
+    position = context.memory.state.position
+    behind = (each for each in context.memory.subscriptions.values() if each.checkpoint < position)
+    selectors = [compile_selector(each.definition) for each in behind]
+    return lambda stream_id: any(selects_stream(each, stream_id) for each in selectors)
 
 
 def output_subscriptions(context: StoreContext) -> list[str]:

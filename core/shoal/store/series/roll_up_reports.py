@@ -71,6 +71,10 @@ class RollUpReports:
         if (known := self._known(stream_id, head)) is not None:
             yield known.note
 
+    def stream_ids(self) -> set[str]:
+        """Return the streams that may have `notes`."""
+        return {*self._blocked, *self._recorded}
+
     def _known(self, stream_id: str, head: Head) -> _Recorded | None:
         known = self._recorded.get(stream_id)
         return known if known is not None and known.recreated_from == head.recreated_from else None

@@ -7,6 +7,7 @@ would be trimmed.
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Callable, Iterable, Mapping
 from operator import itemgetter
 from typing import Protocol
@@ -37,6 +38,7 @@ from shoal.store.state.tail import MemoryTail
 from shoal.types import EventFilter, Query
 
 HEADS_CACHED = 10_000
+DELETES_REMEMBERED = 1_000
 _NEVER = 2**63 - 1
 _id_of, _data_of, _metadata_of = itemgetter(EVENT_ID), itemgetter(DATA), itemgetter(METADATA)
 
@@ -87,6 +89,8 @@ class StoreMemory:
         self._hidden: dict[str, int] = {}
         self.deletes = 0
         """The number of deletes applied since the node started. Removing a stream's oldest events also counts."""
+        self.last_deleted: deque[str] = deque(maxlen=DELETES_REMEMBERED)
+        """The stream of each of the latest `deletes`."""
         self._cuts: list[tuple[int, Removed]] = []
         self.removed = NOTHING_REMOVED
         """The types and tags of events whose removal is not yet committed to SQLite. Append conditions need them."""
@@ -130,6 +134,7 @@ class StoreMemory:
             self._append(change)
         elif isinstance(change, StreamDeleted | StreamCut):
             self.deletes += 1
+            self.last_deleted.append(change.stream_id)
             if isinstance(change, StreamCut):
                 self._cuts.append((index, change.removed))
                 self.removed = merge_removed((self.removed, change.removed))

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 from shoal.errors import InvalidRequest
@@ -58,7 +58,13 @@ def check_roll_up_removal(before: Moment | None, **others: object) -> int:
 
 
 def first_recent(rows: Iterable[Row], before_us: int, clock: ClockState) -> int | None:
-    """Return the version of the first event that happened at or after `before_us`, or None.
+    """Return the version of the first event that happened at or after `before_us`, or None."""
+    is_expired = expiry_test(before_us, clock)
+    return next((row[VERSION] for row in rows if not is_expired(happened(row), row[CLOCK_US])), None)
+
+
+def expiry_test(before_us: int, clock: ClockState) -> Callable[[int, int], bool]:
+    """Return a test of whether an event happened before `before_us`. It takes its time and that of its arrival.
 
     A client may date an event later than its arrival at the node. If the node's clock is trusted, such an event counts
     as having happened when it arrived.
@@ -71,9 +77,7 @@ def first_recent(rows: Iterable[Row], before_us: int, clock: ClockState) -> int 
     # unless it is far in the future.
     else:
         trust = None if quality == "unknown" else max(now_us, before_us) + MAX_CLOCK_LAG_US, MAX_VERSION
-    return next(
-        (row[VERSION] for row in rows if capped_us(happened(row), row[CLOCK_US], *trust) >= before_us), None
-    )
+    return lambda time_us, arrived_us: capped_us(time_us, arrived_us, *trust) < before_us
 
 
 def end_of_removal(

@@ -126,7 +126,7 @@ class _StoreQuestions:
         return {"streams": None if page.get("next") else len(page["streams"]), "events": None}
 
     async def _retention(self, listed: Answer) -> Answer:
-        """Return the plans of the policies. `complete` is false if some took too long."""
+        """Return each policy's findings, or an earlier release's plan. `complete` is false if some took too long."""
         if isinstance(listed, ShoalError):
             return listed
         waiting = sorted(each["name"] for each in listed["policies"])
@@ -135,7 +135,9 @@ class _StoreQuestions:
         async def ask_next() -> None:
             while waiting:
                 name = waiting.pop(0)
-                plans[name] = await self._get(f"retention/{quote(name, safe='')}", "events")
+                path = f"retention/{quote(name, safe='')}"
+                answer = await self._get(f"{path}/findings", "findings")
+                plans[name] = await self._get(path, "events") if lacks_route(answer) else answer
 
         try:
             async with asyncio.timeout(_PLANS_S):

@@ -65,6 +65,12 @@ class ExplainedPlan(RetentionPlan, frozen=True, kw_only=True):
     findings: list[Finding]
 
 
+class FindingList(msgspec.Struct, frozen=True):
+    """What holds up a retention policy, and what its roll-ups leave out."""
+
+    findings: list[Finding]
+
+
 _ONE: Final = "/retention/{name}"
 _PLAN: Final = Response("The policy, and what it would remove now", RetentionPlan)
 
@@ -117,8 +123,22 @@ async def preview(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with a policy, including what the policy would remove now."""
-    plan, findings = await call.store.retention.explain(call.ids["name"])
-    return call.respond_with_data(ExplainedPlan(**msgspec.structs.asdict(plan), findings=findings))
+    plan, found = await call.store.retention.explain(call.ids["name"])
+    return call.respond_with_data(ExplainedPlan(**msgspec.structs.asdict(plan), findings=found))
+
+
+@ROUTES.add(
+    "GET",
+    f"{_ONE}/findings",
+    "admin",
+    "See what holds up a retention policy",
+    Response("The findings", FindingList),
+    problems=(NotFound,),
+    by_leader=True,
+)
+async def findings(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Respond with only the `findings` of a policy, which is quicker. Those of roll-ups may be an hour old."""
+    return call.respond_with_data(FindingList(await call.store.retention.examine(call.ids["name"])))
 
 
 @ROUTES.add("GET", "/retention", "admin", "List retention policies", Response("The policies", PolicyList))
