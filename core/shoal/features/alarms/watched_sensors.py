@@ -176,7 +176,6 @@ class WatchedSensors:
             for sensor in due.values():
                 sensor.due_ms = now_ms
             raise
-        self._wordings.clear()
 
     async def _loss(self, name: str, sensor: _Sensor, streams: dict[str, ShownStream]) -> Loss | None:
         is_chosen = name == self._condition.stream
@@ -184,7 +183,10 @@ class WatchedSensors:
             return await self._without_events(name, sensor)
         types = self._condition.types
         fields = (f for f in stream.fields if f.field in self._names and (not types or f.type in types))
-        sensor.field = max(fields, key=lambda each: each.epoch_us, default=None)
+        known, read = sensor.field, max(fields, key=lambda each: each.epoch_us, default=None)
+        if (known and (known.label, known.unit)) != (read and (read.label, read.unit)):
+            self._wordings.clear()
+        sensor.field = read
         if stream.hidden and not is_chosen:
             return None
         lost = f"has lost {short(name)}" + ("" if stream.title == name else f" ({short(stream.title)})")

@@ -26,7 +26,7 @@ from shoal.model.machine.commands import (
 )
 from shoal.model.time.event_time import EventTime
 from shoal.raft.messages import Entry
-from shoal.store.common.loop import Loop
+from shoal.store.common.loop import Loop, Timer
 from shoal.store.common.ports import Applier, Consensus, Fetcher, Proposed, ReadSet, Superseded
 from shoal.store.pipeline.command_queue import SWEEP_MS, CommandQueue, unknown_outcome
 from shoal.store.pipeline.condition_search import Conditions, look_up
@@ -38,7 +38,7 @@ from shoal.store.pipeline.proposal import InFlight, make_proposal, needs_space, 
 BACKLOG_HIGH = 4_000
 LANE_LIMIT = 1_000_000
 COMMITTED_BYTES = 16 * 1024 * 1024
-LATE_FLUSH_MS = 100
+LATE_FLUSH_MS = 1_000
 """How long a node batches applied entries before it passes them to the writer thread.
 
 Until then, reads are served from memory.
@@ -109,7 +109,8 @@ class Sequencer:
         self.loop: Loop = loop or asyncio.get_running_loop()
         self.decider = Decider(applier)
         """The in-memory state machine: the state of each store, plus the last applied index and term."""
-        self._turn_scheduled = self._sweeping = self._flush_scheduled = False
+        self._turn_scheduled = self._flush_scheduled = False
+        self._sweep_timer: Timer | None = None
         self.committed_entries = Committed()
         self._in_flight: InFlight | None = None
         self._closing = self._broken = False
@@ -169,8 +170,7 @@ class Sequencer:
         self._queue.put(
             Pending(command, size, self._clock.monotonic_ms() + timeout_ms, future, lane), lane_limit
         )
-        if not self._sweeping:
-            self._keep_sweeping()
+        self._keep_sweeping()
         return future
 
     def _require_space(self, command: Command) -> None:
@@ -203,9 +203,8 @@ class Sequencer:
         self._wake()
 
     def _keep_sweeping(self) -> None:
-        if not self._sweeping:
-            self._sweeping = True
-            self.loop.call_later(SWEEP_MS / 1_000, self._sweep)
+        if self._sweep_timer is None:
+            self._sweep_timer = self.loop.call_later(SWEEP_MS / 1_000, self._sweep)
 
     def expire(self, now: float) -> None:
         """Fail the commands whose deadline has passed. A command that was already proposed may still be applied."""
@@ -217,9 +216,9 @@ class Sequencer:
     def _sweep(self) -> None:
         self.expire(now := self._clock.monotonic_ms())
         self._queue.retry(now)
-        self._sweeping = self._busy
-        if self._sweeping:
-            self.loop.call_later(SWEEP_MS / 1_000, self._sweep)
+        self._sweep_timer = None
+        if self._busy:
+            self._keep_sweeping()
         else:
             self._idle.set()
 
@@ -245,6 +244,9 @@ class Sequencer:
             self._propose(batch, use_reserve=False)
         elif not self._busy:
             self._idle.set()
+            if self._sweep_timer is not None:  # It would wake an idle node once more after each command.
+                self._sweep_timer.cancel()
+                self._sweep_timer = None
         if self.decider.has_full_batch:
             self.decider.flush()
         elif not batch and not self._flush_scheduled:
