@@ -62,7 +62,7 @@ async def test_a_scenario_measures_all_its_rows(name: str, bench: Bench) -> None
 
 @pytest.mark.parametrize(
     ("name", "finder"),
-    [("mqtt-in", "_mosquitto"), ("mqtt-gather", "_mosquitto"), ("output-postgresql", "_initdb")],
+    [("mqtt-in", "mosquitto"), ("mqtt-gather", "mosquitto"), ("output-postgresql", "_initdb")],
 )
 async def test_a_row_without_its_server_says_what_to_install(
     name: str, finder: str, bench: Bench, monkeypatch: pytest.MonkeyPatch

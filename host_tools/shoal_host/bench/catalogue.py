@@ -25,6 +25,7 @@ from shoal_host.bench.scenarios import (
     reads,
     release,
     removal,
+    retention,
     roll_ups,
     series,
     subscriptions,
@@ -83,6 +84,8 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
             "interleaved", "50 interleaved streams: verification, new nodes, a pattern", interleaved.rows
         ),
         Scenario("first-view", "the first latest values and charts of 50 streams", first_view.rows),
+        Scenario("retention", "CPU time of a retention policy over many streams", retention.rows),
+        Scenario("mqtt-cpu", "CPU time per MQTT reading, with alarms and retention", retention.mqtt_rows),
         Scenario("idle", "wake-ups of an idle node", idle.wake_ups),
         Scenario("roll-up-size", "bytes at rest for one rolled-up hour", roll_ups.size),
         Scenario("roll-up-series", "a series of ten years of roll-ups, and of one", roll_ups.years),

@@ -34,7 +34,7 @@ _SINCE_US: Final = 1_800_000_000_000_000
 _READINGS_PER_S: Final = 5
 _SENSORS: Final = 50
 _BLOCK_BYTES: Final = 512
-_NO_MOSQUITTO: Final = "mosquitto is not installed (Debian: apt install mosquitto)"
+NO_MOSQUITTO: Final = "mosquitto is not installed (Debian: apt install mosquitto)"
 _AS_NOBODY: Final = (
     "/usr/bin/setpriv",
     "--reuid=65534",
@@ -55,8 +55,8 @@ async def line_protocol(bench: Bench) -> list[Row]:
 async def mqtt_in(bench: Bench) -> list[Row]:
     """Measure how fast an MQTT input connector stores messages that are already queued at the broker."""
     name, what = "mqtt-in", "MQTT in, QoS 1, durable"
-    if _mosquitto() is None:
-        return [Row(name, what, problem=_NO_MOSQUITTO)]
+    if mosquitto() is None:
+        return [Row(name, what, problem=NO_MOSQUITTO)]
     return await _compare(bench, name, what, receive, "paho, which only acknowledges", _MOST_MESSAGES)
 
 
@@ -66,8 +66,8 @@ async def mqtt_gathered(bench: Bench) -> list[Row]:
         "mqtt-gather",
         "bytes to disk per retained MQTT reading, 5 a second from 50 sensors, --gather 1s",
     )
-    if _mosquitto() is None:
-        return [Row(name, what, problem=_NO_MOSQUITTO)]
+    if mosquitto() is None:
+        return [Row(name, what, problem=NO_MOSQUITTO)]
     readings = bench.sizes.gathered_readings
     # The first node gets no further readings, and so shows what starting and stopping cost.
     fixed, *totals = await asyncio.gather(
@@ -269,16 +269,17 @@ async def send_rows(directory: str, events: int) -> Seconds:
     return ours, theirs
 
 
-def _mosquitto() -> str | None:
+def mosquitto() -> str | None:
+    """Return the path of Mosquitto, or None if it is not installed."""
     return shutil.which("mosquitto") or shutil.which("mosquitto", path="/usr/sbin")
 
 
 @asynccontextmanager
-async def _broker(directory: str) -> AsyncIterator[int]:
+async def broker(directory: str) -> AsyncIterator[int]:
     """Run Mosquitto, and yield its port."""
     port, config = free_port(), Path(directory, "mosquitto.conf")
     config.write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\nmax_queued_messages 0\nuser root\n")
-    async with program([str(_mosquitto()), "-c", str(config)], port, config.with_suffix(".log")):
+    async with program([str(mosquitto()), "-c", str(config)], port, config.with_suffix(".log")):
         yield port
 
 
@@ -302,7 +303,7 @@ async def bytes_for_readings(directory: str, readings: int, gather_ms: int) -> i
         payload = msgspec.json.encode(reading | {"carbon_dioxide": 400 + n % 79})
         sensors.publish(f"sensors/{n % _SENSORS}", payload, qos=1, retain=True)
 
-    async with _broker(directory) as port:
+    async with broker(directory) as port:
         sensors.connect("127.0.0.1", port)
         sensors.loop_start()
         try:
@@ -339,7 +340,7 @@ async def receive(directory: str, events: int) -> Seconds:
     logging.getLogger(paho.__name__).addFilter(
         lambda record: "MQTT_CS_DISCONNECTED" not in record.getMessage()
     )
-    async with _broker(directory) as port, _node(directory, "node") as node:
+    async with broker(directory) as port, _node(directory, "node") as node:
         publish.single("sensors/ready", "1", qos=1, retain=True, hostname="127.0.0.1", port=port)
         await node.define("inputs", url=f"mqtt://127.0.0.1:{port}", topics=["sensors/+"])
         await _seconds_until(lambda: node.has(1))

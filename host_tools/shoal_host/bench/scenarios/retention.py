@@ -1,0 +1,145 @@
+"""Measures the CPU time that retention policies and alarms cost a node while there is nothing to remove."""
+
+from __future__ import annotations
+
+import asyncio
+import sys
+import time
+from asyncio.subprocess import PIPE
+from pathlib import Path
+from typing import Final
+
+import aiohttp
+
+import shoal
+from shoal_host.bench.harness.bench import Bench
+from shoal_host.bench.harness.processes import Node, shoald
+from shoal_host.bench.harness.rows import Row, compared
+from shoal_host.bench.scenarios import connectors
+from shoal_host.local.children import poll, spawn
+
+_SENSORS: Final = 50
+_MONTH_MS: Final = 30 * 86_400_000
+_ROUNDS: Final = 20
+_READINGS_PER_S: Final = 5
+
+
+async def rows(bench: Bench) -> list[Row]:
+    """Measure `shoal status`, setting a policy and its later rounds, with many streams and with few."""
+    streams = bench.sizes.catch_up_events // 2
+    many, few = [await bench.run_job(dict[str, float], costs_ms, each) for each in (streams, _SENSORS)]
+    policy, without = f"a policy over {streams:,} streams", "status without one"
+    return [
+        compared(f"retention-{name}", f"CPU time of {what}", "ms", [pair], against)
+        for name, what, pair, against in (
+            ("status", f"status with {policy}", (many["status"], many["without"]), without),
+            ("status-few", f"the same with {_SENSORS} streams", (few["status"], few["without"]), without),
+            ("set", f"setting {policy}", (many["set"], few["set"]), f"{_SENSORS} streams"),
+            ("round", "a later round of that policy", (many["round"], few["round"]), f"{_SENSORS} streams"),
+        )
+    ]
+
+
+def _cpu_ms(node: Node) -> float:
+    """Return the CPU time of the node's threads, which proc(5) has in nanoseconds only there."""
+    threads = Path(f"/proc/{node.pid}/task").glob("*/schedstat")
+    return sum(int(each.read_bytes().split()[0]) for each in threads) / 1e6
+
+
+async def _status_ms(node: Node) -> float:
+    before = _cpu_ms(node)
+    command = ("-m", "shoal_host.cli", "status", "--json", "--url", node.url)
+    out, err = await (await spawn(sys.executable, *command, stdout=PIPE)).communicate()
+    if not out:
+        raise RuntimeError(f"shoal status has failed: {err.decode()}")
+    return _cpu_ms(node) - before
+
+
+async def costs_ms(directory: str, streams: int) -> dict[str, float]:
+    """Return the CPU time of each operation on a store with this many streams. Runs in a child process."""
+    data_dir, found = Path(directory, "data"), {}
+    readings = [shoal.NewEvent("taken", {"celsius": each}) for each in range(2)]
+    async with shoal.open(data_dir=data_dir) as local:
+        for first in range(0, streams, 200):
+            names = (f"room-{each}" for each in range(first, min(streams, first + 200)))
+            await asyncio.gather(*(local.streams.append(name, shoal.NO_STREAM, readings) for name in names))
+    async with shoald(data_dir) as node, shoal.connect(node.url) as store:
+        found["without"] = min([await _status_ms(node) for _ in range(2)])
+        before = _cpu_ms(node)
+        await store.retention.set("room-*", max_age_ms=_MONTH_MS, max_count=1_000, roll_up_ms=3_600_000)
+        found["set"] = _cpu_ms(node) - before
+        found["status"] = min([await _status_ms(node) for _ in range(2)])
+    async with shoal.open(data_dir=data_dir) as local:
+        local.retention.stop_timer()
+        await local.retention.enforce()
+        spent_s = 0.0
+        for number in range(_ROUNDS):
+            await local.streams.append(f"room-{number}", shoal.ANY_VERSION, readings)
+            began_s = time.process_time()
+            await local.retention.enforce()
+            spent_s += time.process_time() - began_s
+    return found | {"round": spent_s * 1_000 / _ROUNDS}
+
+
+async def mqtt_rows(bench: Bench) -> list[Row]:
+    """Compare a node that has two alarms and a policy with one that only stores the same readings."""
+    name, what = "mqtt-cpu", "CPU time per MQTT reading, 5 a second, with discovery, two alarms and retention"
+    if connectors.mosquitto() is None:
+        return [Row(name, what, problem=connectors.NO_MOSQUITTO)]
+    pair = await bench.run_job(list[float], reading_ms, bench.sizes.gathered_readings // 2)
+    return [compared(name, what, "ms", [pair], "the input alone")]
+
+
+async def reading_ms(directory: str, readings: int) -> list[float]:
+    """Return the CPU time per reading of both nodes. Runs in a child process."""
+    from paho.mqtt import publish
+
+    async with (
+        connectors.broker(directory) as port,
+        shoald(Path(directory, "full")) as full,
+        shoald(Path(directory, "bare")) as bare,
+        aiohttp.ClientSession(raise_for_status=True) as session,
+    ):
+
+        def send(topic: str, payload: str, *, retain: bool = False) -> None:
+            publish.single(f"zigbee2mqtt/{topic}", payload, retain=retain, hostname="127.0.0.1", port=port)
+
+        async def have(count: int) -> bool:
+            pages = [
+                await (await session.get(f"{each.url}/v1/streams?prefix=home/")).json()
+                for each in (full, bare)
+            ]
+            return all(sum(each["version"] + 1 for each in page["streams"]) >= count for page in pages)
+
+        exposes = '{"exposes":[{"type":"numeric","name":"temperature","property":"temperature","access":1}]}'
+        devices = (
+            f'{{"friendly_name":"room-{n}","type":"EndDevice","definition":{exposes}}}'
+            for n in range(_SENSORS)
+        )
+        send("bridge/devices", f"[{','.join(devices)}]", retain=True)
+        for number in range(_SENSORS):
+            send(f"room-{number}", '{"temperature":19}', retain=True)
+        source = {"url": f"mqtt://127.0.0.1:{port}", "discover": True}
+        hot = {"kind": "value", "stream": "home/*", "field": "temperature", "above": 30}
+        for node, path, body in (
+            (bare, "inputs/home", source),
+            (full, "inputs/home", source),
+            (full, "alarms/hot", {"condition": hot}),
+            (
+                full,
+                "alarms/quiet",
+                {"condition": {"kind": "silent", "stream": "home/*"}, "for_ms": 7_200_000},
+            ),
+            (full, "retention/home", {"pattern": "home/*", "max_age_ms": _MONTH_MS}),
+        ):
+            await (await session.put(f"{node.url}/v1/{path}", json=body)).read()
+        async with asyncio.timeout(60):
+            await poll(lambda: have(_SENSORS), 0.2)
+        before = _cpu_ms(full), _cpu_ms(bare)
+        for number in range(readings):
+            send(f"room-{number % _SENSORS}", f'{{"temperature":{20 + number % 37 / 10}}}')
+            await asyncio.sleep(1 / _READINGS_PER_S)
+        spent = [(_cpu_ms(full) - before[0]) / readings, (_cpu_ms(bare) - before[1]) / readings]
+        async with asyncio.timeout(60):
+            await poll(lambda: have(_SENSORS + readings), 0.2)
+        return spent
