@@ -131,3 +131,25 @@ def test_damage_at_the_start_of_the_file_costs_no_readable_event() -> None:
         file.write(bytes(128 * 1024))
         readable = set(re.findall(rb'\{"n":\d+,', file.read()))
     assert sum(salvaged("salvage", "--data-dir", "data", "--to", "salvaged")) >= len(readable) > 500
+
+
+@pytest.mark.parametrize("lost", ["full", "round"])
+def test_rounds_are_salvaged_without_the_file_that_has_the_creation_of_their_store(
+    tmp_path: Path, lost: str
+) -> None:
+    (disk := tmp_path / "usb").mkdir()
+
+    async def record() -> None:
+        async with opened(small(tmp_path / "card")) as node:
+            if lost == "round":
+                await one_round(node, disk)
+            await node.create_store("barn")
+            for _ in range(3):
+                await node.store("barn").streams.append("a", ANY_VERSION, events(10))
+                await one_round(node, disk)
+
+    asyncio.run(record())
+    next(each for each in lines_in(disk)[0].points() if each.kind == lost).path.unlink()
+    result = run("salvage", "--data-dir", "empty", "--to", "salvaged", "--backup", str(disk), "--json")
+    assert result.exit_code == 7
+    assert {each["name"]: each["events"] for each in json.loads(result.stdout)["stores"]}["barn"] == 20

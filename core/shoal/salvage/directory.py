@@ -188,6 +188,8 @@ class DamagedDirectory:
             {0: self.configuration.feature_level} if self.is_replaced else dict(self._levels_in_headers())
         )
         self.shared_tokens, self.vanished = decode_shared((self.catalog or {}).get(TOKENS)), []
+        dropped = set()
+        lost = next((max(gap.start, after + 1) for gap in self.journal.missing if gap.stop > after + 1), None)
         for record in self.journal.entries():
             while later and later[0][1] <= record.index:
                 created.update([later.pop(0)])
@@ -200,6 +202,9 @@ class DamagedDirectory:
                     created.setdefault(command.store, record.index)
                 elif isinstance(command, DropStore) and record.index > after:
                     created.pop(command.store, None)
+                    dropped.add(command.store)
+                elif lost and record.index > lost and command.store not in dropped:
+                    created.setdefault(command.store, lost)  # it was created in the entries that are lost
         created.update(later)
         if (
             self.journal.first_index > after + 1

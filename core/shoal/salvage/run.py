@@ -14,7 +14,7 @@ from shoal.base.portable.files import open_file
 from shoal.base.portable.locks import lock
 from shoal.config import Config
 from shoal.errors import ConfigError, DataDirLocked, DiskFull, StorageError
-from shoal.model.machine.feature_levels import FIRST_LEVEL, PLACEHOLDERS, ROLL_UPS
+from shoal.model.machine.feature_levels import FIRST_LEVEL, LATEST_LEVEL, PLACEHOLDERS, ROLL_UPS
 from shoal.model.machine.shared_tokens import encode_shared
 from shoal.node.replacement import require_replaceable
 from shoal.node.restore import begin_restoring, claiming, make_journal
@@ -143,10 +143,13 @@ def _survey(
     history = None if identity is None else history_id(directory.configuration, identity.cluster_id, 0)
     given, rounds, notes = open_backups(paths, history, progress)
     if not stores and (identity is None or not directory.knows_stores):
-        if not given:
+        if given:
+            newest = stand_in(given)
+            directory.replace_by_backup(newest.index, newest.level, dict([*newest.stores]))
+        elif history := next((name for name, files in rounds.items() if files), None):
+            directory.replace_by_backup(0, LATEST_LEVEL, {})
+        else:
             raise StorageError(f"no store can be read in {directory.path}: pass a full backup with --backup")
-        newest = stand_in(given)
-        directory.replace_by_backup(newest.index, newest.level, dict([*newest.stores]))
     elif history is None:
         recognise(given, stores)
     own = [each for each in given if each.same_history]
@@ -224,7 +227,7 @@ def _fill(
         "configuration": msgspec.msgpack.encode(configuration),
         "configuration_index": index,
     }
-    if directory.is_replaced:
+    if directory.is_replaced and backups:
         meta[RESTORED_FROM] = stand_in(backups).history
     if report.tokens == "kept" and directory.shared_tokens.index:
         meta[TOKENS] = encode_shared(directory.shared_tokens)
