@@ -119,6 +119,7 @@ def test_an_interrupted_mending_is_repeated(killed, monkeypatch):
 TAKINGS = {
     "all": lambda live, _: shutil.rmtree(live),
     "database": lambda live, _: next(live.glob("db/g1/main-*.db")).unlink(),
+    "write-ahead log": lambda live, _: next(live.glob("db/g1/main-*.db-wal")).unlink(),
     "exchanged": lambda live, old: (live.rename(live.with_name("aside")), old.rename(live)),
     "overwritten": lambda live, old: shutil.copytree(old / "journal", live / "journal", dirs_exist_ok=True),
 }

@@ -45,11 +45,11 @@ class InPlace:
         stores = tuple(self._engine.stores.values())  # a copy, since the writer's thread may add a store
         for database in (self._engine.catalog, *(store.db for store in stores)):
             if database.is_displaced():
-                raise _gone(database.path)
+                raise _gone(f"{database.path} or its write-ahead log")
         self._checked_ms, self._written = now_ms, (offset, beginning)
 
 
-def _gone(path: Path) -> StorageError:
+def _gone(path: Path | str) -> StorageError:
     return StorageError(
         f"{path} was deleted, moved or replaced while the node ran, so the node accepts nothing more. Put the whole "
         "data directory back or restore a backup, and then start the node again"

@@ -88,7 +88,7 @@ class Database:
         try:
             migrate(self.connection, migrations, path.name, schema)
             self._load_meta()
-            self._inode = None if vfs == "memdb" else inode_of(path)
+            self._inodes = None if vfs == "memdb" else self._find_inodes()
             self.can_shrink = self.connection.pragma("auto_vacuum") != 0
             """Whether free pages can be returned to the file system.
 
@@ -223,9 +223,12 @@ class Database:
         return wal_bytes(self.path)
 
     def is_displaced(self) -> bool:
-        """Return whether the open file has lost its name. Safe to call from any thread."""
-        found = inode_of(self.path)  # first, because the node closes a file before it removes it
-        return self._inode not in {None, found}
+        """Return whether the open file or its WAL has lost its name. Safe to call from any thread."""
+        found = self._find_inodes()  # first, because the node closes a file before it removes it
+        return self._inodes not in {None, found}
+
+    def _find_inodes(self) -> tuple[object, object]:
+        return inode_of(self.path), inode_of(self.path.with_name(self.path.name + "-wal"))
 
     def close_replaced(self) -> None:
         """Close the connection without a WAL checkpoint, because the database file has been replaced."""
@@ -236,7 +239,7 @@ class Database:
         """Roll back any open transaction and close the file."""
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
-        self._open, self._inode = False, None
+        self._open, self._inodes = False, None
         self.connection.close()
 
 
