@@ -45,19 +45,24 @@ class Appends:
         self, write: Write, reuse_ids: int | None, *, skip_known: bool
     ) -> Stored | wire.AppendedResponse:
         """Send an append with retries, and return its result. Raises the errors of `HttpTransport.call`."""
-        transport, began_ms = self._transport, self._now_ms()
+        transport = self._transport
+        began_ms = now_ms = self._now_ms()
         transport.require_home()
-        await (self._wait_for_slot() if self._slots.locked() else self._slots.acquire())
+        if self._slots.locked():
+            await self._wait_for_slot()
+            now_ms = self._now_ms()
+        else:
+            await self._slots.acquire()
         try:
             encoded = wire.framed_append(write, reuse_ids, skip_known=skip_known)
             if encoded is None or len(encoded) > APPEND_BYTES:
                 return await self._resume(_request(write, reuse_ids, skip_known=skip_known), began_ms, None)
-            if not (channel := self._channel()).accepts:
+            if not (channel := self._channel(now_ms)).accepts:
                 return await self._resume(
                     _request(write, reuse_ids, skip_known=skip_known), began_ms, channel.node
                 )
-            left_ms = began_ms + transport.options.timeout_ms - self._now_ms()
-            progress = await channel.send(encoded, min(transport.options.attempt_ms, left_ms))
+            left_ms = began_ms + transport.options.timeout_ms - now_ms
+            progress = await channel.send(encoded, now_ms, min(transport.options.attempt_ms, left_ms))
             transport.history = transport.history or channel.history
             if isinstance(progress, Stored):
                 return progress
@@ -86,17 +91,18 @@ class Appends:
                 f"this append waited {timeout_ms} ms for earlier ones and was not sent; start fewer appends at once"
             ) from error
 
-    def _channel(self) -> Channel:
+    def _channel(self, now_ms: int) -> Channel:
         """Pick the node for the next append, and return its channel."""
         if self._latest is not None and self._latest.gathering is not None:
             return self._latest  # appends that begin together stay in order, even if no leader is known
-        transport, now_ms = self._transport, self._now_ms()
+        transport = self._transport
         transport.members.refresh_if_due()
         node = transport.nodes.pick(now_ms, leader_first=True)
         channel = self._channels.get(node.url)
         if channel is None or channel.node is not node or _is_spent(channel, now_ms):
             if channel is not None:
                 channel.close()
+            self._channels = {url: each for url, each in self._channels.items() if not _is_over(each, now_ms)}
             channel = self._channels[node.url] = transport.open_channel(
                 node, on_trial=bool(channel and channel.refused)
             )
@@ -142,6 +148,9 @@ def _request(write: Write, reuse_ids: int | None, *, skip_known: bool) -> Reques
 
 def _is_spent(channel: Channel, now_ms: int) -> bool:
     """Whether a new channel must take the place of this one."""
-    if channel.task.done():
-        return not channel.refused or now_ms >= channel.used_ms + REFUSED_MS
-    return now_ms >= channel.used_ms + IDLE_MS and channel.is_idle
+    return _is_over(channel, now_ms) or (now_ms >= channel.used_ms + IDLE_MS and channel.is_idle)
+
+
+def _is_over(channel: Channel, now_ms: int) -> bool:
+    """Whether the connection has ended, and no longer stands for a recent refusal."""
+    return channel.task.done() and (not channel.refused or now_ms >= channel.used_ms + REFUSED_MS)

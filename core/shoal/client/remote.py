@@ -86,7 +86,7 @@ class RemoteStore(AsyncOnly):
     def for_child(self) -> RemoteStore:
         """Return a client with the same settings and its own connections, for use in a forked child."""
         transport = self._transport.for_child()
-        return RemoteStore(self.name, transport, _event_ids(transport.options.clock))
+        return RemoteStore(self.name, transport, EventIds(now_ms=transport.options.clock.epoch_ms))
 
     @property
     def history(self) -> str:
@@ -315,11 +315,7 @@ def connect(
     )
     path = f"/v1/stores/{quote(store, safe='')}"
     transport = HttpTransport([_base(url) for url in urls], path, HttpExchange(token, tls), options)
-    return RemoteStore(store, transport, _event_ids(clock))
-
-
-def _event_ids(clock: Clock) -> EventIds:
-    return EventIds(now_ms=lambda: clock.wall().epoch_us // 1000)
+    return RemoteStore(store, transport, EventIds(now_ms=clock.epoch_ms))
 
 
 def check_store_name(name: object) -> None:
