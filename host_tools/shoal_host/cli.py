@@ -26,10 +26,9 @@ def main() -> None:
     except ModuleNotFoundError as error:
         if error.name not in {"click", "rich", "sqlite_utils"}:
             raise
-        sys.exit(
-            f"shoal: the package {error.name!r} is missing, which means that shoal[host] is not fully installed. "
-            f"Install it: {sys.executable} -m pip install {error.name}"
-        )
+        from shoal.base.extras import install_command
+
+        sys.exit(f"shoal: the package {error.name!r} is missing. Run: {install_command('host')}")
 
 
 def _replace_closed_files() -> None:

@@ -43,3 +43,12 @@ def test_shoal_is_installed_from_a_clone_a_git_url_and_a_wheel(tmp_path: Path, s
     run("env/bin/pip", "install", "--quiet", source.format(ROOT))
     assert run("env/bin/python", "-c", PROGRAM) == "1\n"
     assert run("env/bin/shoal", "--version").startswith("shoal, version")
+
+    # The advice for a missing extra works outside the clone, and leaves shoal as it was installed.
+    (origin,) = tmp_path.glob("env/lib/*/site-packages/shoal-*.dist-info/direct_url.json")
+    before = origin.read_text()
+    needs_extra = ("env/bin/python", "-c", "import shoal.adapters.eventsourcing")
+    refused = subprocess.run(needs_extra, cwd=tmp_path, capture_output=True, text=True, check=False)
+    run("sh", "-c", refused.stderr.rpartition("Run: ")[2])
+    run(*needs_extra)
+    assert origin.read_text() == before

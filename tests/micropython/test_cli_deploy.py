@@ -172,7 +172,7 @@ def test_damaged_files_are_repaired_and_a_foreign_main_is_kept(flash):
 )
 def test_a_missing_extra_is_installed_from_the_clone(monkeypatch, module, arguments):
     monkeypatch.setitem(sys.modules, module, None)
-    assert "'.[mp]'" in mp(*arguments.split(), code=2)
+    assert 'pip install "littlefs-python' in mp(*arguments.split(), code=2)
 
 
 RUN_FROM_IMAGE = """

@@ -70,7 +70,7 @@ def test_each_chip_gets_its_offset_and_is_not_erased_by_default(chip_id, name, o
 
 def test_a_missing_esptool_is_installed_from_the_clone(monkeypatch):
     monkeypatch.setitem(sys.modules, "esptool", None)
-    assert "-e '.[esp]'" in mp("flash", "firmware", "--port", "p", code=2)
+    assert 'pip install "esptool' in mp("flash", "firmware", "--port", "p", code=2)
 
 
 @pytest.mark.soak

@@ -208,4 +208,4 @@ def test_list_shows_what_is_available(monkeypatch):
         assert mp_json("list", *nowhere)["errors"].keys() == {"devices"}
         monkeypatch.setitem(sys.modules, "serial.tools.list_ports", None)
         assert mp_json("list")["devices"] == []
-        assert "'.[mp]'" in mp("list", *nowhere, code=5)
+        assert 'pip install "littlefs-python' in mp("list", *nowhere, code=5)

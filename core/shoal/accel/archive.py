@@ -12,6 +12,7 @@ from types import ModuleType
 from typing import Any, Final, Protocol
 
 from shoal.accel import lz4_frames, native
+from shoal.base.extras import install_command
 
 MAX_BYTES: Final = 1 << 30
 _PIECE_BYTES: Final = 1 << 18
@@ -221,7 +222,7 @@ def _zstd() -> ModuleType:
     zstd = native.optional(native.ZSTD)
     if zstd is None:
         raise MissingLibrary(
-            "Zstandard needs the package backports.zstd, or compression.zstd of Python 3.14: "
-            "run `pip install backports.zstd`, or use LZ4"
+            "Zstandard needs the package backports.zstd, or compression.zstd of Python 3.14. "
+            f"Use LZ4, or run: {install_command('zstd')}"
         )
     return zstd

@@ -2,7 +2,8 @@
 
 from importlib.util import find_spec
 
+from shoal.base.extras import install_command
 from shoal.errors import ConfigError
 
 if find_spec("nats") is None or find_spec("nkeys") is None:
-    raise ConfigError("mode", "JetStream needs the NATS client: run pip install './shoal[jetstream]'")
+    raise ConfigError("mode", f"JetStream needs the NATS client. Run: {install_command('jetstream')}")

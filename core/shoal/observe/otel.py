@@ -1,4 +1,4 @@
-"""Exports telemetry events as OpenTelemetry spans and metrics, by OTLP over HTTP. Needs the extra `shoal[otel]`.
+"""Exports telemetry events as OpenTelemetry spans and metrics, by OTLP over HTTP. Needs the extra `otel`.
 
 The standard `OTEL_*` environment variables configure the export. Durations become spans and histograms; counts and
 sizes become counters. Metrics are labelled only by store, because stream ids would make the cardinality unbounded.
@@ -12,6 +12,7 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any, Final
 
 from shoal import telemetry
+from shoal.base.extras import install_command
 from shoal.errors import ConfigError, NotFound
 from shoal.telemetry import EVENTS, EventName, Values
 
@@ -80,7 +81,7 @@ class Export:
 def attach_opentelemetry(node_id: str) -> Export:
     """Start exporting telemetry to OpenTelemetry.
 
-    Raises ConfigError if `shoal[otel]` is not installed, and AlreadyExists if an export is already running.
+    Raises ConfigError if that extra is not installed, and AlreadyExists if an export is already running.
     """
     try:
         from opentelemetry.exporter.otlp.proto.http.metric_exporter import OTLPMetricExporter
@@ -91,7 +92,7 @@ def attach_opentelemetry(node_id: str) -> Export:
         from opentelemetry.sdk.trace import TracerProvider
         from opentelemetry.sdk.trace.export import BatchSpanProcessor
     except ImportError as error:
-        advice = f"cannot load opentelemetry ({error}): run `pip install 'shoal[otel]'`, or remove it from this setting"
+        advice = f"cannot load opentelemetry ({error}). Remove it from this setting, or run: {install_command('otel')}"
         raise ConfigError("telemetry_handlers", advice) from error
     defaults = Resource.create({"service.name": "shoald", "service.instance.id": node_id})
     resource = defaults.merge(OTELResourceDetector().detect())  # environment variables take precedence

@@ -376,4 +376,4 @@ def test_wrong_settings_are_explained(no_store, settings, message):
 def test_the_error_without_the_library_names_the_extra():
     program = "import sys; sys.modules['eventsourcing'] = None; import shoal.adapters.eventsourcing"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)
-    assert "pip install 'shoal[eventsourcing]'" in result.stderr
+    assert 'pip install "eventsourcing' in result.stderr

@@ -219,7 +219,7 @@ def test_a_missing_package_of_the_host_extra_is_reported_with_the_install_comman
         raise ModuleNotFoundError(f"No module named {package!r}", name=package)
 
     monkeypatch.setattr("shoal_host.group.main", needing)
-    with pytest.raises(SystemExit, match=f"-m pip install {package}$"):
+    with pytest.raises(SystemExit, match=f'-m pip install .*"{package.replace("_", "-")}>='):
         cli.main()
 
 

@@ -5,9 +5,11 @@ It translates the library's recorders into calls of an embedded or remote store,
 
 from importlib.util import find_spec
 
+from shoal.base.extras import install_command
+
 if find_spec("eventsourcing") is None:
     raise ModuleNotFoundError(
-        "shoal.adapters.eventsourcing needs the eventsourcing library: pip install 'shoal[eventsourcing]'",
+        f"shoal.adapters.eventsourcing needs the eventsourcing library. Run: {install_command('eventsourcing')}",
         name="eventsourcing",
     )
 

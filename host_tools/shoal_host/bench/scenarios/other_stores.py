@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Any, Final
 
 import shoal
+from shoal.base.extras import install_command
 from shoal.storage.dependencies import Dependencies
 from shoal.testing.faulty_files import DiskFaults, FaultyFiles
 from shoal_host.bench.harness.bench import Bench
@@ -55,7 +56,7 @@ async def others(bench: Bench) -> list[Row]:
                 rows.append(compared(name, what, "events/s", pairs, against))
             else:
                 rows.append(
-                    Row(name, what, problem=f"{package} is not installed; pip install 'shoal[bench]'")
+                    Row(name, what, problem=f"{package} is not installed; {install_command('bench')}")
                 )
     return rows
 

@@ -11,6 +11,7 @@ from typing import BinaryIO, Final
 
 import click
 
+from shoal.base.extras import install_command
 from shoal.store.transfer.export_file import SUFFIXES, Beginning, Compression, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.types import Event, EventFilter
@@ -120,7 +121,7 @@ def _suffix(file: Path) -> str:
         raise click.UsageError(f"FILE must end with one of {', '.join(_SUFFIXES)}")
     if suffix == ".parquet" and find_spec("pyarrow") is None:
         raise Failure(
-            "Parquet needs the library pyarrow: install shoal with the extra `parquet`, or use .csv", USAGE
+            f"Parquet needs the library pyarrow. Use .csv, or run: {install_command('parquet')}", USAGE
         )
     return suffix
 

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import re
-import shlex
-import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -12,6 +10,7 @@ from typing import Any, Final
 
 import click
 
+from shoal.base.extras import install_command
 from shoal.features.devices.wire import NAME_PATTERN
 from shoal_host.terminal.exits import USAGE, Failure
 
@@ -59,7 +58,6 @@ def explaining_extras() -> Iterator[None]:
         module = (error.name or "").partition(".")[0]
         if module not in _EXTRAS:
             raise
-        install = f"{shlex.quote(sys.executable)} -m pip install -c constraints.txt -e '.[{_EXTRAS[module]}]'"
         raise Failure(
-            f"the module {module} is missing. In your clone of shoal, run: {install}", USAGE
+            f"the module {module} is missing. Run: {install_command(_EXTRAS[module])}", USAGE
         ) from error

@@ -10,6 +10,7 @@ from importlib import import_module
 from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote, urlsplit
 
+from shoal.base.extras import install_command
 from shoal.features.connectors.definitions import server_of
 from shoal.features.connectors.outputs.postgresql_errors import (
     DENIED,
@@ -85,7 +86,8 @@ class Postgresql:
         try:
             await asyncio.to_thread(import_module, "asyncpg")
         except ImportError:
-            raise WrongSetup("this node lacks the library asyncpg: pip install 'shoal[postgresql]'") from None
+            command = await asyncio.to_thread(install_command, "postgresql")
+            raise WrongSetup(f"this node lacks the library asyncpg. On its machine, run: {command}") from None
         tls = await asyncio.to_thread(self._tls_context)
         user, database = quoted(self._server.user), quoted(self._database)
         with _translated_errors(

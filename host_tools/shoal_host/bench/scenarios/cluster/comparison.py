@@ -6,6 +6,7 @@ from collections.abc import Callable
 from contextlib import AsyncExitStack
 from typing import Any, Final
 
+from shoal.base.extras import install_command
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.load import WRITERS, Load, load_details, run_load
 from shoal_host.bench.harness.processes import call
@@ -31,8 +32,8 @@ _ROWS: Final = (
     ("cluster-connect-etcd", "shoal.connect, 64 clients, each given one node", "connect", "etcd"),
 )
 _RIVALS: Final = {
-    "nats": (f"{_NATS}, 64 clients of nats-py", "pip install 'shoal[bench]'"),
-    "nats-shared": (f"{_NATS}, 64 tasks on one nats-py", "pip install 'shoal[bench]'"),
+    "nats": (f"{_NATS}, 64 clients of nats-py", install_command("bench")),
+    "nats-shared": (f"{_NATS}, 64 tasks on one nats-py", install_command("bench")),
     "etcd": ("etcd, three members, 64 clients of aetcd", "apt install etcd-server"),
 }
 
