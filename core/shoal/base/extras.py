@@ -20,7 +20,7 @@ def install_command(extra: str) -> str:
     try:
         installed = metadata.distribution("shoal")
     except metadata.PackageNotFoundError:
-        return f"pip install '.[{extra}]' (in a clone of shoal's repository)"
+        return f"pip install '.[{extra}]'  # in your clone of the repository"
     marker = re.compile(rf"(;| and) extra == '{extra}'$")
     libraries = [marker.sub("", each) for each in installed.requires or () if marker.search(each)]
     if find_spec("pip") is None:  # uv makes environments without pip

@@ -117,5 +117,5 @@ def test_zstandard_names_its_missing_library(monkeypatch: pytest.MonkeyPatch) ->
     monkeypatch.setitem(native._imported, native.ZSTD, None)
     assert [archive.supports(name) for name in ("lz4", "zlib", "zstd")] == [True, True, False]
     for function in (archive.compress_zstd, archive.decompress_zstd):
-        with pytest.raises(archive.MissingLibrary, match='pip install "backports.zstd'):
+        with pytest.raises(archive.MissingLibrary, match=r'pip install "backports.zstd'):
             function(b"")

@@ -48,4 +48,4 @@ def test_an_environment_without_pip_gets_a_command_of_uv(monkeypatch: pytest.Mon
 
 def test_sources_that_were_never_installed_refer_to_the_clone(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(metadata.Distribution, "discover", lambda **_: iter(()))
-    assert install_command("host").startswith("pip install '.[host]' (in a clone")
+    assert install_command("host").startswith("pip install '.[host]'  # in your clone")

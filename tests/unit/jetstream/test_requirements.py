@@ -58,5 +58,5 @@ def test_a_server_that_others_can_reach_must_ask_for_credentials(
 def test_without_the_extra_the_error_says_what_to_install(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "nats", None)
     monkeypatch.delitem(sys.modules, "shoal.jetstream")
-    with pytest.raises(ConfigError, match='pip install "nats-py.* "nkeys'):
+    with pytest.raises(ConfigError, match=r'pip install "nats-py.* "nkeys'):
         importlib.import_module("shoal.jetstream")
