@@ -5,6 +5,7 @@ The same files always give the same bytes, so an interrupted upload can be resum
 
 from __future__ import annotations
 
+import re
 import shutil
 import stat
 from collections.abc import Iterator
@@ -17,6 +18,7 @@ from shoal_host.image.downloads import install_wheels
 from shoal_host.terminal.exits import USAGE, Failure
 
 _PACKAGES: Final = ".packages"
+_SHOAL_BY_NAME: Final = re.compile(rb"(?im)^\s*shoal\s*(\[.*?\])?\s*([<>=!~;#]|$)")
 _EXCLUDED: Final = frozenset({".git", "__pycache__", ".mypy_cache", ".pytest_cache", ".ruff_cache"})
 
 
@@ -37,6 +39,11 @@ def pack(directory: Path, python: str, scratch: Path) -> Path:
     directory = directory.resolve()
     entries = {path.relative_to(directory): path for path in _walk(directory, directory)}
     if (directory / "requirements.txt").is_file():
+        if _SHOAL_BY_NAME.search((directory / "requirements.txt").read_bytes()):
+            raise Failure(
+                "remove shoal from requirements.txt: the board has it, and pip would fetch a stranger's package",
+                USAGE,
+            )
         packages = scratch / _PACKAGES
         packages.mkdir()
         try:

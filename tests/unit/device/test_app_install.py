@@ -131,6 +131,12 @@ def test_a_package_without_a_usable_wheel_is_refused_with_a_replacement(packed_w
         packed_with(package)
 
 
+@pytest.mark.parametrize("line", ["shoal", "Shoal[host] >= 0.4\r", "shoal==0.5.0  # from pip freeze"])
+def test_shoal_is_never_fetched_by_its_name(packed_with, line):
+    with pytest.raises(Failure, match="remove shoal from requirements"):
+        packed_with(f"arm\n{line}\n")
+
+
 def test_packages_that_need_one_version_of_python_are_listed(tmp_path):
     paths, suffix = board_paths(tmp_path), ".cpython-311-aarch64-linux-gnu.so"
     assert apps.compiled_packages(paths) == {}
