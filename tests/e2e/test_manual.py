@@ -176,7 +176,7 @@ class Boards:
         text = (
             TITLED[title].text.replace("0.0.0.0:", f"192.168.1.1{number}:").replace("192.168.1.", "127.0.0.")
         )
-        return text.replace(":4589", f":{self.port}").replace(" /data", f" card-{number}").strip()
+        return text.replace(":4589", f":{self.port}").replace(" /data", f" board-{number}").strip()
 
     async def start(self, title: str, stack: AsyncExitStack, cwd: Path, *numbers: int) -> None:
         """Run the step that starts `shoald` on each of these boards, until `stack` is closed."""
@@ -191,8 +191,8 @@ class Boards:
 
 @pytest.mark.slow
 async def test_a_single_node_grows_to_three_and_a_dead_member_is_replaced(tmp_path: Path) -> None:
-    boards, single = Boards(), Shoald(tmp_path / "card-1")
-    create = "shoal tokens create --role append --data-dir card-1 2>/dev/null"
+    boards, single = Boards(), Shoald(tmp_path / "board-1")
+    create = "shoal tokens create --role append --data-dir board-1 2>/dev/null"
     token = (await output_of("bash", "-ec", create, cwd=tmp_path)).strip()
     async with AsyncExitStack() as stack:
         stack.push_async_callback(single.close)
@@ -212,7 +212,7 @@ async def test_a_single_node_grows_to_three_and_a_dead_member_is_replaced(tmp_pa
         await output_of("bash", "-ec", f"{exports}\n{wait}", cwd=tmp_path)
 
         await second.aclose()
-        keys = f"{boards.step('replace_keys')}\ncp card-1/secret card-4/"
+        keys = f"{boards.step('replace_keys')}\ncp board-1/secret board-4/"
         await output_of("bash", "-ec", keys, cwd=tmp_path)
         await boards.start("grow_board", stack, tmp_path, 4)
         replaced = await output_of(
