@@ -13,7 +13,7 @@ class SeriesPoint(msgspec.Struct, frozen=True, gc=False):
     The interval begins at `time`, which has the UTC offset of the requested zone, or at `epoch_us` in microseconds
     since 1970. `last_epoch_us` is the time of `last`. `increase` is None unless it was requested and the series is
     exact. `mean` is None if the sum is too large for a float. `time_mean` weights each value by how long it held. It
-    is None like `increase`, and for roll-ups from before feature level 5.
+    is None in the same cases as `increase`, and also if the point includes a roll-up from before feature level 5.
     """
 
     time: datetime

@@ -153,7 +153,7 @@ class Streams(Protocol):
         )
 
     async def version_at(self, stream_id: str, at: Moment, *, consistency: Consistency | None = None) -> int:
-        """Return the version of the last event that happened at or before the time `at`.
+        """Return the highest version among the events that happened at or before the time `at`.
 
         Returns -1 if there is no such event. Raises StreamNotFound.
         """

@@ -300,9 +300,9 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
 @click.option("--yes", is_flag=True, help="Do not ask. For scripts.")
 @target_options
 def confirm(*, yes: bool, target: Target, as_json: bool) -> None:
-    """Confirm an update once the new release works well.
+    """Confirm an upgrade once the new release works well.
 
-    After an update, the data keeps the format of the previous release, so that you can go back to that release.
+    After an upgrade, the data keeps the format of the previous release, so that you can go back to that release.
     Confirming activates the newest rules and file formats of the installed release. The previous release can then no
     longer open the data.
 

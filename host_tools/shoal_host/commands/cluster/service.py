@@ -57,8 +57,8 @@ def install(*, listen: str | None, dry_run: bool, root: Path) -> None:
     This creates the user shoal, the data directory /var/lib/shoal and an admin token, which is shown only once.
     Run it again after an upgrade: it keeps the data, the settings and the tokens, and restarts both services.
 
-    The node may write to the directories for backups, archives and data that /etc/shoal/shoald.env or its
-    SHOAL_CONFIG file name. Run the command again after you have added one.
+    If /etc/shoal/shoald.env or its SHOAL_CONFIG file names directories for backups, archives or data, the command lets
+    the node write to them. Run it again after you have added one.
     """
     require_linux("a systemd service")
     installation = this_installation()

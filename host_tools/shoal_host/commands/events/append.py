@@ -161,10 +161,12 @@ def append(
     words such as NAN and n/a become null.
 
     A file can be sent again after an interruption, or with more events at its end: events that the stream already
-    has are not stored twice. With --time-column, this also holds for files that overlap. Other options would
-    store rows again, so the command compares a file, but not a pipe, with samples of the stream, and warns if it finds
-    such rows, or unknown ones of a time that is rolled up. On a terminal it then asks, as it does if the column names
-    look like data or the last line may be half written.
+    has are not stored twice. With --time-column, this also holds for files that overlap. Use the same options each time,
+    or the rows count as new.
+
+    The command warns if a file seems to have rows that would be stored twice, or rows of a time that is already rolled
+    up. It checks only samples, and no pipe. On a terminal it then asks. It also asks if the column names look like
+    data, or if the last line may be half written.
     """
     _check_stream(stream_id, file, table)
     common = NewEvent(

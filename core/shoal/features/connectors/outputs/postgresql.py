@@ -87,7 +87,9 @@ class Postgresql:
             await asyncio.to_thread(import_module, "asyncpg")
         except ImportError:
             command = await asyncio.to_thread(install_command, "postgresql")
-            raise WrongSetup(f"this node lacks the library asyncpg. On its machine, run: {command}") from None
+            raise WrongSetup(
+                f"this node lacks the library asyncpg. A shoal card cannot add it. Elsewhere, run: {command}"
+            ) from None
         tls = await asyncio.to_thread(self._tls_context)
         user, database = quoted(self._server.user), quoted(self._database)
         with _translated_errors(
