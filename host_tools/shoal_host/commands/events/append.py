@@ -161,8 +161,8 @@ def append(
     words such as NAN and n/a become null.
 
     A file can be sent again after an interruption, or with more events at its end: events that the stream already
-    has are not stored twice. With --time-column, this also holds for files that overlap. Use the same options each time,
-    or the rows count as new.
+    has are not stored twice. With --time-column, this also holds for files that overlap. Use the same options each
+    time, or the rows count as new.
 
     The command warns if a file seems to have rows that would be stored twice, or rows of a time that is already rolled
     up. It checks only samples, and no pipe. On a terminal it then asks. It also asks if the column names look like
