@@ -215,9 +215,9 @@ def test_wrong_options_are_refused(query):
         create_target(f"postgres://ada@127.0.0.1/db?{query}", ORIGIN)
 
 
-async def test_a_missing_library_names_the_extra(monkeypatch):
+async def test_a_missing_library_is_reported_with_the_install_command(monkeypatch):
     monkeypatch.setitem(sys.modules, "asyncpg", None)
-    with pytest.raises(WrongSetup, match=r"shoal\[postgresql\]"):
+    with pytest.raises(WrongSetup, match='pip install "asyncpg'):
         await send("postgresql://ada@127.0.0.1:1/db")
 
 

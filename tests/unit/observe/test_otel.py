@@ -111,7 +111,7 @@ def test_every_declared_event_can_be_exported(collected: Collected) -> None:
 
 def test_without_the_extra_the_configuration_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setitem(sys.modules, "opentelemetry.sdk.trace", None)
-    with pytest.raises(ConfigError, match=r"telemetry_handlers: .*shoal\[otel\]"):
+    with pytest.raises(ConfigError, match=r'telemetry_handlers: .*pip install "opentelemetry'):
         attach_opentelemetry("node")
 
 
