@@ -20,6 +20,9 @@ from shoal_host.admin.device_client import DeviceClient, open_exchange
 from shoal_host.arguments.options import Target
 
 RESPONSE_TIMEOUT_MS: Final = 3_000
+"""The timeout for a request that finds out whether a node is there."""
+SLOW_TIMEOUT_MS: Final = 20_000
+"""The timeout for questions to a node that has responded. A busy board may need seconds to load the code for them."""
 CHANGE_TIMEOUT_MS: Final = 20_000
 """The timeout for a membership change, which waits for a quorum and for a new node to be discovered."""
 CONNECT_TIMEOUT_MS: Final = 1_000
@@ -57,11 +60,11 @@ class ClusterClient:
         """Return a client for the agent that runs on the board at `url`."""
         return DeviceClient(url, self._exchange)
 
-    async def get(self, url: str, path: str) -> Response:
-        """Send a GET request to one node. Raises ShoalError."""
-        send = partial(self._exchange.send, url, HttpRequest("GET", path), RESPONSE_TIMEOUT_MS)
+    async def get(self, url: str, path: str, *, probe: bool = False) -> Response:
+        """Send a GET request to one node. The first one, and every `probe`, gives up early. Raises ShoalError."""
+        send = partial(self._exchange.send, url, HttpRequest("GET", path))
         if url not in self._turns:
-            response = await send(CONNECT_TIMEOUT_MS)
+            response = await send(RESPONSE_TIMEOUT_MS, CONNECT_TIMEOUT_MS)
             self._turns.setdefault(url, asyncio.Lock())
             return response
         # The node is there, but a small board or a port forwarder cannot take many new connections at once.
@@ -69,7 +72,8 @@ class ClusterClient:
             await self._turns[url].acquire()
             turn.callback(self._turns[url].release)
             turn.callback(asyncio.get_running_loop().call_later(TURN_S, turn.close).cancel)
-            return await send(RESPONSE_TIMEOUT_MS)
+            timeout_ms = RESPONSE_TIMEOUT_MS if probe else SLOW_TIMEOUT_MS
+            return await send(timeout_ms, timeout_ms)
 
     async def report_backup(self, url: str, every_ms: int | None) -> None:
         """Tell one node that a backup is stored. Raises ShoalError."""
@@ -79,7 +83,7 @@ class ClusterClient:
     async def view(self, url: str) -> View:
         """The cluster as one node sees it. Raises ShoalError."""
         try:
-            reply = await self.get(url, "/v1/cluster")
+            reply = await self.get(url, "/v1/cluster", probe=True)
         except NotFound as error:
             raise NotFound(f"{url} does not support clusters: it runs an older release") from error
         return decode_response(reply.body, "members", url)

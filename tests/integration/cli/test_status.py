@@ -244,13 +244,15 @@ async def test_a_frozen_node_is_not_said_to_have_applied_a_question(command, mon
         assert "pass another member with --url" in result.stderr
 
 
-async def test_a_request_that_hangs_is_a_problem(node, monkeypatch):
+async def test_a_request_that_hangs_is_a_problem_but_a_slow_one_is_not(node, monkeypatch):
     async def hang(_self):
-        await asyncio.sleep(1)
+        await asyncio.sleep(0.6)
         return 0, 0
 
     monkeypatch.setattr(cluster_client, "RESPONSE_TIMEOUT_MS", 400)
     monkeypatch.setattr("shoal.store.streams.streams.LocalStreams.count_readable", hang)
+    assert (await report(node.url))["store"]["events"] == 0
+    monkeypatch.setattr(cluster_client, "SLOW_TIMEOUT_MS", 400)
     found = await report(node.url, code=1)
     assert found["store"]["events"] is None
     assert "the numbers of streams and events" in found["problems"][0]["what"]

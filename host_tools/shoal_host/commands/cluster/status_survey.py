@@ -1,4 +1,4 @@
-"""Asks the nodes for everything that `shoal status` shows. Each request has a short timeout, and none is repeated."""
+"""Asks the nodes for everything that `shoal status` shows. No request is repeated."""
 
 from __future__ import annotations
 
