@@ -61,6 +61,21 @@ async def test_an_unknown_word_warns_until_a_description_explains_it(node):
     assert "open (ON) or closed (OFF)" in (await node.set(state("value", "ajar"))).warning
 
 
+async def test_a_sensor_that_sends_other_states_than_it_announced_does_not_pass_for_ok(node):
+    await announce(node, *(StreamDescription(name, fields=WINDOW) for name in ("hall", "loft")))
+    await send(node, "hall", value="OFF")
+    await send(node, "loft", value="Closed")
+    assert (await node.set(state("value", "open"))).warning is None
+    await send(node, "loft", value="Open")
+    assert await node.after() == ["firing: Window is Open"]
+    await send(node, "hall", value="on")
+    await node.after()
+    assert 'value in hall is "on" instead of ON or OFF' in node.alarms.get("a").view().warning
+    await send(node, "hall", value="OFF")
+    await node.after()
+    assert node.alarms.get("a").view().warning is None
+
+
 @pytest.mark.parametrize(("wanted", "value"), [("ON", "on"), ("False", "false"), ("rinse", "idle")])
 async def test_a_text_warns_unless_the_field_has_taken_it(node, wanted, value):
     await send(node, "washer", phase=value)

@@ -29,7 +29,7 @@ from shoal.features.alarms.rules import SilentCondition, ValueCondition
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.timeline import UNDELAYED_US, Reading, Timeline, age_ms, time_of
 from shoal.features.alarms.watched_sensors import WatchedSensors
-from shoal.features.alarms.wording import judge, mismatch
+from shoal.features.alarms.wording import judge, mismatch, unannounced
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.time.timestamps import EARLIEST_US, duration
 from shoal.store.common.pages import following
@@ -325,8 +325,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._mismatch: str | None = None
         """A warning, set as long as nothing shows that the field can meet the condition."""
         self._searched_for_text: set[str] = set()
-        self._unreadable: dict[str, tuple[tuple[int, int], Value]] = {}
-        """Maps each stream whose latest value has the wrong type for the condition to ((time, position), value)."""
+        self._unreadable: dict[str, tuple[tuple[int, int], str]] = {}
+        """Maps each stream whose latest value says nothing about the condition to ((time, position), problem)."""
         self._late_ms: dict[str, tuple[int, int]] = {}
         """For each stream whose readings keep arriving late: when the first and the latest late reading came."""
         self._deletes: int | None = None
@@ -528,7 +528,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         """Evaluate the alarm's condition for `value`.
 
         Return None if `value` is missing or cannot be compared. `_unreadable` tracks the streams whose latest value
-        cannot be compared.
+        cannot be compared, or is none of the sensor's states.
         """
         if value is None:
             return None
@@ -536,10 +536,15 @@ class ValueProbe(_EventProbe[ValueCondition]):
         if stream_id in self._unreadable and self._unreadable[stream_id][0] < order:
             del self._unreadable[stream_id]
         wording = self.sensors.wording(stream_id, event.event_type, value)
-        if (compared := judge(self._condition, value, wording)) is None:
+        compared = judge(self._condition, value, wording)
+        problem = _incomparable(value) if compared is None else None
+        if compared is not None and not compared[0]:
+            problem = unannounced(self._condition, value, wording)
+        if problem:
             is_latest = timeline.latest is None or timeline.latest[:2] < order
             if is_latest and len(self._unreadable) < MAX_SUBJECTS:
-                self._unreadable.setdefault(stream_id, (order, value))
+                self._unreadable.setdefault(stream_id, (order, problem))
+        if compared is None:
             return None
         holds, message = compared
         if self._mismatch or self._stream_with_value is None:
@@ -552,15 +557,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         if self.scanning:
             return "has not checked all streams yet"
         if self._unreadable:
-            stream_id, (_, value) = next(iter(self._unreadable.items()))
-            problem = "is not a single value: choose one of its nested fields"
-            if isinstance(value, str):
-                shown = short(msgspec.json.encode(value).decode())
-                problem = f"is {shown}, which is not a number: use `equals` to compare strings"
-            elif isinstance(value, Blank):
-                problem = "is null, as when a sensor reports nan: check the sensor"
-            elif isinstance(value, int | float):
-                problem = "is not a finite number: check the sensor"
+            stream_id, (_, problem) = next(iter(self._unreadable.items()))
             return f"has {'' if self._stream_with_value else 'seen '}no value: {name} in {short(stream_id)} {problem}"
         for stream_id, (first_ms, last_ms) in self._late_ms.items():
             if last_ms - first_ms >= LATE_WARNING_MS:
@@ -570,3 +567,14 @@ class ValueProbe(_EventProbe[ValueCondition]):
         if self._has_events:
             return f"has seen no value: no recent event has the field {name}; check its spelling"
         return "has seen no value: no event matches yet"
+
+
+def _incomparable(value: Value) -> str:
+    if isinstance(value, str):
+        shown = short(msgspec.json.encode(value).decode())
+        return f"is {shown}, which is not a number: use `equals` to compare strings"
+    if isinstance(value, Blank):
+        return "is null, as when a sensor reports nan: check the sensor"
+    if isinstance(value, int | float):
+        return "is not a finite number: check the sensor"
+    return "is not a single value: choose one of its nested fields"

@@ -10,6 +10,7 @@ from shoal.features.alarms.evaluation import short
 from shoal.features.alarms.rules import ValueCondition
 from shoal.model.series.series import state_in
 from shoal.sensors.shown import ShownField
+from shoal.sensors.states import stored_text
 
 _NAMED_STATES: Final = 6
 
@@ -30,12 +31,26 @@ def judge(condition: ValueCondition, value: object, wording: Wording) -> tuple[b
     holds, text = compared
     if condition.equals is not None:
         state, meant = text.removesuffix(".0"), _states_called(condition.equals, field)
-        holds = holds or state in meant
+        # A sensor may send the word itself, although it has announced another text for that state.
+        holds = holds or bool(meant and field.words and _is_called(state, field.words, condition.equals))
         if field.words and (is_named or meant):
             text = field.words.get(state, text)
         elif is_named and field.unit and field.kind == "number":
             text = f"{text} {field.unit}"
     return holds, f"{name} is {short(text)}"
+
+
+def unannounced(condition: ValueCondition, value: object, wording: Wording) -> str | None:
+    """Say what is wrong if the condition is the word for one of two states, and `value` is neither of them."""
+    field, words = wording.field, wording.field.words or {}
+    if condition.equals is None or len(words) != 2 or not _states_called(condition.equals, field):
+        return None
+    if not isinstance(value, str | int | float):
+        return None
+    state = stored_text(value)
+    if any(_is_called(state, words, word) for word in words.values()):
+        return None
+    return f"is {_quoted(value)} instead of {' or '.join(words)}: check the sensor, or set `equals` to what it sends"
 
 
 def mismatch(condition: ValueCondition, value: object, wording: Wording) -> str | None:
@@ -67,6 +82,10 @@ def _states_called(word: str, field: ShownField) -> list[str]:
     if not field.words or word in field.words:
         return []
     return [state for state, each in field.words.items() if each.casefold() == word.casefold()]
+
+
+def _is_called(state: str, words: dict[str, str], word: str) -> bool:
+    return words.get(state, state).casefold() == word.casefold()
 
 
 def _quoted(value: object) -> str:
