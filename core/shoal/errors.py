@@ -336,7 +336,7 @@ class EventParked(ShoalError):
     def __init__(self, subscription: str, position: int, reason: str) -> None:
         super().__init__(
             f"subscription {subscription!r} has parked the event at position {position} ({reason!r}): correct the "
-            "cause and replay the parked events, or skip them",
+            "cause and replay the parked events, or skip them. With stream_id, a wait ignores other streams",
             subscription=subscription,
             position=position,
             reason=reason,

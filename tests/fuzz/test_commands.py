@@ -17,6 +17,7 @@ from shoal.model.machine.commands import (
     AppendAndSave,
     AppendExtended,
     AppendSkipping,
+    ChangeSelector,
     ChangeSubscription,
     ChangeTokens,
     CodecError,
@@ -110,6 +111,7 @@ on_subscriptions = st.one_of(
     st.builds(Settle, texts, texts, u53, u53, positions, st.lists(parked, max_size=3), positions, pairs),
     st.builds(ReplayParked, texts, texts, u53, positions),
     st.builds(ResetSubscription, texts, texts, beginnings),
+    st.builds(ChangeSelector, texts, texts, options, st.lists(texts, max_size=2), selector=st.binary()),
     st.builds(ExtendLeases, texts, texts, u53, positions),
 )
 writes = st.lists(st.builds(Write, texts, st.integers(-4, 2**53), st.lists(events, max_size=3)), max_size=3)

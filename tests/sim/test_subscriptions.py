@@ -28,6 +28,6 @@ def test_nothing_is_lost(tmp_path: Path) -> None:
         reports = [block.result() for block in blocks]
     tally = sum((report.tally for report in reports), Counter[str]())
     assert min(tally.values()) >= 5, tally  # every kind of step was taken
-    assert len(tally) == 11
+    assert len(tally) == 12
     assert sum(report.lost_responses for report in reports) > SEEDS // 2
     assert sum(report.delivered for report in reports) > 20 * SEEDS

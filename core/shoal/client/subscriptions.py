@@ -6,6 +6,7 @@ import asyncio
 import builtins
 import logging
 from collections.abc import Mapping, Sequence
+from functools import partial
 from itertools import chain, repeat
 from typing import Any
 from uuid import uuid4
@@ -13,6 +14,7 @@ from uuid import uuid4
 from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import UNLIMITED, path_segment, require_int
+from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Options, Request
 from shoal.errors import (
     AlreadyExists,
@@ -28,9 +30,11 @@ from shoal.model import response_json
 from shoal.model.capabilities import PULL_ID
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
 from shoal.model.machine.commands import Definition
+from shoal.model.machine.subscriptions import subscription_differs
 from shoal.store.api import Consumer, Subscriptions
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.checks import check_events, check_range
+from shoal.store.consumer.any_selector import despite_selector
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.types import (
     MAX_VERSION,
@@ -97,14 +101,16 @@ class RemoteSubscriptions(Subscriptions):
         *,
         consumer: str | None = None,
         start_from: Beginning | int | None = None,
+        any_selector: bool = False,
         **named: Any,
     ) -> Consumer:
         if options is not None:
             joined = join_options(options, consumer=consumer, start_from=start_from, **named)
-            return self.subscribe(type, selector, name, **joined)
+            return self.subscribe(type, selector, name, **{"any_selector": any_selector, **joined})
+        create = partial(self._create_or_use, type, selector, name, start_from, named)
         return PullingConsumer(
             self,
-            lambda: self._create_or_use(type, selector, name, start_from, named),
+            (lambda: despite_selector(create(), self)) if any_selector else create,
             name,
             unique_consumer_name() if consumer is None else consumer,
             store_id=self._store_id,
@@ -162,11 +168,13 @@ class RemoteSubscriptions(Subscriptions):
                 found = await self.get(name)
             except NotFound:
                 raise error from None
-        same = _definition(kind, selector) == _definition(found.type, found.selector)
-        if not same or make_options(options, found.options) != found.options:
-            raise AlreadyExists(
-                f"subscription {name!r} already exists with a different definition or options",
-                subscription=name,
+        wanted, stored = _definition(kind, selector), _definition(found.type, found.selector)
+        given = make_options(options, found.options)
+        differs = [each for each in ("type", "selector") if getattr(wanted, each) != getattr(stored, each)]
+        differs += [each for each in options if getattr(given, each) != getattr(found.options, each)]
+        if differs:
+            raise subscription_differs(
+                self._store_id, name, make_definition(kind, selector, None, UNLIMITED), differs
             )
         return found
 
@@ -180,8 +188,12 @@ class RemoteSubscriptions(Subscriptions):
         options: Mapping[str, Any] | None = None,
         *,
         start_from: Beginning | int | None = None,
+        any_selector: bool = False,
         **named: Any,
     ) -> Subscription:
+        if any_selector:
+            creating = self.create(type, selector, name, options, start_from=start_from, **named)
+            return await despite_selector(creating, self)
         if options is not None:
             joined = join_options(options, start_from=start_from, **named)
             return await self.create(type, selector, name, **joined)
@@ -192,7 +204,12 @@ class RemoteSubscriptions(Subscriptions):
 
     async def update(self, name: str, **options: Any) -> Subscription:
         # Effect.ONCE, because a retry could overwrite changes that other clients made in the meantime.
-        return await self._subscription(_with_body("PATCH", _path(name), Effect.ONCE, options))
+        try:
+            return await self._subscription(_with_body("PATCH", _path(name), Effect.ONCE, options))
+        except InvalidRequest as error:
+            if "selector" in options and lacks(error, "selector-changes"):
+                raise _too_old("change a selector", "/selector") from error
+            raise
 
     async def unsubscribe(self, *key: str) -> None:
         name, kind = _key(key)
@@ -325,7 +342,9 @@ class RemoteSubscriptions(Subscriptions):
         finally:  # Even a call that fails may have reset the subscription.
             self._resets += 1
 
-    async def wait_for(self, name: str, position: int, timeout_ms: int = 30_000) -> None:
+    async def wait_for(
+        self, name: str, position: int, timeout_ms: int = 30_000, *, stream_id: str | None = None
+    ) -> None:
         check_range("position", position, 0, MAX_VERSION)
         check_range("timeout_ms", timeout_ms, 0, MAX_VERSION)
         options = self._transport.options
@@ -335,7 +354,7 @@ class RemoteSubscriptions(Subscriptions):
             try:
                 # The limit keeps the retries of one request from outlasting the caller's timeout by much.
                 async with asyncio.timeout((left_ms + options.attempt_ms) / 1_000):
-                    if await self._processed(name, position, slice_ms):
+                    if await self._processed(name, position, slice_ms, stream_id):
                         return
                 failure: ShoalError = not_processed(name, position, timeout_ms)
             except (Unavailable, TimeoutError) as error:
@@ -348,8 +367,9 @@ class RemoteSubscriptions(Subscriptions):
             if left_ms <= 0:
                 raise failure
 
-    async def _processed(self, name: str, position: int, wait_ms: int) -> bool:
-        body = wire.plain_body({"position": position, "wait_ms": wait_ms})
+    async def _processed(self, name: str, position: int, wait_ms: int, stream_id: str | None) -> bool:
+        of_stream = {} if stream_id is None else {"stream_id": stream_id}
+        body = wire.plain_body({"position": position, "wait_ms": wait_ms, **of_stream})
         request = Request(
             "POST", f"{_path(name)}/wait", Effect.KEYED, body=body, wait_ms=wait_ms, needs_history=True
         )
@@ -362,6 +382,10 @@ class RemoteSubscriptions(Subscriptions):
             raise InvalidRequest(
                 "the node runs an earlier release of shoal, which cannot wait for a subscription: upgrade all nodes"
             ) from error
+        except InvalidRequest as error:
+            if of_stream and lacks(error, "stream-waits"):
+                raise _too_old("wait for one stream", "/stream_id") from error
+            raise
 
     async def stats(self, name: str) -> SubscriptionStats:
         return await self._transport.fetch(Request("GET", f"{_path(name)}/stats"), SubscriptionStats)
@@ -381,6 +405,12 @@ class RemoteSubscriptions(Subscriptions):
     async def _settle(self, path: str, fields: dict[str, Any]) -> int:
         request = _with_body("POST", path, Effect.KEYED, fields, needs_history=True)
         return (await self._transport.fetch(request, response_json.Checkpoint)).checkpoint
+
+
+def _too_old(action: str, pointer: str) -> InvalidRequest:
+    return InvalidRequest(
+        f"the node runs an earlier release of shoal, which cannot {action}: update all nodes", pointer=pointer
+    )
 
 
 def _with_body(

@@ -28,9 +28,11 @@ _REFUSALS_OF_RELEASES: Final[Mapping[Capability, Callable[[ShoalError], bool]]] 
     "full-queries": lambda error: "is not a parameter" in error.detail or "unknown field" in error.detail,
     "problem-alarms": lambda error: "'problem'" in error.detail,
     "roll-ups": lambda error: "unknown field `roll_up" in error.detail,
+    "selector-changes": lambda error: "unknown field `selector`" in error.detail,
     "skip-known": lambda error: (
         error.facts.get("pointer") == "skip_known" and "is not a parameter" in error.detail
     ),
+    "stream-waits": lambda error: "unknown field `stream_id`" in error.detail,
     "time-mean": lambda error: "is not a parameter" in error.detail,
 }
 

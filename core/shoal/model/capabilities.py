@@ -17,7 +17,9 @@ Capability = Literal[
     "full-queries",
     "problem-alarms",
     "roll-ups",
+    "selector-changes",
     "skip-known",
+    "stream-waits",
     "time-mean",
 ]
 """Never rename or remove one: clients would conclude that the node lacks it."""

@@ -39,12 +39,20 @@ class Subscriptions:
         *,
         consumer: str | None = None,
         start_from: Beginning | int | None = None,
+        any_selector: bool = False,
         **named: Any,
     ) -> Consumer:
         return Consumer(
             self._loop,
             self._subscriptions.subscribe(
-                type, selector, name, options, consumer=consumer, start_from=start_from, **named
+                type,
+                selector,
+                name,
+                options,
+                consumer=consumer,
+                start_from=start_from,
+                any_selector=any_selector,
+                **named,
             ),
         )
 
@@ -56,10 +64,13 @@ class Subscriptions:
         options: Mapping[str, Any] | None = None,
         *,
         start_from: Beginning | int | None = None,
+        any_selector: bool = False,
         **named: Any,
     ) -> Subscription:
         return self._loop.call(
-            self._subscriptions.create(type, selector, name, options, start_from=start_from, **named)
+            self._subscriptions.create(
+                type, selector, name, options, start_from=start_from, any_selector=any_selector, **named
+            )
         )
 
     def update(self, name: str, **options: Any) -> Subscription:
@@ -113,8 +124,10 @@ class Subscriptions:
     def reset(self, name: str, to: Beginning | int) -> Subscription:
         return self._loop.call(self._subscriptions.reset(name, to))
 
-    def wait_for(self, name: str, position: int, timeout_ms: int = 30000) -> None:
-        self._loop.call(self._subscriptions.wait_for(name, position, timeout_ms))
+    def wait_for(
+        self, name: str, position: int, timeout_ms: int = 30000, *, stream_id: str | None = None
+    ) -> None:
+        self._loop.call(self._subscriptions.wait_for(name, position, timeout_ms, stream_id=stream_id))
 
     def stats(self, name: str) -> SubscriptionStats:
         return self._loop.call(self._subscriptions.stats(name))

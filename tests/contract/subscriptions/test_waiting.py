@@ -107,3 +107,48 @@ async def test_a_position_beyond_the_store_and_invalid_numbers_are_refused(store
     await prepared(store)
     with pytest.raises(InvalidRequest):
         await store.subscriptions.wait_for("sub", position, timeout_ms=timeout_ms)
+
+
+@pytest.mark.parametrize("failure", ["park", "retry", "replay", "none"])
+async def test_a_wait_for_one_stream_ignores_what_happens_to_the_others(store, failure):
+    await store.subscriptions.create("event_type", "e", "sub")
+    await append(store, 0, stream_id="other")
+    await append(store, 0, 1)
+    await append(store, 0, event_type="not selected")
+    await append(store, 0)
+    other, first, second, _later = leases(await pull(store, 4))
+    if failure != "none":
+        await store.subscriptions.nack("sub", [other], "retry" if failure == "retry" else "park", 60_000)
+    if failure == "replay":
+        await store.subscriptions.replay_parked("sub")
+    await store.subscriptions.ack_leases("sub", [second])
+    task = asyncio.create_task(store.subscriptions.wait_for("sub", 4, LONG_MS, stream_id="s"))
+    with pytest.raises(Timeout):
+        await store.subscriptions.wait_for("sub", 4, SHORT_MS, stream_id="s")
+    assert not task.done()
+    await store.subscriptions.ack_leases("sub", [first])
+    await task
+    await store.subscriptions.wait_for("sub", 5, 0, stream_id="without events")
+    with pytest.raises(EventParked if failure == "park" else Timeout):
+        await store.subscriptions.wait_for("sub", 4, 0, stream_id="other")
+
+
+async def test_a_wait_for_one_stream_follows_its_replay_a_reset_and_its_deletion(store):
+    await prepared(store, 1)
+    await store.subscriptions.nack("sub", leases(await pull(store, 1)), "park")
+    await store.subscriptions.replay_parked("sub")
+    task = asyncio.create_task(store.subscriptions.wait_for("sub", 2, LONG_MS, stream_id="s"))
+    for _ in range(2):
+        with pytest.raises(Timeout):
+            await store.subscriptions.wait_for("sub", 2, SHORT_MS, stream_id="s")
+        assert not task.done()
+        await store.subscriptions.reset("sub", "beginning")
+    await store.streams.delete("s")
+    await task
+
+
+@pytest.mark.parametrize("stream_id", ["", 7, "a\0"])
+async def test_an_invalid_stream_is_refused(store, stream_id):
+    await prepared(store)
+    with pytest.raises(InvalidRequest):
+        await store.subscriptions.wait_for("sub", 1, stream_id=stream_id)

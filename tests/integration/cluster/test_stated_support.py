@@ -36,6 +36,16 @@ CALLS = {
         InvalidRequest,
         "is not a parameter",
     ),
+    "selector-changes": (
+        lambda store: store.subscriptions.update("s", selector="t"),
+        InvalidRequest,
+        "unknown field `selector`",
+    ),
+    "stream-waits": (
+        lambda store: store.subscriptions.wait_for("s", 1, stream_id="t"),
+        InvalidRequest,
+        "unknown field `stream_id`",
+    ),
     "skip-known": (
         lambda store: store.streams.append("s", shoal.ANY_VERSION, EVENTS, skip_known=True),
         InvalidRequest,

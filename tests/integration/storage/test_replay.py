@@ -13,6 +13,7 @@ from msgspec import structs
 
 from shoal.errors import ConditionFailed, ShoalError
 from shoal.model.machine.commands import (
+    ChangeSelector,
     ChangeSubscription,
     CreateSubscription,
     Definition,
@@ -117,6 +118,7 @@ subscribes = st.one_of(
         st.just(SubscriptionOptions(ordered=True)),
         st.sampled_from([[], ["ordered"]]),
     ),
+    names.map(lambda name: ChangeSelector("main", name, SubscriptionOptions(), [], selector=b"null")),
     st.builds(DeleteSubscription, st.just("main"), names, st.sampled_from([None, "all", "stream"])),
     st.builds(ResetSubscription, st.just("main"), names, starts),
 )

@@ -187,10 +187,16 @@ class ScriptedSubscriptions:
         return await self.get(name)
 
     async def processed(
-        self, name: str, position: int, wait_ms: int, check: SubscriptionCheck | None
+        self,
+        name: str,
+        position: int,
+        wait_ms: int,
+        check: SubscriptionCheck | None,
+        *,
+        stream_id: str | None,
     ) -> bool:
         await self._run_check(name, check)
-        self._record("processed", name, position, wait_ms)
+        self._record("processed", name, position, wait_ms, stream_id)
         return True
 
     async def stats(self, name: str) -> SubscriptionStats:

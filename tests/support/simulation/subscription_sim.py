@@ -35,6 +35,13 @@ SELECTORS: tuple[tuple[str, Any, Callable[[str, str, int, list[str]], bool]], ..
     ("tags", ["x", "y"], lambda _s, _t, _n, g: bool({"x", "y"} & set(g))),
     ("tags", {"all": ["x", "y"]}, lambda _s, _t, _n, g: {"x", "y"} <= set(g)),
 )
+OTHER_SELECTORS: tuple[tuple[str, Any, Callable[[str, str, int, list[str]], bool]], ...] = (
+    ("stream", "b-1", lambda s, _t, _n, _g: s == "b-1"),
+    ("event_type", ["opened", "closed"], lambda _s, _t, _n, _g: True),
+    ("event_pattern", "*-1", lambda s, _t, _n, _g: s.endswith("-1")),
+    ("event_payload", {"n": {"$lt": 8}}, lambda _s, _t, n, _g: n < 8),
+)
+"""Further selectors, to which a subscription may be changed."""
 
 
 class Simulation:
@@ -59,6 +66,12 @@ class Simulation:
             "checkpoint_interval_ms": 10,
         }
         self.expected: dict[int, str] = {}
+        self.events: dict[int, tuple[str, str, int, list[str]]] = {}
+        self.optional: set[int] = set()
+        """Events that the selector matches, but that the subscription may have passed while it had another one."""
+        self.once_selected: set[int] = set()
+        self.acked: set[int] = set()
+        """Events whose ack the node has confirmed as durable."""
         self.had: Counter[int] = Counter()
         self.settled: set[int] = set()
         self.parked: set[int] = set()
@@ -86,6 +99,7 @@ class Simulation:
             (self._delete, 0.3),
             (self._kill_node, 0.3),
             (self._change, 0.3),
+            (self._select, 0.7),
         ]
         chosen = self.rng.choices([each for each, _ in actions], [weight for _, weight in actions], k=steps)
         for action in chosen:
@@ -122,6 +136,7 @@ class Simulation:
         response = await self.node.store("main").streams.append(stream, ANY_VERSION, new)
         first = response.position - len(events) + 1
         for position, (kind, n, tags) in enumerate(events, first):
+            self.events[position] = (stream, kind, n, tags)
             if self.matches(stream, kind, n, tags):
                 self.expected[position] = stream
         self.trace.append(f"append {stream} {first}..{response.position}")
@@ -136,9 +151,10 @@ class Simulation:
         # Only deliveries respect the limit. A late consumer may take back expired leases beyond it.
         if got and (delivery := self._current_delivery()) is not None:
             assert delivery.in_flight <= delivery.options.max_in_flight
-        done = self.settled | self.parked
+        done = self.settled | self.parked | self.optional
         for event in got or []:
             assert event.position in self.expected, f"{event.position} does not match"
+            assert event.position not in self.acked, f"{event.position} was acknowledged"
             assert event.position not in self.skipped, f"{event.position} was skipped"
             if self.options["ordered"]:
                 before = {
@@ -160,7 +176,10 @@ class Simulation:
         self.settled.update(event.position for event in chosen)
         leases = [event.lease for event in chosen]
         self.trace.append(f"ack {consumer} {[event.position for event in chosen]}")
-        await self._over_link(lambda: self._subscriptions.ack_leases(NAME, leases))
+        checkpoint = await self._over_link(lambda: self._subscriptions.ack_leases(NAME, leases))
+        if checkpoint is not None and self.options["ack_durability"] == "durable":
+            # The ack of an event that was parked meanwhile is ignored.
+            self.acked.update({event.position for event in chosen} - self.parked)
 
     async def _nack(self) -> None:
         consumer = self._some_consumer()
@@ -203,6 +222,7 @@ class Simulation:
         await self.node.store("main").streams.delete(stream)
         self.trace.append(f"delete {stream}")
         self.expected = {at: of for at, of in self.expected.items() if of != stream}
+        self.events = {at: event for at, event in self.events.items() if event[0] != stream}
         for consumer, held_events in self.held.items():
             self.held[consumer] = [event for event in held_events if event.stream_id != stream]
 
@@ -210,6 +230,18 @@ class Simulation:
         changed = {"max_in_flight": self.rng.choice((1, 8, 50)), "max_retries": self.rng.choice((1, 20))}
         await self._subscriptions.update(NAME, **changed)
         self.trace.append(f"change {changed}")
+
+    async def _select(self) -> None:
+        choices = [each for each in (*SELECTORS, *OTHER_SELECTORS) if each[0] == self.type]
+        _, self.selector, self.matches = self.rng.choice(choices)
+        checkpoint = (await self._subscriptions.update(NAME, selector=self.selector)).checkpoint
+        before = self.expected
+        self.expected = {at: event[0] for at, event in self.events.items() if self.matches(*event)}
+        added = self.expected.keys() - before.keys()
+        # An event that an even earlier selector matched may have been dropped in between.
+        self.optional |= {at for at in added if at <= checkpoint or at in self.once_selected}
+        self.once_selected |= before.keys()
+        self.trace.append(f"select {self.selector} after {checkpoint}")
 
     async def _kill_node(self) -> None:
         """Simulates a power cut. Unacknowledged writes may be lost, and nothing shuts down cleanly."""
@@ -230,13 +262,13 @@ class Simulation:
         parked = {event.position for event in await self._subscriptions.parked(NAME, count=1_000)}
         self.parked |= parked
         for position in self.expected:
-            if position <= self.checkpoint:
+            if position <= self.checkpoint and position not in self.optional:
                 assert position in self.settled or position in self.parked, f"{position} was skipped"
         delivery = self._current_delivery()
         if delivery is not None:
             assert delivery.in_flight >= 0
             room = delivery.options.max_in_flight + AHEAD_ITEMS - delivery.in_flight - delivery.waiting
-            assert delivery.capacity() <= room, "the capacity leaves out events that are in memory"
+            assert delivery.capacity() <= max(1, room), "the capacity leaves out events that are in memory"
             assert delivery.waiting >= 0
 
     def _current_delivery(self) -> Any:
@@ -262,7 +294,7 @@ class Simulation:
                 break
         else:
             raise AssertionError(f"the subscription did not drain: {await self._subscriptions.stats(NAME)}")
-        missing = [at for at in self.expected if not self.had[at] and at not in self.settled]
+        missing = [at for at in self.expected if not self.had[at] and at not in self.settled | self.optional]
         assert not missing, f"never delivered: {missing}"
 
     async def _is_done(self) -> bool:

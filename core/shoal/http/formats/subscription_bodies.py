@@ -137,6 +137,12 @@ class SentOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return {name: value for name, value in given if value is not UNSET}
 
 
+class SentChange(SentOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
+    """Changes of a subscription. A new `selector` keeps the type, and applies after the response's `checkpoint`."""
+
+    selector: Any = UNSET
+
+
 class SentSubscription(SentOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A new subscription. `type` and `selector` say which events it delivers.
 
@@ -212,10 +218,14 @@ class SentReset(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class SentWait(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """Waits up to `wait_ms` until the subscription has acknowledged or skipped each of its events up to `position`."""
+    """Waits up to `wait_ms` until the subscription has acknowledged or skipped each of its events up to `position`.
+
+    With `stream_id`, only that stream's events count.
+    """
 
     position: Position
     wait_ms: _Wait = 0
+    stream_id: Text | None = None
 
 
 class SentKeepAlive(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

@@ -83,7 +83,7 @@ class Delivery:
         self._isolated: Item | None = None
         self._extended = dict(extended or {})
         self._with_rows: list[Item] = []
-        self._highest = 0
+        self._highest = self._rescan_through = 0
 
     def next_generation(self, state: SubscriptionState) -> Delivery:
         """Return a new `Delivery` for use after the subscription is reset, with the same consumers and no leases."""
@@ -111,12 +111,19 @@ class Delivery:
         if (before.ordered, before.strategy) != (options.ordered, options.strategy):
             self._ready_queues = ReadyQueues.of(options, self._window, self._changes.held())
 
+    def rescan(self) -> None:
+        """Expect the rows after the checkpoint to be offered again, for another selector. Leases and acks stay."""
+        self._split_ranges()
+        self._rescan_through, self.scanned = max(self._rescan_through, self.scanned), self.checkpoint
+
     # -- the state as a whole --------------------------------------------------------------------
 
     def capacity(self) -> int:
         """Return how many more events this subscription can hold in memory for delivery."""
         known = len(self._window) + self._ranges.size + len(self._changes.settled) + len(self._changes.early)
-        return max(0, self.options.max_in_flight + AHEAD_ITEMS - known)
+        # Events beyond `scanned` may fill the window, and make room only once the scan has reached them.
+        is_stuck = self.scanned < self._rescan_through and not any(self._window.through(self.scanned))
+        return max(int(is_stuck), self.options.max_in_flight + AHEAD_ITEMS - known)
 
     def ready(self, consumer: str) -> int:
         """Return how many events are ready for the consumer, including those queued behind a delayed retry."""
@@ -145,8 +152,10 @@ class Delivery:
     @property
     def reached(self) -> int:
         """The position to which `checkpoint` could advance now, without any further acks."""
-        first = self._window.first() or self._ranges.first()
-        return max(self.checkpoint, self.scanned if first is None else first - 1)
+        return self._before(self._window.first() or self._ranges.first())
+
+    def _before(self, unsettled: int | None) -> int:
+        return max(self.checkpoint, self.scanned if unsettled is None else min(self.scanned, unsettled - 1))
 
     @property
     def unreplicated(self) -> int:
@@ -194,7 +203,7 @@ class Delivery:
             if position in self._changes.early:
                 self._changes.early.discard(position)
                 self._settle(self._admit(row))
-            elif position not in self._changes.settled:
+            elif not (self._changes.is_settled(position) or self.holds(position)):
                 self._offer(row)
         self.scanned = max(self.scanned, scanned)
         if self._extended:
@@ -265,11 +274,12 @@ class Delivery:
         if self.options.strategy != "single" and self.consumers.count > 1:
             count = min(count, self._ready_queues.share(consumer, self.consumers.count))
         taken: list[Item] = []
+        rescanned, ordered = self._rescan_through, self.options.ordered
         self._ready_queues.begin_call()
         while len(taken) < count:
             item = self._ready_queues.first(consumer)
-            if item is None:
-                break
+            if item is None or (self.scanned < item.position <= rescanned and (ordered or not item.queued)):
+                break  # `rescan` may still find events that must be delivered before this one.
             if item.pending_failure and self._count_failure(item):
                 continue
             if item.maybe_poison and self.in_flight and self._needs_isolation(item):
@@ -293,6 +303,7 @@ class Delivery:
         if (
             not 0 < len(rows) <= options.max_in_flight
             or self._window
+            or rows[0][POSITION] <= self._rescan_through
             or not self._ranges.is_open_to(consumer)
             or not self.consumers.is_active(consumer, options)
             or (options.strategy != "single" and self.consumers.count > 1)
@@ -372,19 +383,17 @@ class Delivery:
     def return_leases(self, leases: Iterable[Lease]) -> None:
         """Make the events of these leases ready again. Leases that are no longer current are ignored."""
         self._split_ranges()
-        for lease in leases:
-            item = self._window.get(lease.position)
-            if item is not None and lease == self.lease_of(item):
-                self.release((item,))
+        given = {lease: lease.position for lease in leases}
+        self.release(item for item in self._window.at(given.values()) if self.lease_of(item) in given)
 
     def return_grant(self, grant: Grant) -> None:
         """Make the events ready again that are still leased under `grant`, whose consumer is registered."""
         self._split_ranges()
-        found = [self._window.get(position) for position in self.consumers.positions(grant.consumer)]
-        self.release(item for item in found if item is not None and item.grant is grant)
+        leased = self._window.at(self.consumers.positions(grant.consumer))
+        self.release(item for item in leased if item.grant is grant)
 
     def drop_deleted(self, items: Iterable[Item]) -> None:
-        """Mark these leased events as done, because they were deleted and cannot be delivered."""
+        """Mark these leased events as done, because they were deleted or are no longer selected."""
         for item in items:
             self._settle(item)
 
@@ -395,8 +404,7 @@ class Delivery:
         """
         self._now_ms = now_ms
         self._split_ranges()
-        found = [self._window.get(position) for position in self.consumers.leave(consumer)]
-        items = [item for item in found if item is not None]
+        items = self._window.at(self.consumers.leave(consumer))
         if lost and items:
             items[0].pending_failure = "its consumer was lost"
         self.release(items)
@@ -714,9 +722,7 @@ class Delivery:
     def unparked(self, positions: Iterable[int]) -> None:
         """Record that parked events were skipped. An event that is being redelivered keeps blocking its stream."""
         for position in positions:
-            stream_id = self._parked.skipping.pop(position, None)
-            if stream_id is not None and self._window.get(position) is None:
-                self._parked.skipped(stream_id)
+            self._parked.skipped(position, is_replayed=self.holds(position))
 
     def unblock(self, stream_id: str) -> None:
         """Forget a deleted stream's parked events, so that they no longer block delivery for that stream id."""
@@ -732,10 +738,10 @@ class Delivery:
         """Return the pending changes as one batch to replicate. Only one batch may be in flight."""
         through = self.scanned if self.is_full else self._changes.overflow_position()
         if through is not None:
-            self._overtake_unsettled(through)
+            self._overtake_unsettled(min(through, self.scanned))
         self._ranges.propose()
         first = self._window.first_unsettled() or self._ranges.first_unsettled()
-        return self._changes.begin(max(self.checkpoint, self.scanned if first is None else first - 1))
+        return self._changes.begin(self._before(first))
 
     def confirm(self) -> None:
         """Record that the batch from `take_settlement` was committed and applied."""

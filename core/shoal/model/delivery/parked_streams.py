@@ -77,8 +77,11 @@ class ParkedStreams:
         """Stop counting a parked event, because it was replayed and then acknowledged or skipped."""
         self._count(item.stream_id, -1, -1)
 
-    def skipped(self, stream_id: str) -> None:
-        """Remove a parked event from the stream's count, because it was skipped without being replayed."""
+    def skipped(self, position: int, *, is_replayed: bool) -> None:
+        """Remove a skipped event from its stream's count, unless the event is being replayed."""
+        stream_id = self.skipping.pop(position, None)
+        if stream_id is None or is_replayed:
+            return
         self._count(stream_id, -1, 0)
         if not self.blocks(stream_id):
             self._stopped.discard(stream_id)

@@ -7,6 +7,7 @@ Any consumer can take from the other lanes.
 
 from __future__ import annotations
 
+from bisect import insort
 from collections import deque
 from heapq import heapify, heappop, heappush
 from typing import Final
@@ -182,11 +183,14 @@ class ReadyQueues:
             del self._lanes[item.stream_id if self._by_stream else ANY_CONSUMER]
 
     def add_new(self, item: Item) -> None:
-        """Add an item that is ready for the first time. Such items must be added in the order of their positions."""
+        """Add an item that is ready for the first time. That is fastest in the order of positions."""
         lane = self._lane(item)
-        lane.new.append(item)
+        if overtakes := bool(lane.new) and item.position < lane.new[-1].position:
+            insort(lane.new, item)
+        else:
+            lane.new.append(item)
         self._count(lane, 1)
-        if lane.sort_key is None:
+        if lane.sort_key is None or overtakes or item.after is not None:
             self._reposition(item, lane)
 
     def add_redelivery(self, item: Item) -> None:

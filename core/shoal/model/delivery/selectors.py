@@ -19,10 +19,11 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base.wildcard import compile_wildcard
 from shoal.model.delivery.definitions import OPERATOR_PREFIX, ORDERING, round_numbers
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.encoding.values import exact_value, plain_number
-from shoal.model.lost import is_lost
+from shoal.model.lost import LOST_STREAM, is_lost
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.stored_ids import decode_tags
 from shoal.model.reads.query import compile_filter
@@ -84,6 +85,34 @@ def compile_selector(definition: Definition) -> Selector:
             return _payload(_all_members(wanted), exact_value if exact else decode_payload)
         case "tags":
             return _tagged(wanted)
+
+
+def selects_stream(selector: Selector, stream_id: str) -> bool:
+    """Whether the selector may match events of the stream."""
+    if selector.stream_id is not None:
+        return selector.stream_id == stream_id
+    pattern = selector.selection.stream_pattern
+    if stream_id.startswith(SYSTEM_PREFIX) and not selector.selection.system:
+        return False
+    return pattern is None or compile_wildcard(pattern)(stream_id)
+
+
+def selects(selector: Selector, row: Row) -> bool:
+    """Like `selector.matches`, for a row that may be a placeholder, which only its stream can rule out."""
+    if not is_lost(row):
+        return selector.matches(row)
+    if row[STREAM_ID] == LOST_STREAM and selector.stream_id is None:
+        return True
+    return selects_stream(selector, row[STREAM_ID])
+
+
+def within_stream(selector: Selector, stream_id: str) -> Selector:
+    """Return a selector for those events of one stream that `selector` selects."""
+
+    def matches(row: Row) -> bool:
+        return row[STREAM_ID] == stream_id and selects(selector, row)
+
+    return msgspec.structs.replace(_stream(stream_id), matches=matches, residual=matches)
 
 
 def _stream(stream_id: str) -> Selector:

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from bisect import insort
 from collections import deque
-from collections.abc import Collection, Iterator
+from collections.abc import Collection, Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from typing import Final
 
@@ -173,6 +174,10 @@ class Window:
         """The item at a position."""
         return self._items.get(position)
 
+    def at(self, positions: Iterable[int]) -> list[Item]:
+        """The items at these positions. Positions outside the window are omitted."""
+        return [self._items[position] for position in positions if position in self._items]
+
     def find(self, events: Collection[tuple[str, int]]) -> dict[tuple[str, int], Item]:
         """Map each (stream id, version) in `events` to its item. Events outside the window are omitted."""
         wanted = set(events)
@@ -191,10 +196,13 @@ class Window:
     # -- adding and removing ---------------------------------------------------------------------
 
     def add(self, item: Item, *, chained: bool) -> None:
-        """Add an item. Items must be added in ascending order of position, unless `item.replay` is set."""
+        """Add an item. That is fastest in ascending order of position."""
         self._items[item.position] = item
         if not item.replay:
-            self._order.append(item.position)
+            if self._order and item.position < self._order[-1]:
+                insort(self._order, item.position)
+            else:
+                self._order.append(item.position)
         if chained:
             self._chain(item)
 

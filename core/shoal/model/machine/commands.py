@@ -222,6 +222,12 @@ class ChangeSubscription(_Logged, frozen=True, tag=8):
     created_us: int | None = None
 
 
+class ChangeSelector(ChangeSubscription, frozen=True, tag=29):
+    """A `ChangeSubscription` that also replaces the selector, and keeps the progress. Requires feature level 5."""
+
+    selector: bytes = b"null"
+
+
 class DeleteSubscription(_Logged, frozen=True, tag=9):
     """Delete a subscription and its parked events. If `of_type` is set, the subscription must have that type."""
 
@@ -436,6 +442,7 @@ Command = (
     | DropStore
     | CreateSubscription
     | ChangeSubscription
+    | ChangeSelector
     | DeleteSubscription
     | Settle
     | ReplayParked

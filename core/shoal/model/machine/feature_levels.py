@@ -66,6 +66,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "Roll-ups keep `time_mean`, and recognise a counter's false readings at the ends of their intervals.",
         "Overrides can take readings out of series (`valid`, `ignore`), and join two streams (`continues`).",
         "A token that is created over the network records which token created it.",
+        "A subscription can change its selector and keep its progress (`shoal subscription set NAME selector=...`).",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -145,6 +146,9 @@ MENDING: Final = 5
 
 TOKEN_CREATORS: Final = 5
 """From this level on, a token can have `created_by`."""
+
+SELECTORS_CHANGE: Final = 5
+"""From this level on, the selector of a subscription can be changed."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

@@ -7,9 +7,11 @@ from typing import Final, Protocol
 
 import msgspec
 
+from shoal.base import findings
 from shoal.errors import AlreadyExists, NotFound
 from shoal.model.encoding.values import exact_value
 from shoal.model.machine.commands import (
+    ChangeSelector,
     ChangeSubscription,
     CreateSubscription,
     Definition,
@@ -28,6 +30,7 @@ HOLD_MS: Final = 30 * 86_400_000
 """The default time for which a subscription protects its unacknowledged events from removal."""
 OUTPUT_PREFIX: Final = "$output:"
 """An output connector stores its progress in a subscription, named with this prefix plus the output's name."""
+USE_AS_IT_IS: Final = ". To use the subscription as it is, pass any_selector=True"
 _OUTPUT_MARK: Final = SubscriptionOptions(max_in_flight=0)
 """How `Owner.OUTPUT` is stored, in place of a subscription's options. Stored data and older nodes rely on this value.
 
@@ -240,16 +243,28 @@ def _check_same(known: SubscriptionState, command: CreateSubscription) -> None:
         if name != "start_from" and getattr(known.options, name) != getattr(command.options, name)
     ]
     if differs:
-        raise AlreadyExists(
-            f"subscription {known.name!r} exists with a different {', '.join(differs)}; {_remedy(differs)}",
-            subscription=known.name,
-            differs=differs,
+        raise subscription_differs(command.store, known.name, requested, differs)
+
+
+def subscription_differs(store: str, name: str, requested: Definition, differs: list[str]) -> AlreadyExists:
+    """Return the error for a subscription that exists with other values in the fields `differs`."""
+    return AlreadyExists(
+        f"subscription {name!r} exists with a different {', '.join(differs)}; "
+        + _remedy(store, name, requested, differs),
+        subscription=name,
+        differs=differs,
+    )
+
+
+def _remedy(store: str, name: str, requested: Definition, differs: list[str]) -> str:
+    if differs[0] == "type":
+        return (
+            "the type cannot be changed, so choose another name, with start_from to leave out earlier events"
         )
-
-
-def _remedy(differs: list[str]) -> str:
-    if differs[0] in ("type", "selector"):
-        return "choose another name, or delete the subscription first"
+    if differs[0] == "selector":
+        run = findings.command(store, "subscription", "set", name, f"selector={requested.selector.decode()}")
+        update = f"`subscriptions.update({name!r}, selector=...)`"
+        return f"to change the selector and keep the progress, call {update} or run {run}{USE_AS_IT_IS}"
     if differs == ["start_from"]:
         return "omit start_from, and reset the subscription if it should begin elsewhere"
     return "omit the options that differ, or change the subscription's options"
@@ -258,6 +273,9 @@ def _remedy(differs: list[str]) -> str:
 def _change(known: SubscriptionState, command: ChangeSubscription) -> Outcome:
     given = {name: getattr(command.options, name) for name in command.given}
     changed = msgspec.structs.replace(known, options=msgspec.structs.replace(known.options, **given))
+    if isinstance(command, ChangeSelector):
+        definition = msgspec.structs.replace(known.definition, selector=command.selector)
+        changed = msgspec.structs.replace(changed, definition=definition)
     return SubscriptionChanged(changed), SubscriptionResult(changed)
 
 

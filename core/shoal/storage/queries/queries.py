@@ -638,6 +638,24 @@ def replaying(connection: apsw.Connection, name: str, after: int, count: int) ->
 
 
 @reads(no_payloads)
+def first_parked(
+    connection: apsw.Connection, name: str, through: int, stream_id: str | None
+) -> tuple[int | None, int | None]:
+    """Return the first positions up to `through` of an event that stays parked, and of one that is being replayed."""
+    where = "WHERE subscription = ?1 AND position <= ?2"
+    if stream_id is None:
+        parked, replayed = where, f"INDEXED BY parked_replaying {where} AND ?3 IS NULL"
+    else:
+        parked = replayed = f"INDEXED BY parked_by_stream {where} AND stream = ?3"
+    first: tuple[int | None, int | None] = connection.execute(
+        f"SELECT (SELECT min(position) FROM parked {parked} AND NOT replaying), "  # noqa: S608 - constants
+        f"(SELECT min(position) FROM parked {replayed} AND replaying)",
+        (name, through, stream_id),
+    ).get
+    return first
+
+
+@reads(no_payloads)
 def parked_count(connection: apsw.Connection, name: str) -> int:
     """How many events a subscription has parked."""
     return int(connection.execute("SELECT count(*) FROM parked WHERE subscription = ?", (name,)).get)

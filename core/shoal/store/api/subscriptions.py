@@ -103,13 +103,14 @@ class Subscriptions(Protocol):
         *,
         consumer: str | None = None,
         start_from: Beginning | int | None = None,
+        any_selector: bool = False,
         **named: Any,
     ) -> Consumer:
         """Return a consumer of the subscription. On starting, the consumer creates the subscription if needed.
 
         `type` and `selector` choose the events. `consumer` names the consumer (default: a new unique name). The fields
         of SubscriptionOptions are given as keyword arguments or in the mapping `options`, which may also contain
-        `consumer` and `start_from`.
+        `consumer` and `start_from`. `any_selector` works as in `create`.
         """
 
     async def create(
@@ -120,16 +121,21 @@ class Subscriptions(Protocol):
         options: Mapping[str, Any] | None = None,
         *,
         start_from: Beginning | int | None = None,
+        any_selector: bool = False,
         **named: Any,
     ) -> Subscription:
         """Create a subscription that starts after position `start_from` (default: the beginning), and return it.
 
         Options are given as in `subscribe`. If an equal subscription exists, it is returned. Raises InvalidRequest, and
         AlreadyExists if the existing subscription has a different definition or different values for the given options.
+        With `any_selector`, a different selector only logs a warning, and the subscription keeps the one that it has.
         """
 
     async def update(self, name: str, **options: Any) -> Subscription:
-        """Change the given options of a subscription, and return it. Raises NotFound and InvalidRequest."""
+        """Change the given options or the `selector` of a subscription, and return it. Raises NotFound, InvalidRequest.
+
+        A new selector keeps the type and the progress, and applies to the events after the returned `checkpoint`.
+        """
 
     async def unsubscribe(self, *key: str) -> None:
         """Delete a subscription and its parked events, and end its consumers. Raises NotFound."""
@@ -194,10 +200,13 @@ class Subscriptions(Protocol):
     async def reset(self, name: str, to: Beginning | int) -> Subscription:
         """Restart delivery after position `to`. All leases end, and the parked events after `to` are unparked."""
 
-    async def wait_for(self, name: str, position: int, timeout_ms: int = 30_000) -> None:
+    async def wait_for(
+        self, name: str, position: int, timeout_ms: int = 30_000, *, stream_id: str | None = None
+    ) -> None:
         """Wait until the subscription has acknowledged or skipped each of its events up to `position`.
 
-        The event at `position` need not match the selector. Raises EventParked if one of the events is parked, Timeout,
+        With `stream_id`, only that stream's events count, so a failing event of another stream does not matter. The
+        event at `position` need not match the selector. Raises EventParked if one of the events is parked, Timeout,
         NotFound, and InvalidRequest if `position` is beyond the store's last position.
         """
 

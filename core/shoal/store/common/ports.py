@@ -556,6 +556,11 @@ class Queries(Protocol):
     def replaying(self, connection: Any, name: str, after: int, count: int) -> list[tuple[int, str, int]]:
         """Return (position, stream id, failures) for the parked events being replayed, after position `after`."""
 
+    def first_parked(
+        self, connection: Any, name: str, through: int, stream_id: str | None
+    ) -> tuple[int | None, int | None]:
+        """Return the first positions up to `through` of an event that stays parked, and of one being replayed."""
+
     def parked_count(self, connection: Any, name: str) -> int:
         """Return the number of events that a subscription has parked."""
 

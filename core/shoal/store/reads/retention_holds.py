@@ -8,9 +8,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from shoal.base.wildcard import compile_wildcard
-from shoal.model.delivery.selectors import Selector, compile_selector
-from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.delivery.selectors import Selector, compile_selector, selects_stream
 from shoal.model.machine.commands import Append, ProposedEvent, Write
 from shoal.model.machine.removed_positions import Removed, merge_removed
 from shoal.model.machine.subscriptions import Owner, SubscriptionState, hold_ms, holds, output_name
@@ -132,16 +130,6 @@ async def _names(context: StoreContext, stream_id: str, first: int, end: int) ->
         high = min(end, low + SCAN_LIMIT) - 1
         parts.append((await context.read_applied(context.queries.removable, stream_id, low, high)).removed)
     return merge_removed(parts)
-
-
-def selects_stream(selector: Selector, stream_id: str) -> bool:
-    """Whether the selector may match events of the stream."""
-    if selector.stream_id is not None:
-        return selector.stream_id == stream_id
-    pattern = selector.selection.stream_pattern
-    if stream_id.startswith(SYSTEM_PREFIX) and not selector.selection.system:
-        return False
-    return pattern is None or compile_wildcard(pattern)(stream_id)
 
 
 def _selects_events(selector: Selector, removed: Removed, after: int) -> bool:

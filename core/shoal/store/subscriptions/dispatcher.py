@@ -13,7 +13,7 @@ from shoal.base.text import escape_controls
 from shoal.errors import DatabaseCorrupt, LeaseExpired, NotFound, ShoalError
 from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.lease_tokens import Lease, read_lease
-from shoal.model.delivery.selectors import Selector
+from shoal.model.delivery.selectors import compile_selector, selects
 from shoal.model.delivery.window import LEASED, Item
 from shoal.model.machine.commands import ExtendLeases, Settle
 from shoal.model.machine.feature_levels import EXTENSIONS_SHARED
@@ -23,13 +23,13 @@ from shoal.store.common.loop import Timer
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES, AckWriter
 from shoal.store.subscriptions.open_calls import OpenCall, OpenCalls
+from shoal.store.subscriptions.parked import REPLAY_ROWS, blocked_streams
 from shoal.store.subscriptions.source import AHEAD_BYTES, Source
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import Delivered, NackAction
 
 PAUSE_S = 1
 """How long consumers wait before they try again, after a `Settle` command has failed."""
-REPLAY_ROWS = 1_000
 CHECKPOINT_LAG_POSITIONS = 100_000
 """Save the checkpoint once it is this many positions behind, to limit the events rescanned after a restart."""
 
@@ -49,7 +49,6 @@ class Dispatcher:
         context: StoreContext,
         wakeups: WakeupIndex,
         state: SubscriptionState,
-        selector: Selector,
         *,
         resumed: bool,
         blocked: dict[str, int],
@@ -59,7 +58,6 @@ class Dispatcher:
         self._is_awaited = is_awaited
         self._context = context
         self._wakeups = wakeups
-        self._selector = selector
         self._name = state.name
         self._lock = asyncio.Lock()
         self._loop = context.loop
@@ -85,9 +83,14 @@ class Dispatcher:
         """Initialise the delivery state when the dispatcher is created or the subscription is reset."""
         self.delivery = delivery
         self._writer = AckWriter(self._context, self._name, delivery.generation)
-        self._source = Source(self._context, self._wakeups, self._selector, state.checkpoint)
         self._replayed_through = 0
         self._delivered_through = 0
+        self._select(state)
+
+    def _select(self, state: SubscriptionState) -> None:
+        """Begin to read the events after the checkpoint that the subscription's selector matches."""
+        self._definition, self._selector = state.definition, compile_selector(state.definition)
+        self._source = Source(self._context, self._wakeups, self._selector, self.delivery.checkpoint)
         self._met_damage = False
         """Whether the source has reached damage. Consumers learn of it once no earlier event waits for delivery."""
 
@@ -301,6 +304,8 @@ class Dispatcher:
                     rows, self._met_damage = [], True
                 if delivery is not self.delivery:
                     return [], []
+                if source is not self._source:  # the selector was changed meanwhile
+                    continue
                 tokens = delivery.lease_range(consumer, rows, self._context.now_ms())
                 delivery.offer(() if tokens else rows, source.scanned)
                 self._advance(delivery)
@@ -351,7 +356,7 @@ class Dispatcher:
     async def _rows_of(self, delivery: Delivery, items: Sequence[Item]) -> dict[int, Row]:
         """Load the rows of leased events, as many as fit in memory, and return them keyed by position.
 
-        Events that turn out to be deleted are dropped from `delivery`.
+        Events that turn out to be deleted, or that an earlier selector has left behind, are dropped from `delivery`.
         """
         rows = {item.position: item.row for item in items if item.row is not None}
         missing = [item for item in items if item.row is None]
@@ -367,7 +372,7 @@ class Dispatcher:
             if through is not None:
                 rows.clear()
                 missing = [item for item in missing if item.position <= through]
-            rows.update((row[POSITION], row) for row in found)
+            rows.update((row[POSITION], row) for row in found if selects(self._selector, row))
             # Copy each event's version from its row. The version of a replayed parked event is unknown until now.
             for item in missing:
                 item.version = rows[item.position][VERSION] if item.position in rows else item.version
@@ -696,6 +701,11 @@ class Dispatcher:
         if self._lazy_timer is not None:
             await self._store_changes()
 
+    async def finish_storing(self) -> None:
+        """Wait until the `Settle` command in flight, if there is one, has succeeded or failed."""
+        if self._writer.in_flight is not None:
+            await asyncio.wait([self._writer.in_flight])
+
     async def flush(self) -> None:
         """Wait until the subscription's pending changes are replicated. Raises the error if replication fails."""
         if self._lazy_timer is not None or self._writer.requested is not None or self.delivery.unreplicated:
@@ -706,12 +716,17 @@ class Dispatcher:
     # -- changes by commands ---------------------------------------------------------------------
 
     def changed(self, change: SubscriptionChanged) -> None:
-        """Apply a change of the subscription: new options, a replay, a skip, or a reset."""
+        """Apply a change of the subscription: new options, a new selector, a replay, a skip, or a reset."""
         state = change.state
         self._revision += 1
         if state.generation != self.delivery.generation:
             self._restart(state)
-        elif state.options != self.delivery.options:
+        if state.definition != self._definition:
+            self._source.close()
+            self.delivery.rescan()
+            self._select(state)
+            self._wake()
+        if state.options != self.delivery.options:
             if state.options.ordered != self.delivery.options.ordered:
                 self._blocked_wanted = state.options.ordered
             self.delivery.change(state.options)
@@ -763,19 +778,3 @@ class Dispatcher:
     def _require_running(self) -> None:
         if self._end_error is not None:
             raise self._end_error
-
-
-async def blocked_streams(context: StoreContext, name: str) -> dict[str, int]:
-    """Map each stream to the number of its events that the subscription has parked."""
-
-    def version() -> tuple[int, int | None]:
-        state = context.memory.subscriptions.get(name)
-        return context.memory.deletes, None if state is None else state.generation
-
-    while True:
-        # Repeat the query if a stream was deleted or the subscription was reset while it ran. A stale result could
-        # block a stream forever.
-        before = version()
-        blocked = await context.read_applied(context.queries.parked_streams, name)
-        if version() == before:
-            return blocked

@@ -1,18 +1,40 @@
-"""The findings of a store's subscriptions, from counts that are in memory."""
+"""What the owner must know about a store's subscriptions: parked events, long retries, and events left out."""
 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+import logging
+from collections.abc import Callable, Iterator
 from contextlib import suppress
+from math import inf
+from typing import Any
 
-from shoal.base.findings import Finding, parked_events
+from shoal.base.findings import Finding, command, label, parked_events
+from shoal.base.text import counted
 from shoal.errors import ShoalError
+from shoal.model.delivery.selectors import compile_selector, selects
 from shoal.model.encoding.values import exact_value
-from shoal.model.machine.subscriptions import Owner, output_name
+from shoal.model.machine.commands import Definition
+from shoal.model.machine.subscriptions import (
+    Owner,
+    SubscriptionChange,
+    SubscriptionDeleted,
+    SubscriptionState,
+    output_name,
+)
+from shoal.model.rows import POSITION
+from shoal.store.common.ports import Bounds
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.subscriptions.lag import PAYLOAD_BYTES, PAYLOAD_ROWS
+from shoal.store.subscriptions.source import matching_rows
 
 APPLYING_SECONDS = 0.2
+RETRYING_MS = 60_000
+"""How long after its first failure an event that is still being retried is reported."""
+PASSED_POSITIONS = 10_000
+"""How far before the checkpoint a change of the selector looks for events that it comes too late for."""
+
+_log = logging.getLogger("shoal.store")
 
 MaySee = Callable[[str, object], bool]
 
@@ -35,3 +57,72 @@ async def find_parked(context: StoreContext, may_see: MaySee) -> list[Finding]:
         elif may_see(state.definition.type, exact_value(state.definition.selector, None)):
             found.append(parked_events(context.name, "subscription", name, count))
     return found
+
+
+class Retries:
+    """Notes when each unsettled event first failed. For failures from before this node's start, that start counts."""
+
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+        self._since_ms: dict[str, dict[int, int]] = {}
+        for state in context.memory.subscriptions.values():
+            self._note(state)
+
+    def changed(self, change: SubscriptionChange) -> None:
+        """Follow a decided change of a subscription."""
+        if isinstance(change, SubscriptionDeleted):
+            self._since_ms.pop(change.name, None)
+        else:
+            self._note(change.state)
+
+    def _note(self, state: SubscriptionState) -> None:
+        known = self._since_ms.pop(state.name, {})
+        if state.attempts:
+            now_ms = self._context.now_ms()
+            self._since_ms[state.name] = {at: known.get(at, now_ms) for at, _ in state.attempts}
+
+    def findings(self, may_see: MaySee, reached: Callable[[SubscriptionState], int]) -> Iterator[Finding]:
+        """Report long retries. `reached` gives the position up to which no event is due, even if one has failed."""
+        store, before_ms = self._context.name, self._context.now_ms() - RETRYING_MS
+        for name, state in self._context.memory.subscriptions.items():
+            since_ms = self._since_ms.get(name, {})
+            # One failure proves nothing: after a start, each event in flight is recorded as failed in advance.
+            old = [each for each in state.attempts if each[1] > 1 and since_ms.get(each[0], inf) <= before_ms]
+            done = reached(state) if old else 0
+            old = [each for each in old if each[0] > done]
+            if old and may_see(state.definition.type, state.subscription.selector):
+                position, failures = old[0]
+                what = (
+                    f"{label(store, 'subscription', name)} has been retrying {counted(len(old), 'event')} for more "
+                    f"than a minute; the one at position {position} has failed {failures} times"
+                )
+                show = command(store, "subscription", "show", name)
+                remedy = f"see why in the log of its consumer, and check with {show} that one is running"
+                data = {"count": len(old), "position": position}
+                yield Finding("subscription-retrying", "warning", what, remedy, name, data).in_store(store)
+
+
+async def warn_of_passed_events(context: StoreContext, former: Definition, state: SubscriptionState) -> None:
+    """Log a warning if an event shortly before the checkpoint matches the new selector, but not the `former` one."""
+    old, new = compile_selector(former), compile_selector(state.definition)
+
+    def search(connection: Any, after: int) -> tuple[list[int], int]:
+        bounds = Bounds(after + 1, state.checkpoint, "forward", PAYLOAD_ROWS, PAYLOAD_BYTES)
+        rows, reached = matching_rows(connection, context.queries, new, bounds)
+        return [row[POSITION] for row in rows if not selects(old, row)], reached
+
+    after = max(0, state.checkpoint - PASSED_POSITIONS)
+    passed: list[int] = []
+    while not passed and after < state.checkpoint:
+        try:
+            passed, after = await context.read_applied(search, after)
+        except ShoalError as error:  # The selector is changed, so the call must not fail.
+            _log.warning("subscription %r: cannot check for events that it has passed: %s", state.name, error)
+            return
+    if passed:
+        _log.warning(
+            "subscription %r: the new selector applies after position %d, so earlier events that only it matches, "
+            "such as the one at position %d, are not delivered. To get them, and all later events again, run %s",
+            *(state.name, state.checkpoint, passed[0]),
+            command(context.name, "subscription", "reset", state.name, str(passed[0] - 1)),
+        )

@@ -9,10 +9,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Final
 
-from shoal.model.delivery.selectors import Selector
+from shoal.model.delivery.selectors import Selector, compile_selector, within_stream
+from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, STREAM_ID, VERSION
 from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.subscriptions.source import matching_rows
 
 BLOCK_EVENTS: Final = 5_000
 """Lag is counted and cached in blocks (`_Block`), each with at most this many matching events.
@@ -42,11 +44,12 @@ class _Block:
 
 
 class Lag:
-    """Counts the events that a subscription has yet to process. Create a new `Lag` if the subscription is reset."""
+    """Counts the events that a subscription has yet to process. With `stream_id`, it counts only that stream's."""
 
-    def __init__(self, context: StoreContext, selector: Selector, generation: int) -> None:
-        self.selector = selector
-        self.generation = generation
+    def __init__(self, context: StoreContext, state: SubscriptionState, stream_id: str | None = None) -> None:
+        selector = compile_selector(state.definition)
+        self.selector = selector if stream_id is None else within_stream(selector, stream_id)
+        self._basis = state.generation, state.definition
         self.reached = 0
         """The position up to which the subscription has settled every matching event."""
         self._context = context
@@ -55,6 +58,10 @@ class Lag:
         self._blocks: list[_Block] = []
         self._deletes = 0
         self._lock = asyncio.Lock()
+
+    def is_for(self, state: SubscriptionState) -> bool:
+        """Whether the counts still apply. After a reset or a change of the selector, a new `Lag` is needed."""
+        return self._basis == (state.generation, state.definition)
 
     @property
     def uncounted(self) -> int:
@@ -234,12 +241,8 @@ def _search_stored(
         found = queries.matching_positions(connection, selector, bounds, hidden)
         high = found[-1] if len(found) == bounds.limit else bounds.high
     else:
-        rows, high = queries.event_rows(connection, selector.selection, bounds)
-        found = [
-            row[POSITION]
-            for row in rows
-            if row[VERSION] >= hidden.get(row[STREAM_ID], 0) and selector.residual(row)
-        ]
+        rows, high = matching_rows(connection, queries, selector, bounds)
+        found = [row[POSITION] for row in rows if row[VERSION] >= hidden.get(row[STREAM_ID], 0)]
     return _block(low, high, found)
 
 

@@ -108,7 +108,7 @@ class Source:
         bounds = Bounds(
             self._reached + 1, high, "forward", limit, max(AHEAD_BYTES, count * 1024), until_damage=True
         )
-        rows, reached = await context.reader.run(_matching, context.queries, selector, bounds)
+        rows, reached = await context.reader.run(matching_rows, context.queries, selector, bounds)
         self._ahead.extend(readable(rows))
         self._reached = reached
 
@@ -164,11 +164,14 @@ def _ignore() -> None:
     """The default for `_wake`."""
 
 
-def _matching(connection: Any, queries: Queries, selector: Selector, bounds: Bounds) -> tuple[list[Row], int]:
+def matching_rows(
+    connection: Any, queries: Queries, selector: Selector, bounds: Bounds
+) -> tuple[list[Row], int]:
     """Return the matching rows within `bounds`, and the position up to which all rows were searched."""
     if selector.stream_id is not None:
-        return _matching_of_stream(queries, selector.stream_id, bounds, connection)
-    rows, reached = queries.event_rows(connection, selector.selection, bounds)
+        rows, reached = _matching_of_stream(queries, selector.stream_id, bounds, connection)
+    else:
+        rows, reached = queries.event_rows(connection, selector.selection, bounds)
     if selector.residual is not None:
         rows = list(filter(selector.residual, rows))
     return rows, reached

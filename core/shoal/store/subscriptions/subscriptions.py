@@ -29,19 +29,19 @@ from shoal.errors import (
 )
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
 from shoal.model.delivery.lease_tokens import read_lease
-from shoal.model.delivery.selectors import compile_selector
+from shoal.model.delivery.selectors import selects_stream
 from shoal.model.delivery.settlement import NODE_STOPPED
-from shoal.model.encoding.names import check_subscription_name, check_text
+from shoal.model.encoding.names import check_stream_id, check_subscription_name, check_text
 from shoal.model.machine.commands import (
+    ChangeSelector,
     ChangeSubscription,
     CreateSubscription,
     Definition,
     DeleteSubscription,
-    ReplayParked,
     ResetSubscription,
     SubscriptionCommand,
 )
-from shoal.model.machine.feature_levels import SELECTORS_EXACT
+from shoal.model.machine.feature_levels import SELECTORS_CHANGE, SELECTORS_EXACT, require_level
 from shoal.model.machine.subscriptions import (
     Owner,
     SubscriptionChange,
@@ -56,24 +56,24 @@ from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.api import Subscriptions
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.checks import check_each, check_events, check_range, page_size
+from shoal.store.consumer.any_selector import despite_selector
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.retention_holds import hold_expired_us, selects_stream
+from shoal.store.reads.retention_holds import hold_expired_us
 from shoal.store.streams.streams import LocalStreams
-from shoal.store.subscriptions.ack_writer import POSITION_BYTES
-from shoal.store.subscriptions.dispatcher import REPLAY_ROWS, Dispatcher, blocked_streams
-from shoal.store.subscriptions.findings import MaySee, find_parked
+from shoal.store.subscriptions import parked
+from shoal.store.subscriptions.dispatcher import Dispatcher
+from shoal.store.subscriptions.findings import MaySee, Retries, find_parked, warn_of_passed_events
 from shoal.store.subscriptions.lag import Lag
 from shoal.store.subscriptions.lease_extensions import LeaseExtensions
 from shoal.store.subscriptions.output_progress import OutputProgress
-from shoal.store.subscriptions.waiters import Waiters, parked_through
+from shoal.store.subscriptions.waiters import Waiters
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import (
     MAX_VERSION,
     Beginning,
     Delivered,
     NackAction,
-    ParkedEvent,
     ParkedPage,
     Subscription,
     SubscriptionStats,
@@ -97,7 +97,6 @@ IDLE_DISPATCHERS = 16
 
 If one cleanup leaves n dispatchers, the next cleanup runs when there are 2 * n + IDLE_DISPATCHERS.
 """
-_FIXED_FIELDS = ("type", "selector", "start_from")
 
 
 @plain_arguments(Subscriptions)
@@ -117,6 +116,7 @@ class LocalSubscriptions(Subscriptions):
         self._closed = False
         self._drop_at = IDLE_DISPATCHERS
         memory = context.memory
+        self._retries = Retries(context)
         self._resumed = set(memory.subscriptions)
         memory.feed = self
 
@@ -137,6 +137,7 @@ class LocalSubscriptions(Subscriptions):
 
     def changed(self, change: SubscriptionChange) -> None:
         """Update the local state after a subscription was changed or deleted."""
+        self._retries.changed(change)
         if isinstance(change, SubscriptionDeleted):
             self._counts.pop(change.name, None)
             self._lags.pop(change.name, None)
@@ -163,8 +164,12 @@ class LocalSubscriptions(Subscriptions):
         options: Mapping[str, Any] | None = None,
         *,
         start_from: Beginning | int | None = None,
+        any_selector: bool = False,
         **named: Any,
     ) -> Subscription:
+        if any_selector:
+            creating = self.create(type, selector, name, options, start_from=start_from, **named)
+            return await despite_selector(creating, self)
         if options is not None:
             joined = join_options(options, start_from=start_from, **named)
             return await self.create(type, selector, name, **joined)
@@ -185,7 +190,7 @@ class LocalSubscriptions(Subscriptions):
             fields["type"], fields.get("selector"), fields.get("start_from"), context.limits
         )
         definition = self._as_stored(name, definition)
-        given = {field: value for field, value in fields.items() if field not in _FIXED_FIELDS}
+        given = {field: value for field, value in fields.items() if field not in Definition.__struct_fields__}
         options = make_options(given)
         names = [*sorted(given), *(["start_from"] if fields.get("start_from") is not None else [])]
         subscriptions = context.memory.subscriptions
@@ -228,17 +233,34 @@ class LocalSubscriptions(Subscriptions):
 
     async def change(self, name: str, fields: Mapping[str, Any], check: Check | None = None) -> Subscription:
         """Like `update`, but takes the fields as a mapping."""
-        fixed = [field for field in fields if field in _FIXED_FIELDS]
+        fixed = [field for field in fields if field in ("type", "start_from")]
         if fixed:
             raise InvalidRequest(
                 f"{fixed[0]} cannot be changed; create another subscription", pointer=f"/{fixed[0]}"
             )
-        options = make_options(fields)
-        created_us = _refuse_output(await self._require_current(name, check)).created_us
-        result = await self._submit(
-            ChangeSubscription(self._context.name, name, options, list(fields), created_us)
+        given = {field: value for field, value in fields.items() if field != "selector"}
+        context, options = self._context, make_options(given)
+        state = _refuse_output(await self._require_current(name, check))
+        arguments = context.name, name, options, list(given), state.created_us
+        wanted = state.definition
+        if "selector" in fields:
+            wanted = self._as_stored(
+                name, make_definition(wanted.type, fields["selector"], None, context.limits)
+            )
+        if wanted.selector == state.definition.selector:
+            return (await self._submit(ChangeSubscription(*arguments))).state.subscription
+        if check is not None:
+            check(replace(state, definition=wanted).subscription)
+        require_level(
+            context.leadership.feature_level, SELECTORS_CHANGE, "a new selector", pointer="/selector"
         )
-        return result.state.subscription
+        await self._submit(ChangeSelector(*arguments, wanted.selector), COMMAND_BYTES + len(wanted.selector))
+        if name in self._dispatchers:
+            # Acks that were collected for the old selector may be next in the log, and still move the checkpoint.
+            await self._dispatchers[name].finish_storing()
+        changed = self._require_same(name, state.created_us)
+        await warn_of_passed_events(context, state.definition, changed)
+        return changed.subscription
 
     async def unsubscribe(self, *key: str, check: Check | None = None) -> None:
         self._check_key(key)
@@ -346,8 +368,11 @@ class LocalSubscriptions(Subscriptions):
         *,
         consumer: str | None = None,
         start_from: Beginning | int | None = None,
+        any_selector: bool = False,
         **named: Any,
     ) -> PullingConsumer:
+        if any_selector:
+            named["any_selector"] = True
         if options is not None:
             joined = join_options(options, consumer=consumer, start_from=start_from, **named)
             return self.subscribe(type, selector, name, **joined)
@@ -497,7 +522,7 @@ class LocalSubscriptions(Subscriptions):
             return dispatcher
         if len(self._dispatchers) >= self._drop_at:
             self._drop_idle()
-        blocked = await blocked_streams(self._context, name) if state.options.ordered else {}
+        blocked = await parked.blocked_streams(self._context, name) if state.options.ordered else {}
         state = self._require_same(name, state.created_us)
         if self._closed:
             raise self._context.closed_error()
@@ -505,14 +530,12 @@ class LocalSubscriptions(Subscriptions):
         if self._led_term() != term:
             raise _not_leading(self._context)
         if name not in self._dispatchers:
-            selector = compile_selector(state.definition)
             resumed = name in self._resumed
             self._resumed.discard(name)
             self._dispatchers[name] = Dispatcher(
                 self._context,
                 self._wakeups,
                 state,
-                selector,
                 resumed=resumed,
                 blocked=blocked,
                 extended=self._extensions.deadlines(state),
@@ -539,55 +562,27 @@ class LocalSubscriptions(Subscriptions):
     # -- parked events ------------------------------------------------------------------------------
 
     async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
-        context = self._context
         check_range("after", after, 0, MAX_VERSION)
-        count = page_size("limit", count, context.limits)
+        count = page_size("limit", count, self._context.limits)
         created_us = self._state(name).created_us
-        await context.require_reached(after, "after")
-        found, more = await context.read_applied(
-            context.queries.parked_rows, name, after, count, context.limits.page_bytes
-        )
+        await self._context.require_reached(after, "after")
+        page = await parked.page(self._context, name, after, count)
         self._require_same(name, created_us)
-        events = [
-            ParkedEvent.of_row(row, reason=reason, attempts=attempts, replaying=replaying)
-            for row, reason, attempts, replaying in found
-        ]
-        return ParkedPage(events, events[-1].position if events and more else None)
+        return page
 
     async def replay_parked(
         self, name: str, limit: int | None = None, check: Check | None = None, *, position: int | None = None
     ) -> int:
-        context = self._context
         if limit is not None:
             check_range("limit", limit, 1, MAX_VERSION)
-        after, through = _span(position)
+        after, through = parked.span(position)
         state = await self._require_current(name, check)
         if position is not None and state.options.ordered:
-            await self._require_first_of_stream(name, position)
-        replayed = 0
-        while limit is None or replayed < limit:
-            count = REPLAY_ROWS if limit is None else min(REPLAY_ROWS, limit - replayed)
-            positions = await context.read_applied(
-                context.queries.parked_positions, name, after, count, through
-            )
-            if not positions:
-                break
-            size = COMMAND_BYTES + POSITION_BYTES * len(positions)
-            await self._submit(ReplayParked(context.name, name, state.generation, positions), size)
-            replayed, after = replayed + len(positions), positions[-1]
-        return replayed
-
-    async def _require_first_of_stream(self, name: str, position: int) -> None:
-        first = await self._context.read_applied(self._context.queries.parked_before, name, position)
-        if first is not None:
-            raise InvalidRequest(
-                f"the subscription is ordered, and the event at position {first} of the same stream is parked too: "
-                "replay or skip that event first",
-                pointer="position",
-            )
+            await parked.require_first_of_stream(self._context, name, position)
+        return await parked.replay(self._context, state, after, through, limit)
 
     async def skip_parked(self, name: str, *, position: int | None = None, check: Check | None = None) -> int:
-        after, through = _span(position)
+        after, through = parked.span(position)
         created_us = (await self._require_current(name, check)).created_us
         dispatcher = await self._dispatcher(name, delivering=False)
         self._require_same(name, created_us)
@@ -595,14 +590,20 @@ class LocalSubscriptions(Subscriptions):
 
     # -- progress --------------------------------------------------------------------------------
 
-    async def wait_for(self, name: str, position: int, timeout_ms: int = 30_000) -> None:
-        if not await self.processed(name, position, timeout_ms):
+    async def wait_for(
+        self, name: str, position: int, timeout_ms: int = 30_000, *, stream_id: str | None = None
+    ) -> None:
+        if not await self.processed(name, position, timeout_ms, stream_id=stream_id):
             raise not_processed(name, position, timeout_ms)
 
-    async def processed(self, name: str, position: int, timeout_ms: int, check: Check | None = None) -> bool:
+    async def processed(
+        self, name: str, position: int, timeout_ms: int, check: Check | None = None, *, stream_id: str | None
+    ) -> bool:
         """Like `wait_for`, but returns whether the events were processed in time."""
         check_range("position", position, 0, MAX_VERSION)
         check_range("timeout_ms", timeout_ms, 0, MAX_VERSION)
+        if stream_id is not None:
+            check_stream_id(stream_id, self._context.limits, "/stream_id")
         created_us = (await self._require_current(name, check)).created_us
         await self._context.require_reached(position, "position")
         with self._waiters.join(name, timeout_ms) as waiter:
@@ -610,7 +611,12 @@ class LocalSubscriptions(Subscriptions):
                 await self._dispatchers[name].store_lazy_acks()
             searches = 0
             while not self._closed:
-                lag = self._lag(self._require_same(name, created_us))
+                state = self._require_same(name, created_us)
+                if check is not None:  # the selector may have been changed
+                    check(state.subscription)
+                lag = self._lag(state)
+                if stream_id is not None:
+                    lag = waiter.lag_of_stream(self._context, state, stream_id, lag.reached)
                 reached = lag.reached >= position
                 if not reached and not lag.knows_next:
                     searches += 1
@@ -620,19 +626,19 @@ class LocalSubscriptions(Subscriptions):
                     continue
                 if reached or waiter.check_parked:
                     waiter.check_parked = False
-                    pending = await self._has_replays(name, created_us, position)
+                    pending = await self._has_replays(name, created_us, position, lag.selector.stream_id)
                     waiter.check_parked |= pending
-                    # A reset during the query has discarded both the progress and the parked events.
-                    if reached and not pending and self._state(name).generation == lag.generation:
+                    # A reset or a new selector during the query has made the progress outdated.
+                    if reached and not pending and lag.is_for(self._state(name)):
                         return True
                 if not await waiter.wait():
                     return False
         raise self._context.closed_error()
 
-    async def _has_replays(self, name: str, created_us: int, position: int) -> bool:
+    async def _has_replays(self, name: str, created_us: int, position: int, stream_id: str | None) -> bool:
         """Return whether a parked event up to `position` may be in delivery. Raises EventParked if one is not."""
         context = self._context
-        first, replaying = await context.read_applied(parked_through, context.queries, name, position)
+        first, replaying = await context.read_applied(context.queries.first_parked, name, position, stream_id)
         events = [] if first is None else (await self.parked_page(name, first - 1, 1)).events
         self._require_same(name, created_us)
         if events and (event := events[0]).position == first and not event.replaying:
@@ -642,7 +648,7 @@ class LocalSubscriptions(Subscriptions):
             in_flight = dispatcher is not None and dispatcher.delivery.holds(first)
             if not in_flight and (context.leadership.serves or event.reason != NODE_STOPPED):
                 raise EventParked(name, first, event.reason)
-        return replaying or first is not None
+        return replaying is not None or first is not None
 
     async def stats(self, name: str) -> SubscriptionStats:
         return await self._stats(name, 1)
@@ -651,7 +657,7 @@ class LocalSubscriptions(Subscriptions):
         context = self._context
         state = self._state(name)
         created_us, progress = state.created_us, (state.checkpoint, len(state.settled))
-        parked = await context.read_applied(context.queries.parked_count, name)
+        count = await context.read_applied(context.queries.parked_count, name)
         await self._count(self._require_same(name, created_us), sharing)
         state, head = self._require_same(name, created_us), context.memory.state.position
         lag = self._lag(state)
@@ -666,7 +672,7 @@ class LocalSubscriptions(Subscriptions):
             lag=lag.events,
             in_flight=0 if delivery is None else delivery.in_flight,
             waiting=0 if delivery is None else delivery.waiting,
-            parked=parked,
+            parked=count,
             delivered=delivered,
             redeliveries=redeliveries,
             consumers=[] if delivery is None else delivery.consumers.names,
@@ -708,10 +714,8 @@ class LocalSubscriptions(Subscriptions):
     def _lag(self, state: SubscriptionState) -> Lag:
         """Return the subscription's lag counter, after advancing it to the current checkpoint. Reads no database."""
         lag = self._lags.get(state.name)
-        if lag is None or lag.generation != state.generation:
-            lag = self._lags[state.name] = Lag(
-                self._context, compile_selector(state.definition), state.generation
-            )
+        if lag is None or not lag.is_for(state):
+            lag = self._lags[state.name] = Lag(self._context, state)
         dispatcher = self._dispatchers.get(state.name)
         lag.advance(max(state.checkpoint, 0 if dispatcher is None else dispatcher.reached), state.settled)
         return lag
@@ -725,12 +729,13 @@ class LocalSubscriptions(Subscriptions):
         return delivered, redeliveries
 
     async def findings(self, may_see: MaySee) -> builtins.list[Finding]:
-        """Report the parked events of the subscriptions and outputs that pass `may_see`."""
-        return await find_parked(self._context, may_see)
+        """Report the parked and the retried events of the subscriptions and outputs that pass `may_see`."""
+        found = await find_parked(self._context, may_see)
+        return [*found, *self._retries.findings(may_see, lambda state: self._lag(state).reached)]
 
     def metrics(self) -> Iterator[tuple[str, float]]:
         """Yield (name, value) pairs for shoal.observe.metrics. Each name has the form `metric:store:subscription`."""
-        parked = self._context.parked()
+        counts = self._context.parked()
         for name, state in self._context.memory.subscriptions.items():
             if state.owner is Owner.OUTPUT:
                 continue
@@ -741,7 +746,7 @@ class LocalSubscriptions(Subscriptions):
             lag.count_newest()
             yield f"subscription_lag:{label}", lag.events
             yield f"subscription_in_flight:{label}", in_flight
-            yield f"subscription_parked:{label}", parked.get(name, 0)
+            yield f"subscription_parked:{label}", counts.get(name, 0)
             yield f"subscription_delivered_total:{label}", delivered
             yield f"subscription_redeliveries_total:{label}", redeliveries
 
@@ -785,14 +790,3 @@ def _check_count(values: Any, pointer: str) -> None:
 def _check_leases(leases: Any) -> None:
     _check_count(leases, "leases")
     check_each(leases, str, "leases")
-
-
-def _span(position: int | None) -> tuple[int, int]:
-    """Return an (exclusive start, inclusive end) range that contains only `position`.
-
-    If `position` is None, the range contains every position. Raises InvalidRequest.
-    """
-    if position is None:
-        return 0, MAX_VERSION
-    check_range("position", position, 1, MAX_VERSION)
-    return position - 1, position

@@ -1,13 +1,14 @@
-"""Wakes the calls that wait for a subscription to make progress, and finds the parked events that concern them."""
+"""Wakes the calls that wait for a subscription to make progress."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import Any
 
-from shoal.store.common.ports import Queries
+from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.store.pipeline.context import StoreContext
+from shoal.store.subscriptions.lag import Lag
 
 
 class Waiter:
@@ -19,6 +20,20 @@ class Waiter:
         """Whether the subscription may have parked an event that the call waits for."""
         self._loop = asyncio.get_running_loop()
         self._deadline_s = self._loop.time() + timeout_ms / 1_000
+        self._lag: Lag | None = None
+        self._deletes = 0
+
+    def lag_of_stream(
+        self, context: StoreContext, state: SubscriptionState, stream_id: str, reached: int
+    ) -> Lag:
+        """Return this call's own count of one stream's lag. The subscription as a whole has `reached` a position."""
+        if self._lag is None or not self._lag.is_for(state):
+            self._lag = Lag(context, state, stream_id)
+        elif self._deletes != context.memory.deletes:
+            self._lag.invalidate()
+        self._deletes = context.memory.deletes
+        self._lag.advance(reached, state.settled)
+        return self._lag
 
     @property
     def is_overdue(self) -> bool:
@@ -70,13 +85,3 @@ class Waiters:
         """Wake the waiters of every subscription."""
         for name in self._waiting:
             self.wake(name)
-
-
-def parked_through(connection: Any, queries: Queries, name: str, position: int) -> tuple[int | None, bool]:
-    """Return the position of the first parked event up to `position`, and whether such an event is being replayed.
-
-    The first result leaves out the events that are being replayed.
-    """
-    parked = queries.parked_positions(connection, name, 0, 1, position)
-    replaying = queries.replaying(connection, name, 0, 1)
-    return next(iter(parked), None), any(at <= position for at, _, _ in replaying)

@@ -33,7 +33,7 @@ from shoal_host.terminal.output import (
     value_text,
 )
 
-_OPTIONS: Final = SubscriptionOptions.__struct_fields__
+_OPTIONS: Final = ("selector", *SubscriptionOptions.__struct_fields__)
 
 
 @click.group()
@@ -100,18 +100,24 @@ def show(target: Target, name: str, *, as_json: bool) -> None:
     epilog=examples(
         "shoal subscription set alarms max_retries=3 ack_timeout_ms=60000",
         "shoal subscription set alarms 'backoff_ms=[1000, 60000]' strategy=by_stream",
+        'shoal subscription set receipts \'selector=["paid", "paid_v2"]\'',
     ),
 )
 @click.argument("name", metavar="NAME", type=NAME)
 @click.argument("settings", metavar="OPTION=VALUE...", nargs=-1, required=True)
 @target_options
 def set_(target: Target, name: str, settings: tuple[str, ...], *, as_json: bool) -> None:
-    """Change options of NAME. VALUE is JSON, or an unquoted word."""
+    """Change options of NAME, or its selector. VALUE is JSON, or an unquoted word.
+
+    A new selector keeps the type and the progress, and applies to the events after the checkpoint.
+    """
     options = dict(_setting(text) for text in settings)
     if len(options) < len(settings):
         raise click.UsageError("an option is given twice")
     changed = with_store(target, lambda store: store.subscriptions.update(name, **options))
     described = ", ".join(f"{key} is {value_text(value)}" for key, value in options.items())
+    if "selector" in options:
+        described += f"; the selector applies to the events after position {changed.checkpoint}"
     print_result(_fields(changed), f"{visible(name)}: {described}", as_json=as_json)
 
 
@@ -262,6 +268,8 @@ def _setting(text: str) -> tuple[str, Any]:
     if not sign or name not in _OPTIONS:
         raise click.UsageError(f"{text!r} is not OPTION=VALUE with one of the options {', '.join(_OPTIONS)}")
     word = value.replace("_", "").isalpha() and value not in {"true", "false", "null"}
+    if name == "selector":  # No selector is a number, and names contain any characters.
+        word = not value.lstrip().startswith(("[", "{", '"'))
     return name, value if word else read_json(value, name)
 
 

@@ -5,7 +5,8 @@ A token that is limited to some streams may use only subscriptions of the type `
 
 from __future__ import annotations
 
-from contextlib import suppress
+from collections.abc import AsyncGenerator
+from contextlib import aclosing, suppress
 from typing import Any, Final
 
 from aiohttp import web
@@ -36,7 +37,7 @@ from shoal.model.response_json import AllStats, Attended, Checkpoint, Processed,
 from shoal.store.api import SubscriptionCheck
 from shoal.store.common.read_memory import charged_to
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
-from shoal.types import Delivered, SubscriptionStats
+from shoal.types import Delivered, ParkedPage, SubscriptionStats
 
 _ONE: Final = "/subscriptions/{name}"
 _STORED: Final = Response("The subscription", bodies.StoredSubscription)
@@ -117,11 +118,17 @@ async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
 
 
 @ROUTES.add(
-    "PATCH", _ONE, "append", "Change the options of a subscription", _STORED, Body(bodies.SentOptions)
+    "PATCH",
+    _ONE,
+    "append",
+    "Change the options or the selector of a subscription",
+    _STORED,
+    Body(bodies.SentChange),
+    by_leader=True,
 )
 async def change(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Change options of a subscription."""
-    sent = await call.decoded(bodies.SentOptions)
+    """Change a subscription. Only the leader knows from which checkpoint a new selector applies."""
+    sent = await call.decoded(bodies.SentChange)
     changed = await call.store.subscriptions.change(call.subscription, sent.fields, _check_of(call))
     return call.respond(bodies.stored(changed))
 
@@ -159,12 +166,20 @@ async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
     async def pulled() -> list[Delivered]:
         with charged_to(call.reads):
             events = await (await _own(call)).pull(call.subscription, count, sent.wait_ms, sent.consumer, key)
+        await _check_streams(call, events)
         # Pass the memory of the read on to the response. If that fails, encoding the response reports it.
         if (size := sum(len(event.data_raw) for event in events)) > LARGE_BYTES:
             call.reads.hold(2 * size)
         return events
 
     return await cancellation.run(call, pulled(), []) if sent.wait_ms else await pulled()
+
+
+async def _check_streams(call: Call, events: list[Delivered]) -> None:
+    """Release the events and raise Forbidden if the selector was changed to another's stream while the call waited."""
+    if call.access.patterns and not all(call.access.allows(event.stream_id) for event in events):
+        await call.store.subscriptions.release_leases(call.subscription, [event.lease for event in events])
+        raise Forbidden("the subscription now selects a stream that the token does not grant")
 
 
 async def _respond_with_leases(call: Call, events: list[Delivered]) -> web.StreamResponse:
@@ -201,8 +216,15 @@ async def push(call: Call, query: bodies.Push) -> web.StreamResponse:
     subscriptions = await _own(call)
     # Raise NotFound now, while an error can still set the HTTP status.
     await subscriptions.get(call.subscription)
-    pushed = subscriptions.push(call.subscription, query.consumer, query.prefetch, _check_of(call))
-    return await sse.push(call, pushed)
+
+    async def checked() -> AsyncGenerator[list[Delivered], None]:
+        pushed = subscriptions.push(call.subscription, query.consumer, query.prefetch, _check_of(call))
+        async with aclosing(pushed):
+            async for events in pushed:
+                await _check_streams(call, events)
+                yield events
+
+    return await sse.push(call, checked())
 
 
 @ROUTES.add(
@@ -317,7 +339,9 @@ async def leave(call: Call, query: NoQuery) -> web.StreamResponse:
 async def parked(call: Call, query: bodies.ParkedRead) -> web.StreamResponse:
     """Respond with parked events in the order of positions."""
     page = await (await _own(call)).parked_page(call.subscription, query.after, call.page_limit(query.limit))
-    return call.respond_with_data(bodies.parked_page(page, call.media))
+    # Events may have been parked while the subscription selected another stream.
+    own = [event for event in page.events if call.access.allows(event.stream_id)]
+    return call.respond_with_data(bodies.parked_page(ParkedPage(own, page.next), call.media))
 
 
 @ROUTES.add(
@@ -398,8 +422,10 @@ async def stats(call: Call, query: ReadQuery) -> web.StreamResponse:
 async def wait(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond as soon as the events are processed, or after `wait_ms`."""
     sent = await call.decoded(bodies.SentWait)
+    if sent.stream_id is not None:
+        call.access.check(sent.stream_id)
     waiting = call.store.subscriptions.processed(
-        call.subscription, sent.position, sent.wait_ms, _check_of(call)
+        call.subscription, sent.position, sent.wait_ms, _check_of(call), stream_id=sent.stream_id
     )
     return call.respond(Processed(await cancellation.run(call, waiting, default=False)))
 
