@@ -56,7 +56,8 @@ async def test_an_ordered_stream_gets_the_added_events_in_their_places(store, mo
     await store.subscriptions.update("sub", selector=BOTH)
     seen = []
     while len(seen) < 5:
-        events = await pull(store, 1, most=most) if most == 1 else await pull(store, 5)
+        events = await store.subscriptions.pull("sub", most)
+        assert events
         seen += [(event.position, event.attempt) for event in events]
         await store.subscriptions.ack_leases("sub", leases(events))
     assert seen == [(1, 2), (2, 1), (3, 2), (4, 1), (5, 2)]
@@ -160,7 +161,6 @@ async def test_unprocessed_events_are_held_for_the_new_selector_only(store):
         await append(store, 1, 2, 3, stream_id=stream_id)
     await store.subscriptions.create("stream", "a", "sub")
     await store.subscriptions.update("sub", selector="b")
-    for stream_id in ("a", "b"):
-        await store.snapshots.save(stream_id, 2, {})
-    assert (await store.scavenging.scavenge("a", before_version=2)).deleted_count == 2
-    assert (await store.scavenging.scavenge("b", before_version=2)).deleted_count == 0
+    for stream_id, held_by in (("a", []), ("b", ["sub"])):
+        done = await store.streams.scavenge(stream_id, before_version=2, require_snapshot=False)
+        assert done.held_by == held_by

@@ -11,7 +11,6 @@ from typing import Any
 import pytest
 
 from shoal.errors import NoLeader
-from shoal.model.delivery.selectors import compile_selector
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.store.subscriptions.dispatcher import Dispatcher
@@ -41,12 +40,10 @@ class Leaderless:
 def dispatcher() -> Dispatcher:
     state = SubscriptionState("s", 1, Definition("all", b"null", "beginning"), SubscriptionOptions(), 0, 0, 0)
     context: Any = Leaderless()
-    selector = compile_selector(state.definition)
     return Dispatcher(
         context,
         WakeupIndex(),
         state,
-        selector,
         resumed=False,
         blocked={},
         extended={},
