@@ -180,19 +180,19 @@ async def test_a_rare_type_is_found_without_reading_other_events(node, subscript
     await append(node, 1, kind="rare")
     await node.store("main").streams.read_all(count=1)
     row_counts: list[int] = []
-    read = source_module._matching
+    read = source_module.matching_rows
 
     def counted(*arguments: Any) -> Any:
         rows, reached = read(*arguments)
         row_counts.append(len(rows))
         return rows, reached
 
-    source_module._matching = counted
+    source_module.matching_rows = counted
     try:
         await subscriptions.create("event_type", "rare", "sub")
         assert places(await subscriptions.pull("sub")) == [3_001]
     finally:
-        source_module._matching = read
+        source_module.matching_rows = read
     assert sum(row_counts) <= 1
 
 

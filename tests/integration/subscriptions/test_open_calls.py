@@ -429,3 +429,27 @@ async def test_a_pull_that_began_in_an_earlier_term_delivers_nothing(node, subsc
     assert len(await subscriptions.pull("sub")) == 1
     subscriptions.lead(leading=True)
     assert not subscriptions._dispatchers, "leases from an earlier term are discarded"
+
+
+# -- long retries ------------------------------------------------------------------------------------
+
+
+async def test_retries_are_reported_a_minute_after_the_first_failure_until_they_end(
+    node, subscriptions, clock
+):
+    async def reported(*, may_see: bool = True) -> list[Any]:
+        return [(each.kind, each.data) for each in await subscriptions.findings(lambda *_: may_see)]
+
+    await subscriptions.create("all", None, "sub", backoff_ms=[])
+    await append(node)
+    for _ in range(2):
+        assert await reported() == []
+        await subscriptions.nack("sub", leases(await subscriptions.pull("sub")))
+        clock.advance(30_000)
+    await append(node)
+    failing, other = leases(await subscriptions.pull("sub"))
+    await subscriptions.ack_leases("sub", [other])
+    assert await reported() == [("subscription-retrying", {"count": 1, "position": 1, "store": "main"})]
+    assert await reported(may_see=False) == []
+    await subscriptions.ack_leases("sub", [failing])
+    assert await reported() == []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import shlex
 from pathlib import Path
 from typing import Any
 
@@ -204,6 +205,24 @@ def test_options_are_those_of_the_subscription_and_another_definition_is_a_confl
     assert (found["start_from"], found["ordered"], found["strategy"]) == (2, True, "by_stream")
     assert (found["max_in_flight"], found["ack_timeout_ms"], found["max_retries"]) == (7, 900, 1)
     assert "a different selector" in shoal("subscribe", "sub", "b", code=3).stderr
+
+
+@pytest.mark.parametrize(("option", "before"), [("--type", "rang"), ("--pattern", "*"), ("--tag", "odd")])
+def test_the_command_in_the_refusal_of_another_selector_changes_it(
+    shoal: Shell, option: str, before: str
+) -> None:
+    shoal("subscribe", "my sub", option, before, "--count", "1")
+    checkpoint = shoal.json("subscription", "show", "my sub")["checkpoint"]
+    refusal = shoal("subscribe", "my sub", option, "it's new", code=3).stderr
+    changed = shoal(*shlex.split(refusal.split("`shoal ")[1].split("`")[0])).stdout
+    assert changed.endswith(f"applies to the events after position {checkpoint}\n")
+    assert "it's new" in shoal.json("subscription", "show", "my sub")["selector"]
+
+
+def test_a_selector_without_quotes_is_a_text(shoal: Shell) -> None:
+    shoal("subscribe", "sub", "a", "--count", "1")
+    for name in ("order-*", "7", "true"):
+        assert shoal.json("subscription", "set", "sub", f"selector={name}")["selector"] == name
 
 
 def test_subscriptions_are_listed_changed_reset_and_deleted(shoal: Shell) -> None:
