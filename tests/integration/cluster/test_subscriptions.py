@@ -76,6 +76,25 @@ async def test_an_extended_lease_survives_a_leader_change(
     assert (await leader.http.call("POST", f"{ONE}/ack", {"leases": others})).json == {"checkpoint": 2}
 
 
+@pytest.mark.slow
+async def test_a_selector_that_was_changed_through_a_follower_survives_a_leader_change(
+    cluster: InProcessCluster,
+) -> None:
+    leader = await cluster.grow()
+    await leader.http.call("PUT", ONE, {"type": "event_pattern", "selector": "a"})
+    for stream_id in "abab":
+        await leader.http.append(stream_id, 1)
+    pulled = await leader.http.call("POST", f"{ONE}/pull", {"wait_ms": 5_000})
+    first, third = [event["lease"] for event in pulled.json["events"]]
+    await leader.http.call("POST", f"{ONE}/ack", {"leases": [third]})
+    assert (await cluster.up["n2"].http.call("PATCH", ONE, {"selector": "?"})).json["checkpoint"] == 0
+    await cluster.stop("n1")
+    leader = await cluster.leader()
+    assert (await leader.http.call("POST", f"{ONE}/ack", {"leases": [first]})).status == 200
+    pulled = await leader.http.call("POST", f"{ONE}/pull", {"wait_ms": 5_000})
+    assert [event["position"] for event in pulled.json["events"]] == [2, 4]
+
+
 COMMANDS = [
     ("PATCH", "", {"max_retries": 3}, 200),
     ("DELETE", "", None, 204),
