@@ -102,7 +102,7 @@ COMMANDS = [
     ("POST", "/parked/replay", None, 200),
     ("POST", "/parked/skip", None, 200),
 ]
-"""The requests that change a subscription. Any node accepts them, not only the leader."""
+"""The requests that change a subscription. Any node accepts them, and passes the first and the last to the leader."""
 
 
 @pytest.mark.parametrize(("method", "path", "body", "status"), quick_first(COMMANDS))
@@ -199,7 +199,7 @@ async def test_a_token_for_some_streams_changes_no_other_subscription_through_a_
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(("method", "path", "body", "status"), quick_first(COMMANDS[:3]))
+@pytest.mark.parametrize(("method", "path", "body", "status"), quick_first(COMMANDS[1:3]))
 async def test_a_command_in_flight_applies_only_to_the_subscription_that_was_checked(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, method: str, path: str, body: Any, status: int
 ) -> None:
