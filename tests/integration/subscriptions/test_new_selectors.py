@@ -14,6 +14,7 @@ from shoal.model.delivery import delivery
 from shoal.model.machine.commands import ChangeSelector
 from shoal.node.leadership import NodeLeadership
 from shoal.node.node import Dependencies
+from shoal.store.subscriptions.source import Source
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.consumers import LONG_MS, append, known, leases, positions, pull
 from tests.support.fixtures.http_node import running_node
@@ -57,6 +58,20 @@ async def test_the_returned_checkpoint_includes_acks_that_follow_the_change_in_t
     changed = await store.subscriptions.update("sub", selector=BOTH)
     assert changed.checkpoint == await acks[0] == 3
     assert await drained(store) == []
+
+
+async def test_a_read_for_the_old_selector_that_ends_after_the_change_is_discarded(store, monkeypatch):
+    await prepared(store, "old new old")
+    read = Source.next
+
+    async def overtaken(source: Source, count: int) -> Any:
+        monkeypatch.undo()
+        rows = await read(source, count)
+        await store.subscriptions.update("sub", selector="new")
+        return rows
+
+    monkeypatch.setattr(Source, "next", overtaken)
+    assert await drained(store) == [2]
 
 
 async def test_a_full_window_does_not_keep_the_added_events_out(store, monkeypatch):
