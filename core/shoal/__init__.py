@@ -32,7 +32,7 @@ if TYPE_CHECKING:
     from shoal.base.tagged import Overwrite, Sum
     from shoal.client import connect
     from shoal.embedded import open_store as open  # noqa: A004 - the name users expect
-    from shoal.store.api import Series, SeriesPoint
+    from shoal.store.api import Series, SeriesPoint, Store
 
 __version__ = "0.5.0"
 
@@ -54,6 +54,7 @@ __all__ = [
     "SeriesPoint",
     "ShoalError",
     "Snapshot",
+    "Store",
     "StreamWrite",
     "Sum",
     "aggregator",
@@ -69,6 +70,7 @@ _LAZY = {
     "connect": ("shoal.client", "connect"),
     "Series": ("shoal.store.api", "Series"),
     "SeriesPoint": ("shoal.store.api", "SeriesPoint"),
+    "Store": ("shoal.store.api", "Store"),
     "Sum": ("shoal.base.tagged", "Sum"),
     "Overwrite": ("shoal.base.tagged", "Overwrite"),
     "aggregator": ("shoal.aggregator", None),

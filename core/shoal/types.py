@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from base64 import b64encode
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Any, ClassVar, Final, Literal, Protocol, Self, TypeVar, overload
@@ -13,6 +13,7 @@ from uuid import UUID
 import msgspec
 from msgspec import inspect
 
+from shoal import pydantic_models
 from shoal.errors import EventsLost, InvalidRequest
 
 NO_STREAM: Final = -1
@@ -65,21 +66,15 @@ def decode_payload(raw: bytes, content_type: str | None) -> Any:
     return raw
 
 
-PYDANTIC_ADVICE: Final = (
-    'store `model.model_dump(mode="json")`, and read it with `Model.model_validate(event.data)`'
-)
+PYDANTIC_ADVICE: Final = pydantic_models.ADVICE
 _T = TypeVar("_T")
 
 
 def _data_as(holder: Event | Snapshot, kind: Any, name: str) -> Any:
     """Decode the data of an event or snapshot as `kind`. `name` says in an error which of the two it is."""
     try:
-        _prepare_field_names(kind)
-        if holder.content_type in {None, JSON}:
-            return _decode_json(holder.data_raw, type=kind, dec_hook=_refuse_class)
-        value = decode_payload(holder.data_raw, holder.content_type)
-        return msgspec.convert(value, kind, str_keys=True, dec_hook=_refuse_class)
-    except (msgspec.ValidationError, TypeError) as error:
+        return _reader(kind)(holder.data_raw, holder.content_type or JSON)
+    except (msgspec.ValidationError, pydantic_models.MisfitError, TypeError) as error:
         advice = "Pass a type that fits, or read `data` and convert it"
         if holder.content_type not in {None, JSON, CBOR}:
             advice = f"It is {holder.content_type}, so read its bytes from `data`"
@@ -100,32 +95,61 @@ def _data_as(holder: Event | Snapshot, kind: Any, name: str) -> Any:
 
 
 @lru_cache(maxsize=256)
-def _prepare_field_names(kind: Any) -> None:
-    """Encode each field name in `kind` once, which makes Python keep its UTF-8 form.
+def _reader(kind: Any) -> Callable[[bytes, str], Any]:
+    """Return a function that takes a payload and its content type, and returns an instance of `kind`."""
+    try:
+        parts = _parts_of(kind)
+    except TypeError:
+        if not pydantic_models.names_model(kind):
+            raise
+        parts = []  # msgspec knows no unions of models
+    for field in (each for each in parts if isinstance(each, inspect.Field)):
+        # This makes Python keep the name's UTF-8 form. Without that form, msgspec 0.22 overlooks a dataclass field
+        # whose name is not ASCII, and returns its default.
+        msgspec.json.encode(field.name)
+    has_model = not parts or any(pydantic_models.is_model(getattr(each, "cls", None)) for each in parts)
+    # pydantic knows no Structs.
+    by_pydantic = has_model and not any(isinstance(each, inspect.StructType) for each in parts)
+    decoded = Any if by_pydantic else kind
+    float_hook = pydantic_models.number_of if has_model else None
+    decoder = msgspec.json.Decoder(decoded, dec_hook=_read_class, float_hook=float_hook)
 
-    Without that form, msgspec 0.22 overlooks a dataclass field whose name is not ASCII, and returns its default.
-    """
+    def read(raw: bytes, content_type: str) -> Any:
+        if content_type == JSON:
+            value = decoder.decode(raw)
+        else:
+            payload = decode_payload(raw, content_type)
+            value = msgspec.convert(payload, decoded, str_keys=True, dec_hook=_read_class)
+        return pydantic_models.validate(kind, value) if by_pydantic else value
+
+    return read
+
+
+def _parts_of(kind: Any) -> list[inspect.Type | inspect.Field]:
+    """Return all types and fields that occur in `kind`."""
     seen: dict[int, Any] = {}
     waiting: list[Any] = [inspect.type_info(kind)]
     while waiting:
         part = waiting.pop()
-        if isinstance(part, inspect.Field):
-            msgspec.json.encode(part.name)
-            waiting.append(part.type)
-        elif isinstance(part, tuple):
+        if isinstance(part, tuple):
             waiting += part
-        elif isinstance(part, inspect.Type) and id(part) not in seen:
+        elif isinstance(part, (inspect.Type, inspect.Field)) and id(part) not in seen:
             seen[id(part)] = part
-            waiting += msgspec.structs.astuple(part)
+            waiting += [part.type] if isinstance(part, inspect.Field) else msgspec.structs.astuple(part)
+    return [*seen.values()]
 
 
-def _refuse_class(kind: type, value: Any) -> Any:
-    """Explain why a class that msgspec does not know cannot be read. msgspec adds the field to the message."""
+def _read_class(kind: type, value: Any) -> Any:
+    """Read a class that msgspec does not know, or explain why not. msgspec adds the field to the message."""
     if isinstance(value, kind):
         return value
-    if hasattr(kind, "model_validate"):
-        raise TypeError(f"{kind.__name__} is a pydantic model: {PYDANTIC_ADVICE}")
-    raise TypeError(f"{kind.__name__} is not a dataclass, a msgspec.Struct or a supported type of field")
+    if pydantic_models.is_model(kind):
+        return pydantic_models.validate(kind, value)
+    if pydantic_models.is_like_model(kind):
+        raise TypeError(f"{kind.__name__} is not supported: {PYDANTIC_ADVICE}")
+    raise TypeError(
+        f"{kind.__name__} is not a dataclass, a pydantic model, a msgspec.Struct or a supported type of field"
+    )
 
 
 def _payload_field(name: str, raw: bytes, content_type: str) -> dict[str, Any]:
@@ -139,18 +163,24 @@ class Dataclass(Protocol):
     __dataclass_fields__: ClassVar[dict[str, Any]]
 
 
-Metadata = Mapping[str, Any] | Dataclass | msgspec.Struct | msgspec.Raw
-"""The metadata of an event or snapshot: a mapping, a dataclass, a `msgspec.Struct`, or JSON text in a `msgspec.Raw`."""
+class PydanticModel(Protocol):
+    """An instance of any pydantic model."""
+
+    __pydantic_complete__: ClassVar[bool]
+
+
+Metadata = Mapping[str, Any] | Dataclass | PydanticModel | msgspec.Struct | msgspec.Raw
+"""The metadata of an event or snapshot: a mapping, an instance with named fields, or JSON text in a `msgspec.Raw`."""
 
 
 class NewEvent(msgspec.Struct, frozen=True, gc=False):
     """An event to append.
 
     - `event_type`: the name of what happened, such as `user_created`.
-    - `data`: any JSON value, a dataclass, a `msgspec.Struct`, or `bytes`, which are stored unchanged. Use `Decimal` for
-      numbers that a float would round, and read them with `Event.data_as`. Use `msgspec.Raw` for text that is already
-      JSON. Times, UUIDs, enums and sets are accepted inside a dataclass or Struct.
-    - `metadata`: a mapping, a dataclass or a Struct, or its JSON text in a `msgspec.Raw`.
+    - `data`: any JSON value, a dataclass, a pydantic model, a `msgspec.Struct`, or `bytes`, which are stored unchanged.
+      Use `Decimal` for numbers that a float would round, and read them with `Event.data_as`. Use `msgspec.Raw` for text
+      that is already JSON. Times, UUIDs, enums and sets are accepted inside a dataclass, a model or a Struct.
+    - `metadata`: a mapping, a dataclass, a model or a Struct, or its JSON text in a `msgspec.Raw`.
     - `tags`: strings by which reads, conditions and subscriptions can select the event.
     - `event_id`: the id by which a retried append is recognised (default: a new UUIDv7).
     - `data_content_type`: the media type if `data` is bytes (default: application/octet-stream).
@@ -240,7 +270,7 @@ class Event(_Clocked):  # noqa: PLW1641 - events are mutable, so they are not ha
     @overload
     def data_as(self, kind: object) -> Any: ...
     def data_as(self, kind: object) -> Any:
-        """Return the payload as a new instance of `kind`: a dataclass, a `msgspec.Struct`, or a type like `list[int]`.
+        """Return the payload as a new instance of `kind`: a dataclass, a pydantic model, a Struct or `list[int]`.
 
         A field that is declared as `Decimal` has all the digits that were stored. Raises InvalidRequest, which names
         the event and the field, if the data does not fit, and EventsLost if the event is a placeholder.

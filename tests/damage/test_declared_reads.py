@@ -23,7 +23,7 @@ from shoal.storage.queries import queries
 from shoal.storage.queries.growth import large_streams, sample_events
 from shoal.storage.series import series_chunks
 from shoal.store.common.ports import Bounds, Queries, Relation, ScanView, Scope
-from shoal.types import ANY_VERSION, EventFilter, NewEvent, Query, QueryItem
+from shoal.types import ANY_VERSION, EventFilter, NewEvent, Query, QueryItem, RetentionPolicy
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import commit, inline_dependencies, opened, run, small
 
@@ -104,6 +104,7 @@ ARGUMENTS = {
     "selection": EventFilter(), "selector": SELECTOR, "relation": Relation("correlation_id", "c"),
     "search": StreamSearch(), "name": "s", "after": 0, "count": 10, "max_bytes": 10**7, "before_version": 0,
     "prefix": "", "patterns": (), "without": [], "hidden": {}, "pending": {}, "indexes": {}, "needed": {},
+    "policy": RetentionPolicy("all", "*", max_count=1), "pattern": "*", "before_us": START_US + 100,
 }  # fmt: skip
 """By the name of a parameter, the argument that leads a query to the altered event. Other parameters get None."""
 REFUSING = {
@@ -118,7 +119,8 @@ def test_every_query_refuses_an_altered_event_or_works_without_it(connection, na
     parameters = [*inspect.signature(getattr(Queries, name)).parameters][2:]
 
     def ask(connection):
-        found = getattr(queries, name)(connection, *map(ARGUMENTS.get, parameters))
+        arguments = ARGUMENTS | ({"after": ""} if name == "near_limits" else {})
+        found = getattr(queries, name)(connection, *map(arguments.get, parameters))
         if name == "causation_lookups":
             return found.placeholders(1, EVENTS, 1), [*found.related("correlation_id", "c", 1, EVENTS)]
         return [*found] if isinstance(found, Iterator) else found

@@ -86,10 +86,22 @@ async def test_each_request_appends_one_event(tmp_path, example, command):
                 await server.stdout.readuntil(b"ready")
 
             async def visit():
-                async with session.post(f"http://127.0.0.1:{port}/visits") as response:
+                body = {"customer": "Ada", "spent": 1.5}
+                async with session.post(f"http://127.0.0.1:{port}/visits", json=body) as response:
                     return (await response.json())["version"]
 
             assert sorted(await asyncio.gather(*(visit() for _ in range(40)))) == list(range(40))
+
+
+async def test_the_test_of_the_fastapi_example_passes(tmp_path):
+    (tmp_path / "shop.py").write_text(EXAMPLES["fastapi"])
+    (tmp_path / "test_shop.py").write_text(EXAMPLES["fastapi_test"])
+    environ = clean_environ() | {"PYTEST_DISABLE_PLUGIN_AUTOLOAD": "1"}
+    process = await asyncio.create_subprocess_exec(
+        sys.executable, "-m", "pytest", "-Werror", cwd=tmp_path, env=environ, stdout=asyncio.subprocess.PIPE
+    )
+    said = (await process.communicate())[0].decode()
+    assert "1 passed" in said, said
 
 
 async def test_the_worker_ends_on_sigterm_with_its_events_acknowledged(tmp_path):

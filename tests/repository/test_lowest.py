@@ -17,9 +17,8 @@ PROJECT: dict[str, Any] = tomllib.loads((ROOT / "pyproject.toml").read_text("utf
 
 def test_each_dependency_has_a_lower_bound_that_the_tested_version_satisfies() -> None:
     bounds = lowest(PROJECT)
-    assert len(bounds) == len(PROJECT["dependencies"]) + sum(
-        len(PROJECT["optional-dependencies"][extra]) for extra in EXTRAS
-    )
+    # A library may be required twice, for different platforms, but not with different bounds.
+    assert len(bounds) == len({each.partition(";")[0] for each in requirements(PROJECT)})
     tested = pinned((ROOT / "constraints.txt").read_text("utf-8"))
     assert {name: bound for name, bound in bounds.items() if Version(tested[name]) < Version(bound)} == {}
 

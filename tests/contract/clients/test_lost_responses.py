@@ -133,7 +133,7 @@ The others change tokens, and have a test of their own below.
 
 
 class LossyProxy:
-    """Forwards requests to a node, and loses the response to the request with the number `lost`."""
+    """Forwards requests and frames of appends to a node, and loses the response to the one with the number `lost`."""
 
     def __init__(self, url, session):
         self.url, self._session = url, session
@@ -142,6 +142,8 @@ class LossyProxy:
     async def forward(self, request):
         if request.path == "/v1/cluster":  # The client would learn the node's own address.
             return web.Response(status=404)
+        if request.path.endswith("/append-channel"):
+            return await self._forward_frames(request)
         self.requests += 1
         losing = self.requests == self.lost
         url, body = URL(self.url + request.raw_path, encoded=True), await request.read()
@@ -157,6 +159,20 @@ class LossyProxy:
                     content_type=reply.content_type,
                 )
             return web.Response(status=reply.status, body=await reply.read(), headers=reply.headers)
+
+    async def _forward_frames(self, request):
+        socket = web.WebSocketResponse()
+        await socket.prepare(request)
+        async with self._session.ws_connect(self.url + request.raw_path) as node:
+            async for message in socket:
+                self.requests += 1
+                await node.send_bytes(message.data)
+                response = await node.receive_bytes()
+                if self.requests == self.lost:
+                    request.transport.abort()
+                    break
+                await socket.send_bytes(response)
+        return socket
 
 
 class Trial:

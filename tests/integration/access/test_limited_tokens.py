@@ -32,6 +32,7 @@ CONFINED = {
     "/query",
     "/append",
     "/appends",
+    "/append-channel",
     "/copies",
     "/scavenge",
     "/series",

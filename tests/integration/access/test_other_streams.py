@@ -10,7 +10,7 @@ import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
-from itertools import product
+from itertools import chain, product
 from pathlib import Path
 from random import Random
 from typing import Any, NamedTuple
@@ -23,6 +23,7 @@ from shoal.features.connectors.influx import api as influxdb
 from shoal.features.page.dashboard import ChartQuery, DashboardChart, save_charts
 from shoal.http.protocol.routing import Route
 from shoal.http.routes.store.scavenging import HIDDEN
+from shoal.model import append_frames as frames
 from shoal.model.descriptions.overrides import OverrideChange
 from shoal.security.tokens import TokenFile
 from shoal.server.shoald import Shoald
@@ -51,6 +52,7 @@ A node accepts such a value only if it has events from 1970, so its response cou
 only event from 1970 is in a stream that the token may not read.
 """
 LIVE = "text/event-stream"
+CHANNEL_EVENT = {"event_type": "t", "data": b"1", "other_id": "on-channel"}
 CUT = {"keep_versions": 1, "require_snapshot": False}
 
 
@@ -244,6 +246,8 @@ class Client:
     async def send(self, method: str, path: str, request: Request) -> Reply:
         """Returns the response. A live response is read until it has caught up or delivered a leased event."""
         headers = {"Authorization": f"Bearer {self._token}", "Accept": request.accept}
+        if path.endswith(frames.PATH):
+            return await self._append_on_channel(path, headers)
         if request.accept == LIVE:
             url = self._board.url + path + request.query
             async with self._board.session.get(url, headers=headers) as response:
@@ -258,6 +262,16 @@ class Client:
         if path.endswith("/pull") and reply.status == 200:
             self._leases += [one["lease"] for one in reply.json["events"]]
         return reply
+
+    async def _append_on_channel(self, path: str, headers: dict[str, str]) -> Reply:
+        """Returns the outcomes of appends that conflict. Streams of both nodes are among their targets."""
+        event = frames.SentEvent(**dict.fromkeys(frames.SentEvent.__struct_fields__) | CHANNEL_EVENT)
+        appends = [frames.SentAppend(each, 10**6, [event], None, False) for each in (*OWN, *chain(*OTHERS))]
+        async with self._board.session.ws_connect(self._board.url + path, headers=headers) as socket:
+            await socket.send_bytes(frames.encode(appends))
+            outcomes = frames.decode_outcomes(await socket.receive_bytes()).outcomes
+        assert outcomes[len(OWN) :] == [None] * len([*chain(*OTHERS)])
+        return Reply(200, {"Content-Type": "text/plain"}, repr(outcomes).encode())
 
     async def get(self, path: str) -> Any:
         return (await self.send("GET", path, Request())).json

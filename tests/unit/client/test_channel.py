@@ -165,8 +165,7 @@ async def test_only_the_nodes_own_close_code_proves_that_a_frame_was_ignored(cli
         await until(lambda: node.frames)
         await node.sockets[0].close(code=code)
         assert [error.outcome for error in await results(tasks)] == [outcome]
-        node.silent = False
-        assert await results(start(store, "a")) == [0]
+        assert [error.code for error in await results(start(store, "a"))] == ["forbidden"]
 
 
 async def test_appends_that_reached_no_node_are_not_applied(clients):
@@ -185,11 +184,13 @@ async def test_retries_have_only_the_time_that_the_channel_left(clients):
         assert ([type(error) for error in await results(tasks)], node.seen) == ([OutcomeUnknown] * 2, [])
 
 
-async def test_a_channel_that_stays_silent_times_out_and_is_replaced(clients):
-    async with ChannelNode(silent=True) as node:
+async def test_a_channel_that_falls_silent_times_out_and_is_replaced(clients):
+    async with ChannelNode() as node:
         store = clients.connect(node, timeout_ms=1_000, retry=ONCE, attempt_ms=1_000)
+        assert await results(start(store, "a")) == [0]
+        node.silent = True
         tasks = start(store, "a")
-        await until(lambda: node.frames)
+        await until(lambda: len(node.frames) == 2)
         clients.clock.advance(1_000)
         (error,) = await results(tasks)
         assert (type(error), error.facts["last"]) == (OutcomeUnknown, "timeout")
@@ -273,6 +274,15 @@ async def test_without_a_channel_appends_are_requests(clients, refusal):
         node.channel = refusal
         store = clients.connect(node, retry=ONCE, **HEDGING)
         assert await results(start(store, "ab")) + await results(start(store, "c")) == [7, 7, 7]
+
+
+async def test_a_proxy_that_passes_only_the_handshake_delays_only_the_first_append(clients):
+    async with ChannelNode(silent=True) as node:
+        store = clients.connect(node, **PATIENT)
+        tasks = start(store, "a")
+        await node.break_off()
+        assert await results(tasks) + await results(start(store, "b")) == [7, 7]
+        assert node.streams() == ["a"]
 
 
 async def test_a_refused_channel_is_tried_again_without_delaying_an_append(clients):

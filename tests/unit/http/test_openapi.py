@@ -66,10 +66,10 @@ def test_each_operation_is_complete(method: str, path: str, operation: dict[str,
     assert len(set(parameters)) == len(parameters)
     assert {name for place, name in parameters if place == "path"} == set(re.findall(r"\{(\w+)\}", path))
     responses = operation["responses"]
-    assert any(status.startswith("2") for status in responses)
+    assert any(status.startswith(("101", "2")) for status in responses)
     assert {"400", "429", "500", "503"} <= responses.keys()
     known = {*map(str, problems.STATUS.values()), "304", "408", "412"}
-    assert {status for status in responses if not status.startswith("2")} <= known
+    assert {status for status in responses if not status.startswith(("101", "2"))} <= known
     if "requestBody" in operation:
         assert {"408", "413", "415"} <= responses.keys()
     without_body = {

@@ -110,6 +110,8 @@ class Query(msgspec.Struct, frozen=True):
         ("flag=true&names=a,b%20c,d+e", Query(flag=True, names=("a", "b c", "d e"))),
         ("names=%C3%BC", Query(names=("ü",))),
         ("limit=7", Query(limit=7)),
+        ("&limit=7&&count=1&", Query(count=1, limit=7)),
+        ("&", Query()),
     ],
 )
 def test_parameters_are_read(raw: str, expected: Query) -> None:
@@ -140,8 +142,8 @@ def test_parameters_are_read(raw: str, expected: Query) -> None:
         ("names=\udcff", "names"),
         ("limit=0", "limit"),
         ("other=1", "other"),
-        ("count=1&", ""),
-        ("&", ""),
+        ("count=1&flag&", "flag"),
+        ("=&", ""),
     ],
 )
 def test_an_invalid_parameter_is_refused_by_name(raw: str, pointer: str) -> None:

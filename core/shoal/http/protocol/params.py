@@ -134,7 +134,7 @@ def parse(struct: type[Q], query: str) -> Q:
     readers = _readers(struct)
     values: dict[str, Any] = {}
     escaped = "%" in query or not query.isascii()
-    for part in query.replace("+", " ").split("&") if query else ():
+    for part in filter(None, query.replace("+", " ").split("&")):
         raw_name, equals, raw_value = part.partition("=")
         name = unquote(raw_name, "query") if escaped else raw_name
         reader = readers.get(name)

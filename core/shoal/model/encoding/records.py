@@ -1,4 +1,4 @@
-"""Takes dataclasses and Structs apart, and converts the values that JSON has no type for.
+"""Takes dataclasses, Structs and pydantic models apart, and converts the values that JSON has no type for.
 
 The results are what msgspec reads back. Its own encoder is not used, because it writes NaN as null, writes sets in
 any order, rounds time zones, and does not name the field that it refuses.
@@ -9,6 +9,8 @@ from __future__ import annotations
 import dataclasses
 import sys
 from base64 import b64encode
+from collections.abc import Iterator
+from contextlib import suppress
 from datetime import UTC, date, datetime, time, timedelta
 from enum import Enum
 from typing import Any
@@ -16,10 +18,10 @@ from typing import Any
 import msgspec
 from msgspec import UNSET
 
+from shoal import pydantic_models
 from shoal.base.decimals import read_number
 from shoal.base.ids import is_uuid
 from shoal.errors import InvalidRequest
-from shoal.types import PYDANTIC_ADVICE
 
 _MINUTE = timedelta(minutes=1)
 _NEED_A_TYPE = (date, time, timedelta, Enum, set, frozenset)
@@ -54,6 +56,29 @@ def members_of(record: Any) -> dict[str, Any] | list[Any]:
                 if value is default or (empty and getattr(default, "factory", None) is type(value)):
                     members[name] = UNSET
     return {name: value for name, value in members.items() if value is not UNSET}
+
+
+def dump_model(model: Any, pointer: str) -> Any:
+    """Return the unconverted fields of a pydantic model, or the value of a `RootModel`."""
+    try:
+        return pydantic_models.dump(model)
+    except (ValueError, TypeError) as error:
+        raise refusal(f"pydantic cannot serialize {type(model).__name__}: {error}", pointer) from error
+
+
+def scalar_in_model(value: Any, pointer: str) -> Any:
+    """Like `scalar_of` with `typed`, but convert the other types that pydantic knows too."""
+    if hasattr(value, "get_secret_value"):
+        raise refusal("a secret would be stored in the clear; give it Field(exclude=True)", pointer)
+    try:
+        return scalar_of(value, pointer, typed=True)
+    except InvalidRequest:
+        if not isinstance(
+            value, (date, time, Iterator)
+        ):  # pydantic would round a zone, or use up an iterator
+            with suppress(ValueError):  # the first refusal names the field
+                return pydantic_models.simplified(value)
+        raise
 
 
 def scalar_of(value: Any, pointer: str, *, typed: bool) -> Any:
@@ -95,12 +120,12 @@ def _time_text(value: date | time, pointer: str) -> str:
 def _advice(value: Any, *, typed: bool) -> str:
     if isinstance(value, type):
         return "pass an instance, not the class"
-    if hasattr(value, "model_dump"):
-        return PYDANTIC_ADVICE
+    if pydantic_models.is_like_model(type(value)):
+        return pydantic_models.ADVICE
     if isinstance(value, Enum) and typed:
         return "give the enum values that are all str or all int"
     if not typed and (isinstance(value, _NEED_A_TYPE) or is_uuid(value)):
-        return "convert it first, or make it a field of a dataclass or msgspec.Struct"
+        return "convert it first, or make it a field of a dataclass, a pydantic model or a msgspec.Struct"
     if getattr(value, "ndim", 0) and hasattr(value, "tolist"):
         return "convert it with `tolist()`"
     return "convert it first"

@@ -18,9 +18,17 @@ from shoal.base.decimals import read_number as read_number  # noqa: PLC0414 - a 
 from shoal.base.tagged import Overwrite, Sum
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.cbor import GREATEST_INTEGER, LEAST_INTEGER, MAX_CONTAINERS, MAX_DIGITS
-from shoal.model.encoding.records import is_record, members_of, refusal, scalar_of
+from shoal.model.encoding.records import (
+    dump_model,
+    is_record,
+    members_of,
+    refusal,
+    scalar_in_model,
+    scalar_of,
+)
 from shoal.model.encoding.strict_json import check_json
-from shoal.types import BINARY, CBOR, PYDANTIC_ADVICE, Limits, Metadata
+from shoal.pydantic_models import ADVICE, is_like_model, is_model
+from shoal.types import BINARY, CBOR, Limits, Metadata
 
 flatten = chain.from_iterable
 
@@ -50,8 +58,8 @@ def encode_value(value: Any, limits: Limits, pointer: str = "") -> tuple[bytes, 
 
     `bytes` are stored unchanged. A value that contains `bytes` is stored as CBOR. The accepted types are None, bool,
     int, float, Decimal, str, bytes, list, tuple, mappings with str keys, Sum, Overwrite, numpy's numbers and booleans,
-    dataclasses and Structs. The last two become JSON, whatever they contain. `msgspec.Raw` is taken as already encoded
-    JSON, and its numbers keep all their digits.
+    dataclasses, Structs and pydantic models. The last three become JSON, whatever they contain. `msgspec.Raw` is taken
+    as already encoded JSON, and its numbers keep all their digits.
     """
     if (
         type(value) is dict
@@ -127,14 +135,16 @@ def encode_metadata(
         return (bytes(metadata), None) if members else (None, None)
     if isinstance(metadata, (dict, Mapping)):
         return encode_value(metadata, limits, pointer) if metadata else (None, None)
-    if not (is_record(metadata) and isinstance(members_of(metadata), dict)):
-        raise InvalidRequest(
-            f"metadata must be a mapping, or a dataclass or Struct with named fields, not {type(metadata).__name__}"
-            + (f": {PYDANTIC_ADVICE}" if hasattr(metadata, "model_dump") else ""),
-            pointer=pointer,
-        )
-    raw, content_type = encode_value(metadata, limits, pointer)
-    return (None, None) if raw == b"{}" else (raw, content_type)
+    if is_record(metadata) or is_model(type(metadata)):
+        raw, content_type = encode_value(metadata, limits, pointer)
+        if raw.startswith(b"{"):
+            return (None, None) if raw == b"{}" else (raw, content_type)
+    kind = type(metadata)
+    raise InvalidRequest(
+        f"metadata must be a mapping, or a dataclass, model or Struct with named fields, not {kind.__name__}"
+        + (f": {ADVICE}" if is_like_model(kind) and not is_model(kind) else ""),
+        pointer=pointer,
+    )
 
 
 def _encode_json(value: Any, limits: Limits, pointer: str) -> bytes:
@@ -212,13 +222,14 @@ def _encode_rich(value: Any, limits: Limits, pointer: str) -> tuple[bytes, str |
 class _Plain:
     """Converts a value into dict, list, str, int, float, Decimal, bool, None and bytes, or refuses it.
 
-    `typed` is true inside a dataclass or Struct. Only there are times, UUIDs and the like accepted, because only a
-    declared type can turn their JSON back into what was appended.
+    `typed` is true inside a dataclass, model or Struct. Only there are times, UUIDs and the like accepted, because only
+    a declared type can turn their JSON back into what was appended.
     """
 
     def __init__(self) -> None:
         self.binary = False
         self._containers = 0
+        self._in_model = False
 
     def of(self, value: Any, depth: int, pointer: str, typed: bool = False) -> Any:  # noqa: FBT001, FBT002
         if type(value) not in _CONTAINERS:
@@ -235,7 +246,7 @@ class _Plain:
                 if is_record(value):
                     value, typed = members_of(value), True
                 elif not (typed and isinstance(value, (set, frozenset))):
-                    return self.of(scalar_of(value, pointer, typed=typed), depth, pointer)
+                    return self._other(value, depth, pointer, typed=typed)
         self._containers += 1
         if depth <= 0 or self._containers > MAX_CONTAINERS:
             raise refusal("the value is nested too deeply, or is contained in itself", pointer[:200])
@@ -244,6 +255,17 @@ class _Plain:
             return self._mapping(value, depth, pointer, typed)
         items = [self.of(item, depth - 1, f"{pointer}/{index}", typed) for index, item in enumerate(value)]
         return items if ordered else _sorted(items)
+
+    def _other(self, value: Any, depth: int, pointer: str, *, typed: bool) -> Any:
+        if not is_model(type(value)):
+            plain = (
+                scalar_in_model(value, pointer) if self._in_model else scalar_of(value, pointer, typed=typed)
+            )
+            return self.of(plain, depth, pointer, typed)
+        outer, self._in_model = self._in_model, True
+        plain = self.of(dump_model(value, pointer), depth, pointer, typed=True)
+        self._in_model = outer
+        return plain
 
     def _mapping(self, value: Mapping[Any, Any], depth: int, pointer: str, typed: bool) -> dict[str, Any]:  # noqa: FBT001
         members: dict[str, Any] = {}

@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-import sys
 from dataclasses import dataclass, make_dataclass
 from datetime import UTC, date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
-from math import isfinite
-from types import SimpleNamespace
 from typing import Any, Generic, TypeVar, assert_type
 from uuid import UUID
 
@@ -52,12 +49,6 @@ class Point(msgspec.Struct, array_like=True, tag=1):
 
 class Tree(msgspec.Struct):
     branches: list[Tree]
-
-
-class Model:
-    """Has the two methods by which a pydantic model is recognised."""
-
-    model_dump = model_validate = None
 
 
 def stored(value: Any) -> Event:
@@ -121,7 +112,6 @@ def test_a_record_beside_bytes_is_read_from_cbor() -> None:
         (Box(Rate.HALF), "/data/v", "all str or all int"),
         (Box(time(1, tzinfo=ODD_ZONE)), "/data/v", "no fixed offset"),
         (Box(Box), "/data/v", "not the class"),
-        (Box(Model()), "/data/v", "model_dump"),
         ({"at": date(2026, 1, 1)}, "/data/at", "a field of a dataclass"),
     ],
     ids=lambda value: value if isinstance(value, str) else "",
@@ -132,27 +122,24 @@ def test_a_refusal_names_the_field(value: Any, pointer: str, reason: str) -> Non
     assert refused.value.pointer == pointer
 
 
-class FakeNumpyScalar:
-    """The part of `numpy.generic` that shoal uses, so that the tests do not need numpy."""
+@pytest.mark.slow
+def test_the_numbers_and_booleans_of_numpy_are_accepted() -> None:
+    import numpy as np
 
-    def __init__(self, kind: str, item: float, digits: str = "") -> None:
-        self.dtype, self._item, self.digits = SimpleNamespace(kind=kind), item, digits
-
-    def item(self) -> float:
-        return self._item
-
-    __float__ = item
-
-
-def test_the_numbers_and_booleans_of_numpy_are_accepted(monkeypatch: pytest.MonkeyPatch) -> None:
-    scalar = FakeNumpyScalar
-    numpy = SimpleNamespace(generic=scalar, isfinite=isfinite, format_float_scientific=lambda x: x.digits)
-    monkeypatch.setitem(sys.modules, "numpy", numpy)
-    values = [scalar("b", item=True), scalar("u", 7), Box(scalar("f", 21.299999237060547, "2.13e+01"))]
-    assert stored(values).data_raw == b'[true,7,{"v":21.3}]'
-    for refused in (scalar("f", float("nan")), scalar("m", 5)):  # "m" is a duration, whose item has no unit
+    values = [
+        np.True_,
+        np.uint64(2**64 - 1),
+        Box(np.float32(21.3)),
+        np.float64(0.1),
+        np.float16(0.1),
+        np.str_("a"),
+    ]
+    assert stored(values).data_raw == b'[true,18446744073709551615,{"v":21.3},0.1,0.1,"a"]'
+    for refused in (np.float32("nan"), np.float64("inf"), np.timedelta64(5, "s"), np.complex64(1)):
         with pytest.raises(InvalidRequest, match="/data/a"):
             stored({"a": refused})
+    with pytest.raises(InvalidRequest, match="tolist"):
+        stored({"a": np.arange(2)})
 
 
 def test_text_and_integers_that_cannot_be_stored_are_named_in_plain_data_too() -> None:
@@ -182,7 +169,7 @@ def test_typed_metadata_is_an_object_or_missing() -> None:
         ({"v": {"a": {}}}, Box[dict[str, Tree]], "/data/v", "missing required field `branches`"),
         ({"v": b"a"}, Box[str], "/data/v", "got `bytes`"),
         (b"{}", Tree, "/data", "application/octet-stream"),
-        ({}, Model, "/data", "model_validate"),
+        ({}, complex, "/data", "not a dataclass, a pydantic model"),
         ({}, Tree | Cash, "/data", "must be tagged"),
     ],
 )
