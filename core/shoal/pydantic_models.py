@@ -90,7 +90,9 @@ def validate(kind: Any, data: Any) -> Any:
         data = _with_bytes(data, [schema], schema.get("$defs", {}))
     try:
         # A strict model would refuse the text and the arrays in which JSON holds its times and tuples.
-        return _adapter(kind).validate_python(data, strict=False, by_alias=True, by_name=True)
+        return _adapter(kind).validate_python(
+            data, strict=False, by_alias=not _is_ambiguous(kind), by_name=True
+        )
     except ValidationError as error:
         first = error.errors()[0]
         place = "".join(f"[{step}]" if isinstance(step, int) else f".{step}" for step in first["loc"])
@@ -102,6 +104,23 @@ def _adapter(kind: Any) -> TypeAdapter[Any]:
     from pydantic import TypeAdapter
 
     return TypeAdapter(kind)
+
+
+@lru_cache(maxsize=256)
+def _is_ambiguous(kind: Any) -> bool:
+    """Whether a field's alias is the name of another field. Reading by aliases would then mix up their values."""
+    seen, waiting = set(), [kind]
+    while waiting:
+        each = waiting.pop()
+        waiting += get_args(each)
+        if is_model(each) and each not in seen:
+            seen.add(each)
+            for name, field in each.model_fields.items():
+                aliases = getattr(field.validation_alias, "choices", [field.validation_alias])
+                if any(other != name and other in aliases for other in each.model_fields):
+                    return True
+                waiting.append(field.annotation)
+    return False
 
 
 def _is_polymorphic() -> bool:

@@ -283,6 +283,7 @@ _VALUES = {
     "fold": ("left", Name.right),
     "type": ("all", "all", Name.stream, *_SELECTORS),
     "name": ("sub", "sub", Name.sub, "s/ü"),
+    "any_selector": (True, False),
     "consumer": ("default", Name.a),
     "start_from to": ("beginning", "end", 0, Number.one),
     "wait_ms timeout_ms": (0,),

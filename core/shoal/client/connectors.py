@@ -9,7 +9,7 @@ import msgspec
 from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
-from shoal.client.support import lacks
+from shoal.client.support import lacks, lacks_field
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.features.connectors.definitions import Definition, Kind, check_level, check_options, encode
@@ -41,9 +41,7 @@ class RemoteConnectors(Generic[V]):
         except InvalidRequest as error:
             # An earlier node says only that it does not know the field.
             fields = msgspec.structs.asdict(definition).items()
-            check_options(
-                {key: value for key, value in fields if f"unknown field `{key}`" in error.detail}, 0
-            )
+            check_options({key: value for key, value in fields if lacks_field(error, key)}, 0)
             raise
 
     async def list(self) -> InputList | OutputList:

@@ -1,4 +1,4 @@
-"""Converts between findings and the sentences of released nodes. No other module parses sentences.
+"""Converts between findings and the sentences of released nodes. No other module parses those.
 
 `of_text` also serves what has the released form of one text: errors, identity conflicts and the firmware's status.
 """

@@ -115,7 +115,7 @@ class Skip(msgspec.Struct, frozen=True, kw_only=True):
     position: _ParkedPosition | None = None
 
 
-class SentOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class _Options(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Options of a subscription. An omitted option keeps its value, or gets its default in a new subscription."""
 
     ack_timeout_ms: Annotated[int, _range_of("ack_timeout_ms")] | UnsetType = UNSET
@@ -137,13 +137,13 @@ class SentOptions(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fiel
         return {name: value for name, value in given if value is not UNSET}
 
 
-class SentChange(SentOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SentOptions(_Options, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Changes of a subscription. A new `selector` keeps the type, and applies after the response's `checkpoint`."""
 
     selector: Any = UNSET
 
 
-class SentSubscription(SentOptions, frozen=True, kw_only=True, forbid_unknown_fields=True):
+class SentSubscription(_Options, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """A new subscription. `type` and `selector` say which events it delivers.
 
     `start_from` is `beginning` (the default), `end`, or the position after which it begins.

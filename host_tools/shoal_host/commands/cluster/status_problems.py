@@ -8,14 +8,15 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from shoal.base.findings import Finding, command, parked_events
-from shoal.errors import Forbidden, NotFound, ShoalError, Unavailable
+from shoal.client.support import lacks_route, lacks_stores
+from shoal.errors import Forbidden, NotFound, ShoalError
 from shoal.features.alarms.views import of_alarm
 from shoal.features.connectors.views import of_connector
 from shoal.observe import cluster_findings
 from shoal.observe.released_texts import IN_PROBLEMS, in_health, in_plan, misses_values
 from shoal_host.admin.cluster_client import reported_views
 from shoal_host.admin.diagnosis import accepts_writes, best_view, by_severity, diagnose, plain_http
-from shoal_host.commands.cluster.status_survey import Answer, Survey, lacks_route
+from shoal_host.commands.cluster.status_survey import Answer, Survey
 
 _SUBJECTS_NAMED: Final = 3
 _PARTS: Final = {
@@ -102,9 +103,7 @@ def _failures(survey: Survey) -> Iterator[Finding]:
     failed = [
         what
         for what, error in _errors(survey)
-        if not isinstance(error, Forbidden | NotFound)
-        # A witness has no stores, and refuses questions about them.
-        and not (isinstance(error, Unavailable) and "is a witness" in error.detail)
+        if not isinstance(error, Forbidden | NotFound) and not lacks_stores(error)
     ]
     if failed:
         what = f"the node failed to report {named(failed)}"

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import quote
 
+from shoal.client.support import lacks_route
 from shoal.errors import NoLeader, NotFound, ShoalError
 from shoal_host.admin.cluster_client import ClusterClient, NodeResponse, View, decode_response, views
 from shoal_host.admin.diagnosis import best_view
@@ -69,11 +70,6 @@ async def take_survey(client: ClusterClient, store: str) -> Survey:
     if has_leader and isinstance(counts, NotFound) and not lacks_route(counts):
         raise counts
     return Survey(store, url, asked, responses, dict(zip(urls, health, strict=True)), clock, parts)
-
-
-def lacks_route(answer: Answer) -> bool:
-    """Return whether the node's release does not have the route that was asked."""
-    return isinstance(answer, NotFound) and answer.detail.startswith("nothing is at")
 
 
 async def _ask(client: ClusterClient, url: str, path: str, field: str) -> Answer:

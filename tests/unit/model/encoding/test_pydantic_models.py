@@ -122,6 +122,15 @@ def test_fields_are_stored_by_name_and_read_by_name_or_alias():
     assert stored(paid).data_as(Paid) == stored({"netAmount": "1.10", "Scan": "YQ=="}).data_as(Paid) == paid
 
 
+def test_an_alias_that_is_the_name_of_another_field_mixes_nothing_up():
+    class Page(BaseModel):
+        name: str = Field(alias="title")
+        title: str = Field(alias="heading")
+
+    page = Model[list[Page]](v=[Page(title="a", heading="b")])
+    assert stored(page).data_as(type(page)) == page
+
+
 def test_a_field_keeps_what_a_subclass_adds():
     class Signed(Note):
         by: str

@@ -123,12 +123,12 @@ async def show(call: Call, query: ReadQuery) -> web.StreamResponse:
     "append",
     "Change the options or the selector of a subscription",
     _STORED,
-    Body(bodies.SentChange),
+    Body(bodies.SentOptions),
     by_leader=True,
 )
 async def change(call: Call, query: NoQuery) -> web.StreamResponse:
     """Change a subscription. Only the leader knows from which checkpoint a new selector applies."""
-    sent = await call.decoded(bodies.SentChange)
+    sent = await call.decoded(bodies.SentOptions)
     changed = await call.store.subscriptions.change(call.subscription, sent.fields, _check_of(call))
     return call.respond(bodies.stored(changed))
 
