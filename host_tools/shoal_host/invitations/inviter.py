@@ -271,6 +271,8 @@ class _Inviter:
         elif action == "remove":
             await client.change("leave", {"node_id": old}, lambda now: not member_of(now, old))
             note(f"stop {old} if it still runs, and replace its address in your clients' settings")
+        if action == "finish" and old:
+            note(f"if {old} made the backups, set them up again, and check with `shoal status`")
 
     def _report(self, text: str, *, votes: bool = False) -> None:
         if text != self._welcome.progress:

@@ -226,7 +226,9 @@ async def test_a_change_with_a_lost_response_is_checked_against_the_members(
     async with served(tmp_path, one) as (url,):
         one.has("n1", "n2", url=url)
         one.refusals = [OutcomeUnknown("it leads no more")]
-        assert "stop n3 if it still runs" in (await shoal("cluster", "remove", "n3", "--url", url)).stderr
+        said = (await shoal("cluster", "remove", "n3", "--url", url)).stderr
+        assert "stop n3 if it still runs" in said
+        assert "if n3 made the backups" in said
         one.refusals = [OutcomeUnknown("it leads no more")]
         result = await shoal("cluster", "remove", "n2", "--url", url, code=5)
         assert "it leads no more" in result.stderr

@@ -216,6 +216,7 @@ def remove(node: str, *, target: Target, as_json: bool) -> None:
         f"stop {node} if it still runs: it serves local reads, "
         "and keeps accepting tokens that you revoke from now on"
     )
+    note(f"if {node} made the backups, set them up on another member, and check with `shoal status`")
 
 
 @cluster.command(epilog=examples("shoal cluster promote board-4"))
