@@ -29,7 +29,8 @@ _BY_STATUS: Mapping[int, type[ShoalError]] = {
     429: TooBusy,
 }
 """The error class for each HTTP status, for responses without a problem document, such as those of a proxy."""
-_GATEWAY_STATUSES = frozenset({502, 503, 504})
+_GATEWAY_STATUSES = frozenset({408, 502, 503, 504})
+"""A proxy may send 408 on an idle connection, so it says nothing about the request that is sent there next."""
 
 
 def error_of(status: int, body: bytes) -> ShoalError:
@@ -56,7 +57,7 @@ def _problem(body: bytes) -> dict[str, Any]:
 def _without_problem(status: int, body: bytes) -> ShoalError:
     text = body[:200].decode(errors="replace")
     detail = f"the server returned {status} without a problem document: {text!r}; is this URL a shoal node?"
-    outcome: Outcome = "unknown" if status >= 500 else "not-applied"
     if status in _GATEWAY_STATUSES:
-        return Unavailable(detail, outcome=outcome)
+        return Unavailable(detail, outcome="unknown")
+    outcome: Outcome = "unknown" if status >= 500 else "not-applied"
     return _BY_STATUS.get(status, InternalError)(detail, outcome=outcome)

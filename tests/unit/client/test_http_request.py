@@ -149,13 +149,14 @@ async def test_an_error_response_counts_as_an_attempt_and_keeps_the_connection(c
         assert (len(node.requests), len(set(node.writers)), clients.pauses.ms) == (3, 1, [1000])
 
 
-async def test_a_response_on_an_idle_connection_is_not_taken_for_the_next_one(clients):
-    async with raw_node([stored(0)], [stored(1)]) as node:
-        store = clients.connect(node.url, retry=ONCE)
+async def test_a_proxys_timeout_on_an_idle_connection_fails_no_append_and_shifts_no_response(clients):
+    async with raw_node([stored(0)], [stored(1)], [stored(2)], [stored(3)]) as node:
+        store = clients.connect(node.url)
         await append(store)
-        node.writers[0].write(response(b"", status=b"408 Request Timeout"))
-        await until(node.writers[0].is_closing)
-        assert await append(store) == 1
+        node.writers[0].write(response(b"", b"Connection: close\r\n", b"408 Request Timeout"))
+        await append(store)
+        assert await append(store) == len(node.requests) - 1
+        assert node.writers[-1] is not node.writers[0]
 
 
 @pytest.mark.parametrize("parts", [[], [stored(1)[:-3]]])
