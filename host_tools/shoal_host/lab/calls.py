@@ -4,9 +4,9 @@ from __future__ import annotations
 
 import hashlib
 import random
-from collections.abc import Sequence
+from collections.abc import Awaitable, Sequence
 from dataclasses import dataclass
-from typing import Any
+from typing import Any, TypeVar
 
 import aiohttp
 import msgspec
@@ -16,6 +16,8 @@ from shoal.errors import Outcome, ShoalError, StreamNotFound, WrongExpectedVersi
 from shoal.testing.history import HistoryEvent, Kind, Operation
 from shoal_host.lab.cluster import LabNode
 from shoal_host.lab.recorder import OperationRecord, Recorder
+
+T = TypeVar("T")
 
 
 def content_of(event_type: str, data: Any) -> str:
@@ -66,6 +68,7 @@ class Call:
     def __init__(self, caller: Caller, kind: Kind, **fields: Any) -> None:
         self._session = caller.session
         self._node = caller.rng.choice(caller.nodes)
+        self._node_id = self._node.node_id
         self._recorder = caller.recorder
         self._fields = fields | {"kind": kind, "client": caller.name}
         self._number = self._recorder.number()
@@ -82,16 +85,28 @@ class Call:
         except StreamNotFound:
             raise
         except ShoalError as error:
-            details = {"version": error.actual} if isinstance(error, WrongExpectedVersion) else {}
-            self.end(error.outcome, error=error.code, **details)
+            self._fail(error)
             raise
+
+    async def at_any_node(self, call: Awaitable[T]) -> T:
+        """Like `send`, for a call of a client that chooses the nodes itself."""
+        self._node_id = ""
+        try:
+            return await call
+        except ShoalError as error:
+            self._fail(error)
+            raise
+
+    def _fail(self, error: ShoalError) -> None:
+        details = {"version": error.actual} if isinstance(error, WrongExpectedVersion) else {}
+        self.end(error.outcome, error=error.code, **details)
 
     def end(self, outcome: Outcome, **fields: Any) -> None:
         """Record that the operation ended with `outcome`."""
         completed_us = self._recorder.now_us()
         operation = Operation(
             number=self._number,
-            node=self._node.node_id,
+            node=self._node_id,
             invoked_us=self._invoked_us,
             completed_us=None if outcome == "unknown" else completed_us,
             outcome=outcome,

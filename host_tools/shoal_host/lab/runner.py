@@ -110,7 +110,9 @@ async def _run_episodes(
     if "replace" in plan.kinds:
         log("storing some megabytes of events, which new nodes will have to fetch")
         await replacer.write_past()
-    async with Workload(plan.clients, plan.seed, cluster.nodes, recorder, consumers=CONSUMERS) as workload:
+    async with Workload(
+        plan.clients, plan.seed, cluster.nodes, recorder, consumers=CONSUMERS, connected=plan.clients // 2
+    ) as workload:
         begin_us = recorder.now_us()
         await asyncio.sleep(episodes[0].begin_s)
         recorder.add(FaultRecord(NONE, "", (NONE,), begin_us, recorder.now_us(), recorder.now_us()))

@@ -1,4 +1,7 @@
-"""Clients that append and read over HTTP at any node, and record every request, including each retry."""
+"""Clients that append and read over HTTP at any node, and record every request, including each retry.
+
+Some append through `shoal.connect` instead, whose channel and retries are then part of one recorded operation.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +12,12 @@ from typing import Any, Final
 
 import aiohttp
 
+from shoal.client import connect
 from shoal.errors import ShoalError, StreamNotFound, WrongExpectedVersion
+from shoal.store.api import Store
 from shoal.testing.history import DRAIN, HistoryEvent, placed
-from shoal.types import ANY_VERSION, NO_STREAM, Consistency
-from shoal_host.lab.calls import Caller, content_of, name_of, placed_event
+from shoal.types import ANY_VERSION, NO_STREAM, Consistency, NewEvent
+from shoal_host.lab.calls import Call, Caller, content_of, name_of, placed_event
 from shoal_host.lab.cluster import LabNode
 from shoal_host.lab.consumer import Consumer, drain
 from shoal_host.lab.recorder import Recorder
@@ -96,17 +101,22 @@ class Client:
             for event in events
         )
         call = self._caller.begin("append", stream_id=stream_id, events=sent, expected_version=expected)
-        path = f"/v1/streams/{stream_id}?expected_version={expected}"
         try:
-            response = await call.send("POST", path, events)
+            first, version, position = await self._send_append(call, stream_id, events, expected)
         except ShoalError as error:
             self._handle_append_error(error, stream_id, events, expected)
             return call.responded
-        version, position = response["version"], response["position"]
-        stored = placed(sent, response["first_version"], position)
+        stored = placed(sent, first, position)
         call.end("applied", events=stored, version=version, position=position)
         self._remember_version(stream_id, version)
         return True
+
+    async def _send_append(
+        self, call: Call, stream_id: str, events: list[dict[str, Any]], expected: int
+    ) -> tuple[int, int, int]:
+        """Return the first version, the last version and the last position."""
+        sent = await call.send("POST", f"/v1/streams/{stream_id}?expected_version={expected}", events)
+        return sent["first_version"], sent["version"], sent["position"]
 
     def _handle_append_error(
         self, error: ShoalError, stream_id: str, events: list[dict[str, Any]], expected: int
@@ -155,13 +165,44 @@ class Client:
         return True
 
 
+class ConnectedClient(Client):
+    """A test client that appends as programs do, on the channel to the leader."""
+
+    _store: Store
+
+    async def run(self, stop: asyncio.Event) -> None:
+        """Perform operations until `stop` is set."""
+        nodes = self._caller.nodes
+        urls = [node.url for node in nodes]
+        async with connect(*urls, token=nodes[0].token, timeout_ms=int(TIMEOUT_S * 1_000)) as self._store:
+            await super().run(stop)
+
+    async def _send_append(
+        self, call: Call, stream_id: str, events: list[dict[str, Any]], expected: int
+    ) -> tuple[int, int, int]:
+        new = [NewEvent(**event) for event in events]
+        done = await call.at_any_node(self._store.streams.append(stream_id, expected, new))
+        return done.first_version, int(done), done.position
+
+
 class Workload:
-    """Runs the clients inside `async with`. On exit, operations in progress are allowed to finish."""
+    """Runs the clients inside `async with`. On exit, operations in progress are allowed to finish.
+
+    The first `connected` of the clients use `shoal.connect`.
+    """
 
     def __init__(
-        self, clients: int, seed: int, nodes: Sequence[LabNode], recorder: Recorder, *, consumers: int = 0
+        self,
+        clients: int,
+        seed: int,
+        nodes: Sequence[LabNode],
+        recorder: Recorder,
+        *,
+        consumers: int = 0,
+        connected: int = 0,
     ) -> None:
         self._clients = clients
+        self._connected = connected
         self._consumers = consumers
         self._seed = seed
         self._nodes = nodes
@@ -173,11 +214,9 @@ class Workload:
     async def __aenter__(self) -> Workload:
         timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
         self._session = aiohttp.ClientSession(timeout=timeout, connector=aiohttp.TCPConnector(limit=0))
-        for role, worker, count in (
-            ("client", Client, self._clients),
-            ("consumer", Consumer, self._consumers),
-        ):
-            for number in range(1, count + 1):
+        kinds = [ConnectedClient] * self._connected + [Client] * (self._clients - self._connected)
+        for role, workers in (("client", kinds), ("consumer", [Consumer] * self._consumers)):
+            for number, worker in enumerate(workers, 1):
                 caller = _caller(f"{role}-{number}", self._seed, self._nodes, self._recorder, self._session)
                 self._tasks.append(asyncio.create_task(worker(caller).run(self._stop), name=caller.name))
         return self

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager
 import aiohttp
 import pytest
 
+from shoal.client.channel import Channel
 from shoal.testing.history import CONFLICT, History
 from shoal.testing.history_checks import check
 from shoal_host.lab.calls import content_of
@@ -29,7 +30,7 @@ def operations(recorder):
 
 
 @asynccontextmanager
-async def run_workload(path, count, *urls, clients=4, wanted=bool):
+async def run_workload(path, count, *urls, clients=4, connected=0, wanted=bool):
     """Run at least `count` operations against `urls`, until `wanted(operations)` is true.
 
     Yields the nodes and the recorded operations.
@@ -37,7 +38,7 @@ async def run_workload(path, count, *urls, clients=4, wanted=bool):
     async with aiohttp.ClientSession() as session:
         nodes = [StubNode(url, session, f"n{number}") for number, url in enumerate(urls, 1)]
         with CountingRecorder(path, count) as recorder:
-            async with Workload(clients, 1, nodes, recorder) as workload:
+            async with Workload(clients, 1, nodes, recorder, connected=connected) as workload:
                 await asyncio.wait_for(recorder.enough.wait(), TIMEOUT_S)
                 await until(lambda: wanted(operations(recorder)), poll_s=0.01)
                 workload.check()
@@ -58,6 +59,18 @@ async def test_a_correct_node_has_no_violations(tmp_path) -> None:
     assert any(len(op.events) > 1 for op in done if op.kind == "append")
     acked = [event for op in done if op.kind == "append" and op.applied for event in op.events]
     assert sorted(acked, key=lambda event: event.position) == final
+
+
+async def test_connected_clients_append_on_the_channel(tmp_path, monkeypatch) -> None:
+    sent, send = [], Channel.send
+    monkeypatch.setattr(Channel, "send", lambda *arguments: sent.append(1) or send(*arguments))
+    async with (
+        running_node(tmp_path / "data") as node,
+        run_workload(tmp_path / "h", 150, node.url, connected=2) as (nodes, done),
+    ):
+        final, _ = await read_final(nodes)
+    assert check(History(done, final)) == []
+    assert len(sent) == len([op for op in done if not op.node]) > 20
 
 
 @pytest.mark.parametrize(
