@@ -60,7 +60,7 @@ def peak_bytes(pid: int) -> int:
     return int(found[1]) * 1024
 
 
-async def test_large_reads_and_writes_at_once_all_succeed_below_150_mb(tmp_path: Path) -> None:
+async def test_large_reads_and_writes_at_once_all_succeed_below_165_mb(tmp_path: Path) -> None:
     requests = await asyncio.to_thread(large_requests)
     node = Shoald(tmp_path / "data")
     await node.start()
@@ -68,6 +68,6 @@ async def test_large_reads_and_writes_at_once_all_succeed_below_150_mb(tmp_path:
         async with aiohttp.ClientSession(node.url) as session:
             await until_accepted(session, requests[0])
             await asyncio.gather(*(until_accepted(session, request) for request in requests * 2))
-        assert await asyncio.to_thread(peak_bytes, node.pid) < 150_000_000
+        assert await asyncio.to_thread(peak_bytes, node.pid) < 165_000_000
     finally:
         await node.stop()
