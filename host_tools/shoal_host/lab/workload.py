@@ -214,8 +214,10 @@ class Workload:
     async def __aenter__(self) -> Workload:
         timeout = aiohttp.ClientTimeout(total=TIMEOUT_S)
         self._session = aiohttp.ClientSession(timeout=timeout, connector=aiohttp.TCPConnector(limit=0))
-        kinds = [ConnectedClient] * self._connected + [Client] * (self._clients - self._connected)
-        for role, workers in (("client", kinds), ("consumer", [Consumer] * self._consumers)):
+        kinds: list[type[Client | Consumer]] = [ConnectedClient] * self._connected
+        kinds += [Client] * (self._clients - self._connected)
+        consumers: list[type[Client | Consumer]] = [Consumer] * self._consumers
+        for role, workers in (("client", kinds), ("consumer", consumers)):
             for number, worker in enumerate(workers, 1):
                 caller = _caller(f"{role}-{number}", self._seed, self._nodes, self._recorder, self._session)
                 self._tasks.append(asyncio.create_task(worker(caller).run(self._stop), name=caller.name))

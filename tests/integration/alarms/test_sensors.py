@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from shoal.features.alarms import watched_sensors
 from shoal.model.descriptions.overrides import OverrideChange
 from shoal.model.descriptions.types import FieldDescription, StreamDescription
 from shoal.testing.clock import FakeClock
@@ -138,6 +139,22 @@ async def test_a_renamed_sensor_is_lost_until_the_alarm_matches_its_new_stream(n
     await node.add("stove", 20)
     await node.set(remedy)
     assert not await lost(node)
+
+
+async def test_a_first_reading_that_arrives_during_a_survey_is_no_loss(node, monkeypatch):
+    read = watched_sensors.read_latest
+
+    async def overtaken(*arguments, **options):
+        found = await read(*arguments, **options)
+        await node.add("oven", 20)
+        return found
+
+    await node.set(OVEN)
+    monkeypatch.setattr(watched_sensors, "read_latest", overtaken)
+    sensors = node.alarms.get("a")._sensors
+    sensors._sensors["oven"].due_ms = 0
+    await sensors.survey()
+    assert sensors.losses() == {}
 
 
 async def test_a_removed_sensor_stays_lost_after_a_restart_until_it_reports(tmp_path):

@@ -213,11 +213,15 @@ class WatchedSensors:
         return f"{timestamp(sensor.field.epoch_us)[:16].replace('T', ' ')} UTC"
 
     async def _without_events(self, name: str, sensor: _Sensor) -> Loss | None:
+        had_event = await self._store.streams.had_event(name, 0)
+        if await self._store.streams.exists(name):  # Its first event has arrived since the read.
+            sensor.due_ms = sensor.read_ms
+            return None
         self._announced.discard(name)
         if name != self._condition.stream and len(self._sensors) > 1:
             del self._sensors[name]
             return None
-        if not await self._store.streams.had_event(name, 0):
+        if not had_event:
             return None
         if name != self._condition.stream:  # the pattern may get another stream at any time
             sensor.due_ms = sensor.read_ms + sensor.pause_ms
