@@ -20,12 +20,17 @@ from shoal.model.descriptions.discovered import Entry, shard_of
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.overrides import OverrideChange
 from shoal.model.descriptions.types import Override, StreamDescription
+from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.model.machine.feature_levels import DESCRIPTIONS, MENDING, require_level
 from shoal.store.documents import RevisedDocuments, Revision
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.streams import LocalStreams
 
 T = TypeVar("T")
+
+_DISCOVERED: Final = [f"descriptions/{number}" for number in range(discovered.SHARDS)]
+_OVERRIDES: Final = [f"overrides/{number}" for number in range(overrides.SHARDS)]
+_DOCUMENT_IDS: Final = [PRIVATE_PREFIX + name for name in (*_DISCOVERED, *_OVERRIDES)]
 
 _log: Final = logging.getLogger(__name__)
 
@@ -39,18 +44,19 @@ class LocalDescriptions:
         self._streams = streams
         self._lock = asyncio.Lock()
         self._index = DescriptionIndex((), {})
-        self._indexed: list[int] = []
+        self._indexed: list[int | None] = []
 
     async def index(self) -> DescriptionIndex:
         """Return everything that this node has stored. The result is cached until something changes."""
-        shards, overridden = await self._discovered(), await self._overrides()
-        numbers = [each.number for each in shards] + [each.number for each in overridden]
-        if numbers != self._indexed:
-            self._index = DescriptionIndex(
-                (entry.description for shard in shards for entry in shard.value),
-                {name: each for shard in overridden for name, each in shard.value.items()},
-            )
-            self._indexed = numbers
+        if (revisions := self._documents.saved_revisions(_DOCUMENT_IDS)) != self._indexed:
+            shards, overridden = await self._discovered(), await self._overrides()
+            # Another caller may have built the index meanwhile, and its users compare it by identity.
+            if revisions != self._indexed:
+                self._index = DescriptionIndex(
+                    (entry.description for shard in shards for entry in shard.value),
+                    {name: each for shard in overridden for name, each in shard.value.items()},
+                )
+                self._indexed = revisions
         return self._index
 
     async def of_input(self, input_name: str) -> dict[str, list[StreamDescription]]:
@@ -150,12 +156,10 @@ class LocalDescriptions:
             await self._documents.save(base, msgspec.json.encode(value), urgent=len(value) < len(base.value))
 
     async def _discovered(self) -> list[Revision[list[Entry]]]:
-        load = self._documents.load
-        return [await load(f"descriptions/{number}", _entries) for number in range(discovered.SHARDS)]
+        return [await self._documents.load(name, _entries) for name in _DISCOVERED]
 
     async def _overrides(self) -> list[Revision[dict[str, Override]]]:
-        load = self._documents.load
-        return [await load(f"overrides/{number}", _overrides) for number in range(overrides.SHARDS)]
+        return [await self._documents.load(name, _overrides) for name in _OVERRIDES]
 
 
 def _entries(content: bytes | None, _secrets: bytes | None) -> list[Entry]:

@@ -273,6 +273,10 @@ class RevisedDocuments:
             )
         return found
 
+    def saved_revisions(self, document_ids: Sequence[str]) -> list[int | None]:
+        """Return a value that changes whenever `load` would find a new revision of one of these documents."""
+        return [*map(self._context.memory.revisions.get, document_ids)]
+
     async def update(self, change: Callable[[], Awaitable[T]]) -> T:
         """Run `change`, which loads and saves documents, and run it again if another has saved one of them meanwhile.
 

@@ -50,6 +50,26 @@ async def test_an_event_that_happened_before_the_latest_changes_nothing(tmp_path
         assert await node.after() == [OVER]
 
 
+async def test_a_long_silence_is_checked_rarely_and_still_fires_on_time(node):
+    await node.add("oven", 20)
+    await node.set(QUIET, HOUR)
+    await node.after()
+    alarm, polls = node.alarms.get("a"), 0
+    assert alarm._probe.interval_s == 30
+    node.clock.advance(7_000)
+    await node.add("oven", 20)
+    heard_ms = node.clock.monotonic_ms()
+    node.clock.advance(23_000)
+    await alarm._evaluate()
+    while not alarm.state.firing:
+        node.clock.advance(alarm._probe.interval_s * 1_000)
+        await alarm._evaluate()
+        polls += 1
+    assert node.clock.monotonic_ms() - heard_ms == HOUR * 1_000
+    assert polls == HOUR / 30
+    assert alarm._probe.interval_s == 1
+
+
 async def test_a_decimal_in_cbor_is_compared_as_a_number(node):
     await node.set(HOT)
     reading = NewEvent("read", cbor2.dumps({"celsius": Decimal("40.0")}), data_content_type=CBOR)

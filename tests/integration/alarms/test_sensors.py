@@ -105,6 +105,22 @@ async def test_a_notification_has_the_title_the_label_and_the_unit(node):
     assert await node.after() == ["firing: Temperature in Bakery is 40 °C, above 30 °C"]
 
 
+async def test_working_sensors_are_read_together_and_a_silent_one_is_found_on_time(node, monkeypatch):
+    reads, read = [], watched_sensors.read_latest
+    monkeypatch.setattr(watched_sensors, "read_latest", lambda *a, **k: reads.append(a) or read(*a, **k))
+    await node.set(HOT)
+    for second in range(200):
+        if second == 20:
+            reads.clear()
+        await node.add(f"room-{second % 10}", 20)
+        assert not await lost(node)
+    assert 2 <= len(reads) <= 7
+    for second in range(200, 251):
+        if second % 10:
+            await node.add(f"room-{second % 10}", 20)
+        assert ("room-0" in await lost(node)) == (second + 1 >= 190 + 60)
+
+
 async def test_a_silent_sensor_is_a_finding_until_it_reports_or_is_hidden(node):
     await node.set(HOT)
     for _ in range(5):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import json
 from contextlib import closing
 from pathlib import Path
 from random import Random
@@ -11,7 +12,7 @@ from typing import Any
 import apsw
 import pytest
 
-from shoal.model.series.field_index import FieldIndex, Sample, outlines
+from shoal.model.series.field_index import FieldIndex, Sample, outlines, shape_of
 from shoal.model.series.series import Fields, SeriesQuery
 from shoal.storage.series import field_index, series_chunks, summaries
 from shoal.store.common.ports import Scope
@@ -58,6 +59,7 @@ async def fill(node: Any, random: Random, rounds: range) -> None:
     [
         (b'{"a":12,"t":"10:00"}', b'{"a":97,"t":"23:59"}', True),
         (b'{"co2":400}', b'{"co2":812}', True),
+        (b'{"pm25 %b":"9 %","co2":4}', b'{"pm25 %b":"8 %","co2":7}', True),
         (b'{"l1":1}', b'{"l2":1}', False),
         (b'{"a":1,":2":1}', b'{"a":1,":3":1}', False),
         (b'{"a":"1e100"}', b'{"a":"1e999"}', False),
@@ -68,7 +70,11 @@ async def fill(node: Any, random: Random, rounds: range) -> None:
 def test_outlines_ignore_only_the_digits_that_cannot_change_a_field(
     one: bytes, other: bytes, same: bool
 ) -> None:
-    assert (len({*outlines([one, other])}) == 1) == same
+    found = outlines(one + b"\0" + other)
+    assert (found[0] == found[1]) == same
+    assert [shape_of(json.loads(each)) for each in found] == [
+        shape_of(json.loads(each)) for each in (one, other)
+    ]
 
 
 @pytest.mark.parametrize("seed", range(2))

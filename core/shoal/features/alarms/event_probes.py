@@ -50,6 +50,8 @@ SCAN_COST: Final = 5_000
 """The work budget of one poll for scanning streams. The unit is the cost of decoding one event."""
 PAUSE_FACTOR: Final = 20
 """A probe for silent streams pauses after each check. The pause is the check's duration times this factor."""
+QUIET_PAUSE_MS: Final = 30_000
+"""The longest pause of a probe for silent streams while no stream is near its limit."""
 LATE_WARNING_MS: Final = 600_000
 """Warn once a stream's readings have arrived out of order for this long. A device clock reset can cause that."""
 RESTART_REPORTS: Final = frozenset(
@@ -221,9 +223,6 @@ class SilenceProbe(_EventProbe[SilentCondition]):
                 await self._check(stream_id, version)
             if self._silences[stream_id].lasted_ms(began_ms) >= self._for_ms:
                 self._report_silence(stream_id, version)
-        if self._started:
-            self.interval_s = max(Probe.interval_s, (self._now_ms() - began_ms) * PAUSE_FACTOR / 1000)
-        self._started = True
         if versions:
             counted = any(each.timeline.latest for each in self._silences.values())
             self.warning = (
@@ -241,6 +240,18 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             if began_ms - self._unmatched_since_ms >= self._for_ms:
                 self._report_silence(pattern, NO_STREAM)
         self._clear_all_but(versions or [pattern], "was deleted")
+        if self._started:
+            pause_ms = max(self._quiet_ms(), (self._now_ms() - began_ms) * PAUSE_FACTOR)
+            self.interval_s = max(Probe.interval_s, pause_ms / 1000)
+        self._started = True
+
+    def _quiet_ms(self) -> int:
+        """Return how long the next poll can wait, because no known stream can reach the limit before then."""
+        if self.warning or self.evaluator.holding or self._clock.wall().quality == "unknown":
+            return 0
+        now_ms = self._now_ms()
+        longest_ms = max(now_ms - each.seen_ms + each.age_ms for each in self._silences.values())
+        return min(self._for_ms - longest_ms, self._for_ms // 100, QUIET_PAUSE_MS)
 
     async def _check(self, stream_id: str, version: int) -> None:
         """Restart a stream's silence timer if a new event has a later timestamp than all earlier events."""
@@ -262,7 +273,10 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         else:
             silence.timeline.follow_clock(newest_us, now.epoch_us)
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
-                silence.seen_ms, silence.began_us = self._now_ms(), newest.epoch_us
+                # The event has come during the last pause, even if the clock has jumped since.
+                paused_ms = int(self.interval_s * 1_000) if self.interval_s > Probe.interval_s else 0
+                unnoticed_ms = min(paused_ms, max(0, now.epoch_us - newest.epoch_us) // 1_000)
+                silence.seen_ms, silence.began_us = self._now_ms() - unnoticed_ms, newest.epoch_us
                 silence.age_ms = age_ms(newest, now, just_arrived=self._started)
                 # `fired_at` is the stream's version if the alarm was firing before a restart. Only a later event may
                 # clear the alarm, because a clock change can make an old event look recent.

@@ -28,6 +28,11 @@ from shoal.types import Event, timestamp
 SURVEYED_STREAMS: Final = 50
 REREAD_MS: Final = 600_000
 """The longest time between two reads of a sensor. A new one is read more often, until its pace is known."""
+BATCH_MS: Final = 30_000
+"""How long the next read of a working sensor waits at least, and how early it joins another sensor's read.
+
+No sensor counts as silent in less than twice this time.
+"""
 _CACHED_WORDINGS: Final = 512
 _OVERLAP_US: Final = 60_000_000
 
@@ -91,7 +96,8 @@ class WatchedSensors:
     def heard(self, stream_id: str) -> None:
         """Note that a stream has had an event."""
         if (sensor := self._sensors.get(stream_id)) is not None:
-            sensor.due_ms = min(sensor.due_ms, sensor.read_ms + (0 if sensor.loss else sensor.pause_ms))
+            pause_ms = max(sensor.pause_ms, BATCH_MS) if sensor.field else sensor.pause_ms
+            sensor.due_ms = min(sensor.due_ms, sensor.read_ms + (0 if sensor.loss else pause_ms))
 
     def add(self, event: Event) -> None:
         """Watch the stream of an event that has the alarm's field."""
@@ -160,9 +166,12 @@ class WatchedSensors:
             self._deletes = self._store.deletes
             for sensor in self._sensors.values():
                 sensor.due_ms = min(sensor.due_ms, now_ms)
-        waiting = ((each.due_ms, name) for name, each in self._sensors.items() if each.due_ms <= now_ms)
-        if not (due := {name: self._sensors[name] for _, name in nsmallest(SURVEYED_STREAMS, waiting)}):
+        if all(each.due_ms > now_ms for each in self._sensors.values()):
             return
+        soon = (
+            (each.due_ms, name) for name, each in self._sensors.items() if each.due_ms < now_ms + BATCH_MS
+        )
+        due = {name: self._sensors[name] for _, name in nsmallest(SURVEYED_STREAMS, soon)}
         for sensor in due.values():  # before the read, so that what happens during it makes them due again
             sensor.read_ms, sensor.due_ms = now_ms, now_ms + REREAD_MS
             sensor.pause_ms = min(2 * sensor.pause_ms, REREAD_MS)

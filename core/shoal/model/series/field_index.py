@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Hashable, Iterable, Iterator, Sequence
+from collections.abc import Hashable, Iterable, Iterator
 from heapq import nlargest
 from itertools import islice
 from math import inf, isfinite
@@ -166,22 +166,23 @@ def _is_storable(steps: FieldPath) -> bool:
     return sum(map(len, steps)) <= _PATH_CHARACTERS
 
 
-def outlines(texts: Sequence[bytes]) -> Sequence[Hashable]:
-    """Return a key for each of one or more JSON texts. Texts with equal keys have the same `shape_of` their data.
+def outlines(joined: bytes) -> list[bytes]:
+    """Return an outline of each of the JSON texts that NUL separates in `joined`: a text with the same `shape_of`.
 
     Readings mostly differ only in their digits, and comparing the rest is several times quicker than decoding them.
     """
-    masked = b"\0".join(texts).translate(_SAME_DIGITS).split(b"\0")
+    masked = joined.translate(_SAME_DIGITS).split(b"\0")
     kept = {}
     for each in {*masked}:
         if _DIGITS_MATTER.search(each):
-            kept[each] = itemgetter(slice(None))
+            kept[each] = b"%b", itemgetter(slice(None))
         elif keys := [slice(*key.span()) for key in _KEY_WITH_DIGIT.finditer(each)]:
-            kept[each] = itemgetter(*keys)
+            kept[each] = _KEY_WITH_DIGIT.sub(b"%b", each.replace(b"%", b"%%")), itemgetter(*keys)
     if not kept:
         return masked
     return [
-        (each, kept[each](text)) if each in kept else each for each, text in zip(masked, texts, strict=True)
+        how[0] % how[1](text) if (how := kept.get(each)) else each
+        for each, text in zip(masked, joined.split(b"\0"), strict=True)
     ]
 
 

@@ -61,7 +61,7 @@ def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool
     edge = EDGE_READINGS + SHORT_READINGS
     inner = [*values[edge - 1 - SHORT_READINGS : 1 + SHORT_READINGS - edge]]
     # Most fields never come near a reset, and their middle is summed up far more quickly without the rules.
-    is_calm = not inner or min(inner) >= RESET_BELOW * max(inner) or inner == sorted(inner)
+    is_calm = not inner or _is_calm(inner)
     if len(values) > 2 * edge and (is_calm or not is_counter):
         steps_us = [*map(sub, times_us[edge : 1 - edge], times_us[edge - 1 :])]
         if max(steps_us) <= HOLD_US:
@@ -70,6 +70,11 @@ def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool
             tail = map(Mark, times_us[1 - edge :], values[1 - edge :])
             return joined([map(Mark, times_us[:edge], values), [middle], tail])
     return joined([map(Mark, times_us, values)])
+
+
+def _is_calm(values: list[float]) -> bool:
+    """Whether no reading is a reset after any earlier one."""
+    return values == sorted(values) or min(values) >= RESET_BELOW * max(values)
 
 
 def joined(runs: Iterable[Iterable[Mark]]) -> Run:
@@ -90,8 +95,12 @@ def settled(runs: Sequence[Run]) -> Iterator[Run]:
 
 def summed_up(marks: Run) -> Mark:
     """Return the last mark with the sums of all steps, so that it can directly follow the first one."""
-    counted = [marks[index] for index in true_readings(marks)]
-    extra = sum(map(Mark.extra_after, counted[1:], counted), 0.0)
+    _, values, extras, _, _, firsts = zip(*marks, strict=True)
+    extra = sum(filter(None, extras[1:]), 0.0)
+    # False readings add nothing where no reading is a reset, and they are slow to find.
+    if any(firsts) or not (math.isnan(extra) or _is_calm([*values])):
+        counted = [marks[index] for index in true_readings(marks)]
+        extra = sum(map(Mark.extra_after, counted[1:], counted), 0.0)
     return Mark(marks[-1].time_us, marks[-1].value, extra, *integral(marks))
 
 

@@ -21,7 +21,7 @@ from shoal.storage.extents import (
     is_altered,
 )
 from shoal.storage.filters import happened_at, scalar
-from shoal.storage.series.columns import LISTED, data_at, json_texts, read_columns, split_texts
+from shoal.storage.series.columns import LISTED, data_at, json_texts, read_columns
 from shoal.storage.tables.schema import CORRECTIONS
 from shoal.storage.tables.time_index import CLOCK_US
 from shoal.store.common.ports import ScanView
@@ -125,19 +125,24 @@ def _window(
     total, step = sum(map(len, gaps.values())), next(iter(gaps.values())).step
     # Positions are multiplied by `step`, so that they ascend in either direction.
     of_gap = "FROM event e WHERE e.stream = j.value ->> 0 AND e.version"
-    columns = [f"(SELECT :step * e.position {of_gap} = j.value ->> {at})" for at in (1, 2, 3)]
+    columns = [f"(SELECT :step * e.position {of_gap} = j.value ->> {at})" for at in (1, 2, 4)]
     shares = {number: -(-events * len(gap) // total) for number, gap in gaps.items()}
-    probes = [(number, gap[0], gap[-1], *gap[shares[number] :][:1]) for number, gap in gaps.items()]
+    probes = [
+        (number, gap[0], gap[-1], gap[: shares[number]][-4:][0], *gap[shares[number] :][:1])
+        for number, gap in gaps.items()
+    ]
     source, arguments = "json_each(:gaps) j", {"gaps": json.dumps(probes), "step": step}
     starts, ends, beyond = (
         [*filter(None, each)] for each in read_columns(connection, columns, source, arguments)
     )
     start = min(starts, default=0)
     stop = max(min(beyond), start + events if starts else -inf) if beyond else max(ends, default=inf) + 1
-    between, order = ("1 AND j.value ->> 2", "ASC") if step > 0 else ("2 AND j.value ->> 1", "DESC")
+    # Streams of a steady rate end the range near their share, so the search begins there if it can.
+    near = f"iif((SELECT :step * e.position {of_gap} = j.value ->> 3) < :stop, j.value ->> 3, j.value ->> 1)"
+    between = f"{near} AND j.value ->> 2" if step > 0 else f"j.value ->> 2 AND {near}"
     column = (
-        f"(SELECT e.version {of_gap} BETWEEN j.value ->> {between} AND :step * e.position >= :stop "
-        f"ORDER BY e.version {order} LIMIT 1)"
+        f"(SELECT e.version {of_gap} BETWEEN {between} AND :step * e.position >= :stop "
+        f"ORDER BY e.version {'ASC' if step > 0 else 'DESC'} LIMIT 1)"
     )
     (stops,) = read_columns(connection, [column], source, arguments | {"stop": stop})
     taken = {
@@ -183,11 +188,10 @@ class _Reader:
         )
         # Where the streams fill the range, passing over the other events is quicker than using the index. A single
         # stream always uses the index, so that the damaged pages of others do not affect it.
-        if len(taken) > 1 and high - low < 2 * sum(map(len, taken.values())):
-            source = (
-                "event e NOT INDEXED WHERE e.position BETWEEN :low AND :high "
-                "AND e.stream IN (SELECT value ->> 0 FROM json_each(:versions))"
-            )
+        others = high - low + 1 - (count := sum(map(len, taken.values())))
+        if len(taken) > 1 and others <= count:
+            source = "event e NOT INDEXED WHERE e.position BETWEEN :low AND :high"
+            source += " AND e.stream IN (SELECT value ->> 0 FROM json_each(:versions))" if others else ""
         versions = json.dumps([(number, *sorted((each[0], each[-1]))) for number, each in taken.items()])
         return read_columns(
             self._connection,
@@ -208,32 +212,32 @@ class _Reader:
         newest_us: int,
     ) -> None:
         """Add the events of a scan that can change an index, and extend the indexes over the `taken` versions."""
-        texts = split_texts(joined, len(positions))
+        texts = outlines(joined or b"")
+        if len(texts) != len(positions):  # Damaged JSON contains the separator, or there are no events.
+            texts = [b""] * len(positions)
         if altered_ranges():
             texts = [b"" if is_altered(at) else text for at, text in zip(positions, texts, strict=True)]
-        keys = outlines(texts) if texts else []
         is_forward = next(iter(taken.values())).step > 0
         wanted = {
             kind
-            for kind, text in dict(zip(zip(origins, keys, strict=True), texts, strict=True)).items()
-            if is_forward or not text or not self._is_settled(kind, text, newest_us)
+            for kind in dict.fromkeys(zip(origins, texts, strict=True))
+            if is_forward or not kind[1] or not self._is_settled(kind, newest_us)
         }
         if wanted:
-            kinds = [*zip(origins, keys, strict=True)]
-            events = compress(
-                zip(positions, zip(kinds, texts, strict=True), strict=True), map(wanted.__contains__, kinds)
+            events = zip(positions, zip(origins, texts, strict=True), strict=True)
+            self._add_newest(
+                taken, {at: kind for at, kind in events if kind in wanted and not is_altered(at)}
             )
-            self._add_newest(taken, {at: event for at, event in events if not is_altered(at)})
         for number, versions in taken.items():
             name, index, _ = self._streams[number]
             index.low, index.high = min(index.low, versions[-1]), max(index.high, versions[-1])
             self.costs[name] += len(versions)
 
-    def _is_settled(self, kind: tuple[int, Hashable], text: bytes, newest_us: int) -> bool:
+    def _is_settled(self, kind: tuple[int, bytes], newest_us: int) -> bool:
         """Whether the index already has newer values of every field in the events of this origin and outline."""
         if self._settled.get(kind, -inf) < newest_us:
-            self._budget -= max(1, len(text) / EVENT_BYTES)
-            origin, data = kind[0], decode_payload(text, None)
+            self._budget -= max(1, len(kind[1]) / EVENT_BYTES)
+            origin, data = kind[0], decode_payload(kind[1], None)
             # Many outlines have one shape, such as those of texts that differ in letters.
             shape = origin, shape_of(data)
             if self._settled.get(shape, -inf) < newest_us and (stream := self._streams.get(origin >> 32)):
@@ -244,8 +248,8 @@ class _Reader:
             self._settled[kind] = self._settled.get(shape, -inf)
         return self._settled[kind] >= newest_us
 
-    def _add_newest(self, taken: Mapping[int, range], events: Mapping[int, tuple[Hashable, bytes]]) -> None:
-        """Decode and add the newest events of each kind. `events` has the kind and the JSON by position."""
+    def _add_newest(self, taken: Mapping[int, range], events: Mapping[int, tuple[int, bytes]]) -> None:
+        """Decode and add the newest events of each kind. `events` has their origins and outlines by position."""
         columns = [
             self._time_us,
             "e.position",
@@ -262,18 +266,17 @@ class _Reader:
             strict=True,
         ):
             if row[2] in taken.get(row[4], ()):
-                kind, text = events[row[1]]
-                alike[kind if text else row[1]].append(row)
+                kind = events[row[1]]
+                alike[kind if kind[1] else row[1]].append(row)
         chosen: list[Sequence[Any]] = []
         for rows in alike.values():
             rows.sort(reverse=True)
             # An index also records the highest version that it does not keep.
             chosen += rows[:KEPT_VALUES] + nlargest(1, rows[KEPT_VALUES:], key=lambda row: row[2])
-        data = dict(data_at(self._connection, [row[1] for row in chosen if not events[row[1]][1]]))
+        data = dict(data_at(self._connection, [row[1] for row in chosen]))
         found = defaultdict(list)
         for time_us, position, version, own_us, number, event_type, size in chosen:
-            value = decode_payload(text, None) if (text := events[position][1]) else data[position]
-            found[number].append((event_type, Sample(time_us, position, version, own_us, value)))
+            found[number].append((event_type, Sample(time_us, position, version, own_us, data[position])))
             self.costs[self._streams[number].name] += size // 1024
             self._budget -= max(1, size / EVENT_BYTES)
         self._budget -= len(events) / SKIPPED

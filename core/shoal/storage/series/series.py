@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import json
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
-from itertools import accumulate, chain, groupby, islice
+from contextlib import suppress
+from itertools import accumulate, chain, compress, islice, repeat
+from operator import itemgetter, not_
 from typing import Any, Final, NamedTuple
 
 import apsw
+import msgspec
 
 from shoal.model.rows import CONTENT_TYPE, DATA, POSITION
 from shoal.model.series.blocks import Values, sorted_values
@@ -70,8 +74,7 @@ def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> S
         arguments["until_us"] = until_us
 
     def values_of(batch: list[int]) -> Values:
-        rows = read_rows(connection, condition, arguments, batch)
-        return read_values(connection, [*rows.values()], [query.fields])[0]
+        return read_values(connection, read_rows(connection, condition, arguments, batch), [query.fields])[0]
 
     loose = chain([tail_values(view, query.fields)], map(values_of, _batches(connection, sorted(positions))))
     found = roll_ups.completed(timeline.series(roll_ups.parts(timeline), (), loose, sampled=sampled))
@@ -132,35 +135,49 @@ def _span(
     return Span(min(times, default=0), max(times, default=0))
 
 
-EventRow = tuple[int, int, str, int, str, int, bytes]
-"""An event's position, time, stream, version, type, `COST` and JSON (see `split_texts`)."""
+class Rows(NamedTuple):
+    """Stored events, column by column. `costs` are those of `COST`, and `texts` those of `split_texts`."""
+
+    positions: Sequence[int]
+    times_us: Sequence[int]
+    streams: Sequence[str]
+    versions: Sequence[int]
+    types: Sequence[str]
+    costs: Sequence[int]
+    texts: Sequence[bytes]
+
+    def at(self, places: Sequence[int]) -> Rows:
+        """Return the rows with these indexes."""
+        if len(places) < 2:  # `itemgetter` would not return a tuple
+            return Rows._make([column[place] for place in places] for column in self)
+        return Rows._make(map(itemgetter(*places), self))
 
 
 def read_rows(
     connection: apsw.Connection, condition: str, arguments: dict[str, Any], listed: list[int]
-) -> dict[int, EventRow]:
-    """Read the `listed` events that meet `condition`, by position."""
+) -> Rows:
+    """Read the `listed` events that meet `condition`."""
     columns = ["e.position", happened_at(connection), "s.name", "e.version", "t.name", COST]
     # An altered event may not even be JSON. The series that could include it are refused, and the others must work.
-    arguments = arguments | {"positions": json.dumps(without_altered(listed))}
+    arguments = arguments | {"positions": msgspec.json.encode(without_altered(listed)).decode()}
     # Unusually large events are left out, so that the memory is limited even if their sizes are not known yet.
     texts = json_texts("length(e.data) <= :longest")
     arguments["longest"] = 4 * BATCH_BYTES // max(1, len(listed))
     *found, joined = read_columns(connection, columns, f"{LISTED} {condition}", arguments, texts)
-    return dict(zip(found[0], zip(*found, split_texts(joined, len(found[0])), strict=True), strict=True))
+    return Rows._make([*found, split_texts(joined, len(found[0]))])
 
 
-def read_values(
-    connection: apsw.Connection, rows: Sequence[EventRow], wanted: Sequence[Fields]
-) -> list[Values]:
+def read_values(connection: apsw.Connection, rows: Rows, wanted: Sequence[Fields]) -> list[Values]:
     """Return the sorted values of each of the `wanted` fields. Each event is decoded once for all of them."""
-    positions, times_us, *_, costs, texts = zip(*rows, strict=True) if rows else [()] * 7
+    positions, times_us, *_, costs, texts = rows
     paths = [path for fields in wanted for path in fields[:3]]
     columns: list[list[Any]] = [[] for _ in paths]
-    others = data_at(connection, [at for at, text in zip(positions, texts, strict=True) if not text])
-    batches = [size // _DECODED_BYTES for size in accumulate(costs)]
-    for _, batch in groupby(range(len(texts)), batches.__getitem__):
-        data = [decode_payload(texts[at], None) if texts[at] else next(others)[1] for at in batch]
+    others = data_at(connection, [*compress(positions, map(not_, texts))])
+    sizes, start = [*accumulate(costs)], 0
+    while start < len(texts):
+        batch = texts[start : bisect_right(sizes, sizes[start] + _DECODED_BYTES)]
+        start += len(batch)
+        data = [msgspec.json.decode(text) if text else next(others)[1] for text in batch]
         for column, path in zip(columns, paths, strict=True):
             if path is not None:
                 column.extend(_values_at(data, path))
@@ -172,8 +189,9 @@ def read_values(
 
 def _values_at(data: list[Any], path: FieldPath) -> list[Any]:
     """Return the field's value in each item of `data`. Objects and arrays become None, so that none stays in memory."""
-    if len(path) == 1 and {*map(type, data)} == {dict}:
-        key = path[0]
-        if {*map(type, found := [each.get(key) for each in data])} <= {float, int, bool, str, type(None)}:
-            return found
+    if len(path) == 1:
+        with suppress(TypeError):  # some data is not an object
+            found = [*map(dict.get, data, repeat(path[0]))]
+            if {*map(type, found)} <= {float, int, bool, str, type(None)}:
+                return found
     return [None if isinstance(value := value_at(each, path), dict | list) else value for each in data]

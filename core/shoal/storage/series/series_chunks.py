@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from bisect import bisect_left, bisect_right
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
@@ -10,6 +11,7 @@ from itertools import accumulate, chain, islice
 from typing import Final, NamedTuple
 
 import apsw
+import msgspec
 
 from shoal.errors import InvalidRequest
 from shoal.model.series.blocks import Values
@@ -94,7 +96,9 @@ def _listed(connection: apsw.Connection, query: SeriesQuery, positions: range, c
         f"WHERE {table} = (SELECT id FROM {table} WHERE name = :name) AND {key} >= :start AND {key} < :stop "
         f"ORDER BY {key} LIMIT :count)"
     )
-    return sorted(json.loads(scalar(connection, sql, name=name, start=start, stop=stop, count=count)))
+    return sorted(
+        msgspec.json.decode(scalar(connection, sql, name=name, start=start, stop=stop, count=count))
+    )
 
 
 def count_events(connection: apsw.Connection, query: SeriesQuery, gap: range, most: int) -> int:
@@ -148,12 +152,13 @@ def _next_events(
     streams = {query.stream_id: query for query in queries}
     listed = {name: _listed(connection, query, gap, most) for name, query in streams.items()}
     stop = min((each[-1] + 1 for each in listed.values() if len(each) == most), default=gap.stop)
-    positions = sorted(at for at in chain(*listed.values()) if at < stop)
+    positions = sorted(chain(*listed.values()))
+    del positions[bisect_left(positions, stop) :]
     # The sizes come from a sample, because asking for all of them would read each page twice.
     sample = positions[:: len(positions) // _SIZE_SAMPLES + 1]
     fitting = max(1, int(0.9 * CHUNK_BYTES * len(sample) / max(1, cost_of(connection, sample))))
     stop = min([stop, *positions[fitting:][:1]])
-    return {name: [at for at in each if at < stop] for name, each in listed.items()}, stop
+    return {name: each[: bisect_left(each, stop)] for name, each in listed.items()}, stop
 
 
 def read_chunks(
@@ -166,23 +171,26 @@ def read_chunks(
     listed, stop = _next_events(connection, queries, gap)
     unlimited = queries[0]._replace(event_type=None, stream_id=None, since_us=None, until_us=None)
     rows = read_rows(connection, *matching(connection, view, unlimited), sorted(chain(*listed.values())))
-    spent = zip([*rows][1:], accumulate(row[5] for row in rows.values()), strict=False)
-    stop = next((position for position, cost in spent if cost > CHUNK_BYTES), stop)
+    fitting = bisect_right([*accumulate(rows.costs)], CHUNK_BYTES) + 1
+    stop = min([stop, *rows.positions[fitting : fitting + 1]])
+    places = dict(zip(rows.positions, range(len(rows.positions)), strict=True))
     alike = defaultdict(list)
     for query in queries:
         alike[query.stream_id, query.event_type].append(query.fields)
     found = {}
     for (name, event_type), wanted in alike.items():
-        positions = [at for at in listed[name] if at < stop]
-        own = [row for row in map(rows.get, positions) if row and event_type in {None, row[4]}]
-        times_us, versions = [row[1] for row in own], {row[2]: row[3] for row in reversed(own)}
-        anchor = max(positions, default=0)
-        ends = min(times_us, default=None), max(times_us, default=None)
+        positions = listed[name][: bisect_left(listed[name], stop)]
+        own = rows.at([at for at in map(places.get, positions) if at is not None])
+        if event_type is not None:
+            own = own.at([at for at, each in enumerate(own.types) if each == event_type])
+        versions = dict(zip(reversed(own.streams), reversed(own.versions), strict=True))
+        anchor = positions[-1] if positions else 0
+        ends = min(own.times_us, default=None), max(own.times_us, default=None)
         chunk = Chunk(gap.start, stop, anchor, chain_at(connection, anchor), *ends)
         found[name, event_type] = iter(
             [
                 Read(
-                    chunk._replace(has_only_values=len(values.values) == len(own)),
+                    chunk._replace(has_only_values=len(values.values) == len(own.positions)),
                     values,
                     len(positions),
                     versions,
