@@ -261,6 +261,7 @@ class Node:
             ),
             clock=self.clock,
             event_time=self.clock.event_time,
+            lingers=True,
             forwarding=Forwarding(
                 self.consensus.own.node_id,
                 int.from_bytes(self.dependencies.entropy(6)) << 14,

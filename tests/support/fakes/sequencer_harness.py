@@ -18,13 +18,16 @@ from shoal.store.pipeline.forwarding import Forwarding
 from shoal.store.pipeline.sequencer import Sequencer
 from shoal.store.state.memory import StoreMemory
 from shoal.testing.clock import FakeClock
+from shoal.testing.clock_loop import ClockLoop
 from shoal.types import ANY_VERSION
 
 
 class SequencerHarness:
     """A real sequencer with fake consensus, applier and database. The database is a list of changes."""
 
-    def __init__(self, name: str = "board", send: Callable[[str, Any], bool] = lambda *_: False) -> None:
+    def __init__(
+        self, name: str = "board", send: Callable[[str, Any], bool] = lambda *_: False, *, lingers=False
+    ) -> None:
         self.clock = FakeClock()
         self.proposed: list[tuple[Any, bool]] = []
         self.done: Callable[[Any], None] | None = None
@@ -50,6 +53,8 @@ class SequencerHarness:
             event_time=EventTime(),
             forwarding=Forwarding(name, 0, send),
             failed=self.failures.append,
+            loop=ClockLoop(self.clock) if lingers else None,
+            lingers=lingers,
         )
         self.memory = self.sequencer.decider.stores["main"] = StoreMemory(StoreState())
         self.sequencer.decider.listeners["main"] = lambda: None

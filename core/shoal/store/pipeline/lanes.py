@@ -86,7 +86,7 @@ class Lanes:
     def __init__(self) -> None:
         self._queues: dict[tuple[str, int], deque[Pending]] = {}
         self._held: dict[tuple[str, int], dict[Pending, None]] = {}
-        self._bytes = 0
+        self.queued_bytes = 0
         self._places = count(1)
 
     @property
@@ -103,12 +103,12 @@ class Lanes:
         waiting = len(queue)
         if self._held:
             waiting += len(self._held.get(key, ()))
-        if waiting >= limit or (self._bytes and self._bytes + pending.size > QUEUED_BYTES):
+        if waiting >= limit or (self.queued_bytes and self.queued_bytes + pending.size > QUEUED_BYTES):
             raise TooBusy(
                 f"{waiting} appends are already queued in this writer partition; try again later",
                 retry_after_ms=1_000,
             )
-        self._bytes += pending.size
+        self.queued_bytes += pending.size
         pending.place = next(self._places)
         queue.append(pending)
 
@@ -124,7 +124,7 @@ class Lanes:
     def release(self, pending: Pending) -> None:
         """Make a command available to `take`, after `hold` has set it aside."""
         if self.drop(pending):
-            self._bytes += pending.size
+            self.queued_bytes += pending.size
             pending.place = next(self._places)
             self._queues.setdefault(pending.key, deque()).append(pending)
 
@@ -136,7 +136,7 @@ class Lanes:
         del held[pending]
         if not held:
             del self._held[pending.key]
-        self._bytes -= pending.size
+        self.queued_bytes -= pending.size
         return True
 
     def take(self, is_current: Callable[[Pending], bool] | None) -> list[Pending]:
@@ -157,11 +157,11 @@ class Lanes:
                     if (deleting or remade) and _must_wait(queue[0].command, deleting, remade):
                         break
                     pending = queue.popleft()
-                    self._bytes -= pending.size
+                    self.queued_bytes -= pending.size
                     if pending.future.done():
                         continue
                     if is_current is not None and pending.checked is not None and not is_current(pending):
-                        self._bytes += pending.size
+                        self.queued_bytes += pending.size
                         self._hold(pending)
                         continue
                     if type(pending.command) is not Append:
@@ -187,7 +187,7 @@ class Lanes:
             if queue and queue[0].place < pending.place:
                 mixed.add(pending.key)
             queue.appendleft(pending)
-            self._bytes += pending.size
+            self.queued_bytes += pending.size
         for key in mixed:
             self._queues[key] = deque(sorted(self._queues[key], key=lambda pending: pending.place))
 
@@ -199,7 +199,7 @@ class Lanes:
                 self._queues[key] = deque(pending for pending in queue if pending.deadline_ms > now_ms)
             # Any command in the lane may be overdue, because lanes are not sorted by deadline.
             for pending in overdue:
-                self._bytes -= pending.size
+                self.queued_bytes -= pending.size
                 pending.fail(late())
         for pending in [each for held in self._held.values() for each in held]:
             if pending.deadline_ms <= now_ms:
@@ -218,7 +218,7 @@ class Lanes:
                 self._queues[key] = kept
             for pending in queue:
                 if pending not in kept:
-                    self._bytes -= pending.size
+                    self.queued_bytes -= pending.size
                     pending.fail(gone)
         for pending in [each for key, held in self._held.items() if key[0] == store for each in held]:
             self.drop(pending)
@@ -234,7 +234,7 @@ class Lanes:
             for pending in held:
                 pending.fail(error)
         self._held.clear()
-        self._bytes = 0
+        self.queued_bytes = 0
 
 
 def _note(command: Command, deleting: set[str], remade: set[str]) -> None:

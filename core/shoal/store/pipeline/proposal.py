@@ -53,6 +53,7 @@ class InFlight(msgspec.Struct, eq=False):
     proposed: Proposed | BaseException | None = None
     fetched: dict[str, ReadSet] | BaseException | None = None
     searching: bool = False
+    began_ms: int = 0
 
 
 def needs_space(command: Command) -> bool:

@@ -33,6 +33,7 @@ from shoal.store.pipeline.condition_search import Conditions, look_up
 from shoal.store.pipeline.decider import Decidable, Decider, committed_entry, size_of
 from shoal.store.pipeline.forwarding import Forwarding, FromFollowers, Refused
 from shoal.store.pipeline.lanes import Lanes, Pending
+from shoal.store.pipeline.linger import Linger
 from shoal.store.pipeline.proposal import InFlight, make_proposal, needs_space, storable
 
 BACKLOG_HIGH = 4_000
@@ -98,6 +99,7 @@ class Sequencer:
         repairs_itself: Callable[[], bool] = lambda: True,
         is_damaged: Callable[[], bool] = lambda: False,
         loop: Loop | None = None,
+        lingers: bool = False,
     ) -> None:
         self._consensus = consensus
         self._applier = applier
@@ -125,6 +127,8 @@ class Sequencer:
         self._queue = CommandQueue(
             consensus, clock, lanes, conditions, forwarding, self.decider.counters, self._wake, self.loop
         )
+        self._linger = Linger(self.loop, lanes, self._wake) if lingers else None
+        """None in a store whose timers follow a fake clock, where an append would wait until the test moves it."""
         self.followers = FromFollowers(consensus, clock, self._queue_forwarded, refuse)
         """Accepts the commands that followers forward."""
         self.decider.catalog_changed = self._on_catalog
@@ -238,6 +242,8 @@ class Sequencer:
                 self.decider.flush()
             self._begin(self.committed_entries.take())
             return
+        if self._linger is not None and self._linger.holds():
+            return
         batch = self._queue.take()
         if batch:
             self._idle.clear()
@@ -273,6 +279,7 @@ class Sequencer:
         futures = [p.future if p.origin is None else None for p in batch]
         entry = Decidable(proposal, len(payload), futures, [p.checked for p in batch])
         in_flight = self._in_flight = InFlight(entry, batch, own=True, fetched=None if needs else {})
+        in_flight.began_ms = self._clock.monotonic_ms()
         propose = partial(
             self._consensus.propose, payload, partial(self._on_proposed, in_flight), use_reserve=use_reserve
         )
@@ -416,6 +423,8 @@ class Sequencer:
         if later_term:
             self._queue.lanes.put_back(self._forwarding.take_unapplied(proposed.term))
             self.term_began()
+        if in_flight.own and self._linger is not None:
+            self._linger.committed(len(in_flight.waiting), self._clock.monotonic_ms() - in_flight.began_ms)
         self._moved.set()
         self.decider.forget()
         self._wake()
