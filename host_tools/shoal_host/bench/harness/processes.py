@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import sys
 import time
 from asyncio.subprocess import DEVNULL, PIPE, Process
@@ -69,6 +70,15 @@ async def call(kind: type[T], function: Callable[..., Any], *arguments: Any, env
     return msgspec.json.decode(out.rstrip().rpartition(b"\n")[2], type=kind)
 
 
+def with_release(release: Path, directory: Path) -> Environ:
+    """Return an environment in which Python imports the package `shoal` from `release`, through `directory`.
+
+    Only that package is linked, because the benchmark's code must come from the current `shoal_host`.
+    """
+    (directory / "shoal").symlink_to(release.resolve() / "shoal")
+    return os.environ | {"PYTHONPATH": str(directory)}
+
+
 class Node(NamedTuple):
     """A running `shoald`."""
 
@@ -78,19 +88,19 @@ class Node(NamedTuple):
 
 
 @asynccontextmanager
-async def shoald(data_dir: Path) -> AsyncIterator[Node]:
+async def shoald(data_dir: Path, environ: Environ = None) -> AsyncIterator[Node]:
     """Run `shoald` on a free port for the duration of the block. Raises JobFailed."""
     port = free_port()
     command = [sys.executable, *shoald_arguments(data_dir, f"127.0.0.1:{port}")]
-    async with program(command, port, data_dir.with_name(f"{data_dir.name}.log")) as pid:
+    async with program(command, port, data_dir.with_name(f"{data_dir.name}.log"), environ) as pid:
         yield Node(pid, port, f"http://127.0.0.1:{port}")
 
 
 @asynccontextmanager
-async def program(command: list[str], port: int, log: Path) -> AsyncIterator[int]:
+async def program(command: list[str], port: int, log: Path, environ: Environ = None) -> AsyncIterator[int]:
     """Start a server, yield its process id once it listens on `port`, and stop it afterwards. Raises JobFailed."""
     with log.open("wb") as stderr:
-        process = await spawn(*command, stderr=stderr.fileno())
+        process = await spawn(*command, stderr=stderr.fileno(), env=environ)
     async with _stopping(process):
         if not await unless_exited(process, poll(lambda: _listens(port), 0.01), READY_S):
             raise JobFailed(f"{' '.join(command[:3])}: {_last_line(log.read_bytes())}")

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import shutil
 from collections.abc import Awaitable, Callable
 from http import HTTPStatus
@@ -14,7 +13,7 @@ import aiohttp
 import psutil
 
 from shoal_host.bench.harness.bench import Bench
-from shoal_host.bench.harness.processes import Environ, call, shoald
+from shoal_host.bench.harness.processes import call, shoald, with_release
 from shoal_host.bench.harness.rows import Row, check_count, compared
 from shoal_host.bench.harness.workload import SENSORS, fill_in_turn
 
@@ -35,10 +34,7 @@ async def rows(bench: Bench) -> list[Row]:
     """Compare the costs with those of a store a tenth of the size, and with the release given by --release, if any."""
     events = 2 * bench.sizes.large_events
     with bench.scratch("first-view") as directory:
-        environ: Environ = None
-        if bench.release is not None:
-            (directory / "shoal").symlink_to(bench.release.resolve() / "shoal")
-            environ = os.environ | {"PYTHONPATH": str(directory)}
+        environ = with_release(bench.release, directory) if bench.release else None
         large, small = str(directory / "large"), str(directory / "small")
         # The release writes the store and reads it first, because it may not open one that this version has opened.
         size = await call(int, fill_in_turn, large, events, environ=environ)

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
@@ -10,7 +9,7 @@ from typing import Any
 import shoal
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.load import append_for, drive
-from shoal_host.bench.harness.processes import Environ, JobFailed, call, on_best_loop, shoald
+from shoal_host.bench.harness.processes import Environ, JobFailed, call, on_best_loop, shoald, with_release
 from shoal_host.bench.harness.rows import Row, compared, measured
 from shoal_host.bench.harness.workload import fill
 from shoal_host.bench.scenarios.reads import STREAM, read_whole
@@ -21,10 +20,7 @@ async def rows(bench: Bench) -> list[Row]:
     versions: list[Environ] = [None]
     with bench.scratch("release") as directory:
         if bench.release is not None:
-            # Link only the release's `shoal` package. The benchmark code must come from the current `shoal_host`, not
-            # from the release's.
-            (directory / "shoal").symlink_to(bench.release.resolve() / "shoal")
-            versions.append(os.environ | {"PYTHONPATH": str(directory)})
+            versions.append(with_release(bench.release, directory))
             if not Path(await call(str, package_file, environ=versions[1])).is_relative_to(directory):
                 raise JobFailed(f"Python finds no package shoal in {bench.release}: correct --release")
         events = bench.sizes.read_events

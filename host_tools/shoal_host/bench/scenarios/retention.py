@@ -6,6 +6,7 @@ import asyncio
 import sys
 import time
 from asyncio.subprocess import PIPE
+from contextlib import AsyncExitStack
 from pathlib import Path
 from typing import Final
 
@@ -13,7 +14,7 @@ import aiohttp
 
 import shoal
 from shoal_host.bench.harness.bench import Bench
-from shoal_host.bench.harness.processes import Node, shoald
+from shoal_host.bench.harness.processes import Node, shoald, with_release
 from shoal_host.bench.harness.rows import Row, compared
 from shoal_host.bench.scenarios import connectors
 from shoal_host.local.children import poll, spawn
@@ -82,22 +83,32 @@ async def costs_ms(directory: str, streams: int) -> dict[str, float]:
 
 
 async def mqtt_rows(bench: Bench) -> list[Row]:
-    """Compare a node that has two alarms and a policy with one that only stores the same readings."""
+    """Compare a node that has two alarms and a policy with one that only stores the readings, and with --release."""
     name, what = "mqtt-cpu", "CPU time per MQTT reading, 5 a second, with discovery, two alarms and retention"
     if connectors.mosquitto() is None:
         return [Row(name, what, problem=connectors.NO_MOSQUITTO)]
-    pair = await bench.run_job(list[float], reading_ms, bench.sizes.gathered_readings // 2)
-    return [compared(name, what, "ms", [pair], "the input alone")]
+    release = bench.release and str(bench.release)
+    bare, full, *old = await bench.run_job(
+        list[float], reading_ms, bench.sizes.gathered_readings // 2, release
+    )
+    found = [compared(name, what, "ms", [(full, bare)], "the input alone")]
+    if bench.release is not None and old:
+        found.append(compared(f"{name}-release", what, "ms", [(full, *old)], f"release {bench.release.name}"))
+    elif bench.release is not None:
+        bench.log(f"release {bench.release.name} cannot discover topics: compare with 0c4588e or a later one")
+    return found
 
 
-async def reading_ms(directory: str, readings: int) -> list[float]:
-    """Return the CPU time per reading of both nodes. Runs in a child process."""
+async def reading_ms(directory: str, readings: int, release: str | None) -> list[float]:
+    """Return the CPU time per reading with the input alone, with everything, and in `release`.
+
+    The nodes run side by side, so that they share the machine's changes of speed. Runs in a child process.
+    """
     from paho.mqtt import publish
 
     async with (
         connectors.broker(directory) as port,
-        shoald(Path(directory, "full")) as full,
-        shoald(Path(directory, "bare")) as bare,
+        AsyncExitStack() as stack,
         aiohttp.ClientSession(raise_for_status=True) as session,
     ):
 
@@ -106,8 +117,7 @@ async def reading_ms(directory: str, readings: int) -> list[float]:
 
         async def have(count: int) -> bool:
             pages = [
-                await (await session.get(f"{each.url}/v1/streams?prefix=home/")).json()
-                for each in (full, bare)
+                await (await session.get(f"{each.url}/v1/streams?prefix=home/")).json() for each in nodes
             ]
             return all(sum(each["version"] + 1 for each in page["streams"]) >= count for page in pages)
 
@@ -121,25 +131,29 @@ async def reading_ms(directory: str, readings: int) -> list[float]:
             send(f"room-{number}", '{"temperature":19}', retain=True)
         source = {"url": f"mqtt://127.0.0.1:{port}", "discover": True}
         hot = {"kind": "value", "stream": "home/*", "field": "temperature", "above": 30}
-        for node, path, body in (
-            (bare, "inputs/home", source),
-            (full, "inputs/home", source),
-            (full, "alarms/hot", {"condition": hot}),
-            (
-                full,
-                "alarms/quiet",
-                {"condition": {"kind": "silent", "stream": "home/*"}, "for_ms": 7_200_000},
-            ),
-            (full, "retention/home", {"pattern": "home/*", "max_age_ms": _MONTH_MS}),
-        ):
-            await (await session.put(f"{node.url}/v1/{path}", json=body)).read()
+        settings = {
+            "inputs/home": source,
+            "alarms/hot": {"condition": hot},
+            "alarms/quiet": {"condition": {"kind": "silent", "stream": "home/*"}, "for_ms": 7_200_000},
+            "retention/home": {"pattern": "home/*", "max_age_ms": _MONTH_MS},
+        }
+        nodes = [await stack.enter_async_context(shoald(Path(directory, each))) for each in ("bare", "full")]
+        if release is not None:
+            environ = with_release(Path(release), Path(directory))
+            old = await stack.enter_async_context(shoald(Path(directory, "old"), environ))
+            # Discovery came with the release that brought the latest values.
+            async with session.get(f"{old.url}/v1/latest", raise_for_status=False) as response:
+                nodes += [old] if response.ok else []
+        for node in nodes:
+            for path, body in [*settings.items()][: 1 if node is nodes[0] else None]:
+                await (await session.put(f"{node.url}/v1/{path}", json=body)).read()
         async with asyncio.timeout(60):
             await poll(lambda: have(_SENSORS), 0.2)
-        before = _cpu_ms(full), _cpu_ms(bare)
+        before = [*map(_cpu_ms, nodes)]
         for number in range(readings):
             send(f"room-{number % _SENSORS}", f'{{"temperature":{20 + number % 37 / 10}}}')
             await asyncio.sleep(1 / _READINGS_PER_S)
-        spent = [(_cpu_ms(full) - before[0]) / readings, (_cpu_ms(bare) - before[1]) / readings]
+        spent = [(_cpu_ms(node) - began) / readings for node, began in zip(nodes, before, strict=True)]
         async with asyncio.timeout(60):
             await poll(lambda: have(_SENSORS + readings), 0.2)
         return spent
