@@ -158,7 +158,7 @@ def sync_file(files: Files, path: Path) -> None:
         files.close(fd)
 
 
-def inode_of(path: Path) -> tuple[int, int] | None:
+def inode_of(path: Path | str) -> tuple[int, int] | None:
     """Return the device and the inode of the file at `path`, or None if there is none. Raises OSError."""
     try:
         status = os.stat(path)

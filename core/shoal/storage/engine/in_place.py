@@ -5,11 +5,12 @@ Writes to an open file still succeed then, so the node would acknowledge events 
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable
 from pathlib import Path
 from typing import Final
 
-from shoal.base.portable.files import read_at
+from shoal.base.portable.files import open_file, read_at
 from shoal.errors import StorageError
 from shoal.storage.disk.files import inode_of
 from shoal.storage.engine.engine import Engine
@@ -39,9 +40,12 @@ class InPlace:
             return
         # An older copy that was written over the segment has the same inode, but lacks the batches since.
         at, expected = self._written
-        with segment.open("rb", buffering=0) as file:
-            if read_at(file.fileno(), len(expected), at) != expected:
+        descriptor = open_file(segment, os.O_RDONLY)
+        try:
+            if read_at(descriptor, len(expected), at) != expected:
                 raise _gone(segment)
+        finally:
+            os.close(descriptor)
         stores = tuple(self._engine.stores.values())  # a copy, since the writer's thread may add a store
         for database in (self._engine.catalog, *(store.db for store in stores)):
             if database.is_displaced():

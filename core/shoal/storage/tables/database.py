@@ -228,7 +228,7 @@ class Database:
         return self._inodes not in {None, found}
 
     def _find_inodes(self) -> tuple[object, object]:
-        return inode_of(self.path), inode_of(self.path.with_name(self.path.name + "-wal"))
+        return inode_of(path := str(self.path)), inode_of(f"{path}-wal")
 
     def close_replaced(self) -> None:
         """Close the connection without a WAL checkpoint, because the database file has been replaced."""
