@@ -65,12 +65,15 @@ def _run(argv: Sequence[str] | None) -> int:
 def _lasting_objects() -> Iterator[None]:
     """Spare the garbage collector the objects that exist after the block, such as modules, which are never freed.
 
-    Searching them again and again slows the start, each full collection and the exit. The collector also runs less
-    often from here on, because the objects of a batch of appends or of a chart would otherwise be searched many times.
+    Searching them again and again slows the start, each full collection and the exit.
     """
+    usual = gc.get_threshold()
     gc.set_threshold(20_000)
-    yield
-    gc.freeze()
+    try:
+        yield
+        gc.freeze()
+    finally:
+        gc.set_threshold(*usual)
 
 
 def parser() -> argparse.ArgumentParser:
