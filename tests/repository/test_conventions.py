@@ -111,6 +111,20 @@ def test_errors_are_set_on_futures_only_through_the_shared_helper() -> None:
     assert found == own
 
 
+def test_structs_that_can_reach_an_error_are_tracked_by_the_garbage_collector() -> None:
+    """An error refers to the frames that it passed. A cycle through a struct with `gc=False` is never freed."""
+    assert not [
+        where(path, node.lineno)
+        for path in python_files(SOURCES)
+        if "gc=False" in (text := path.read_text("utf-8"))
+        for node in ast.walk(ast.parse(text))
+        if isinstance(node, ast.ClassDef) and "gc=False" in map(ast.unparse, node.keywords)
+        for field in node.body
+        if isinstance(field, ast.AnnAssign)
+        and re.search("Future|Task|Callable|Done|Pending|Error|Exception", ast.unparse(field.annotation))
+    ]
+
+
 def test_no_folder_has_too_many_modules() -> None:
     scripts = (ROOT / "core/shoal/features/page/static").rglob("*.*")
     counts = Counter(where(path.parent) for path in chain(python_files(), scripts))

@@ -83,7 +83,7 @@ class Committed(msgspec.Struct, frozen=True, gc=False):
     entries: list[Entry]
 
 
-class Outcome(msgspec.Struct, frozen=True, gc=False):
+class Outcome(msgspec.Struct, frozen=True):
     """An instruction to the driver: call `done` with `result`.
 
     If `result` is a `Proposed`, the next instruction is a `Committed` that contains the proposed entry.
@@ -93,7 +93,7 @@ class Outcome(msgspec.Struct, frozen=True, gc=False):
     result: Proposed | BaseException
 
 
-class ReadIndex(msgspec.Struct, frozen=True, gc=False):
+class ReadIndex(msgspec.Struct, frozen=True):
     """An action for the driver: pass the read index to the callback `done`, or -1 if the read failed."""
 
     done: Callable[[int], None]
@@ -103,13 +103,13 @@ class ReadIndex(msgspec.Struct, frozen=True, gc=False):
 Action = Publish | Fetch | Heartbeat | Committed | Outcome | ReadIndex
 
 
-class _Read(msgspec.Struct, frozen=True, gc=False):
+class _Read(msgspec.Struct, frozen=True):
     done: Callable[[int], None]
     confirmed: bool
     deadline_ms: int
 
 
-class _Proposal(msgspec.Struct, frozen=True, gc=False):
+class _Proposal(msgspec.Struct, frozen=True):
     kind: RecordKind
     data: bytes
     done: Done | None = None
@@ -118,7 +118,7 @@ class _Proposal(msgspec.Struct, frozen=True, gc=False):
 _BARRIER: Final = _Proposal(RecordKind.BARRIER, b"")
 
 
-class _Write(msgspec.Struct, gc=False):
+class _Write(msgspec.Struct):
     """The message that is being published to NATS.
 
     `reads` are the read requests that arrived before the message was first published. Once NATS stores the message,

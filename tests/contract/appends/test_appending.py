@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import gc
 
 import pytest
 
@@ -22,6 +23,15 @@ async def versions(store, stream_id: str) -> list[int]:
 
 async def test_the_first_event_of_a_new_stream_has_version_0(store):
     assert await store.streams.append("test$1", NO_STREAM, [EVENT]) == 0
+
+
+async def test_refused_appends_leave_nothing_in_memory(store):
+    for _ in range(20):
+        with pytest.raises(WrongExpectedVersion):
+            await store.streams.append("refused again and again", 7, [EVENT])
+    gc.collect()
+    kept = [each for each in gc.get_objects() if type(each) is WrongExpectedVersion]
+    assert sum(each.stream_id == "refused again and again" for each in kept) <= 4
 
 
 async def test_the_result_has_the_versions_and_the_position_of_the_events(store):

@@ -69,7 +69,7 @@ class Counters(msgspec.Struct):
     """What was appended to stores that have since been dropped. Without it, the node's totals would fall."""
 
 
-class Decidable(msgspec.Struct, gc=False, eq=False):
+class Decidable(msgspec.Struct, eq=False):
     """A log entry together with the inputs that the state machine needs to evaluate it.
 
     `futures` has one item per command: the future of the local caller that waits for the command, or None.
@@ -293,7 +293,7 @@ class Decider:
                 view.memory.state, view, command, proposal.clock_us, proposal.reading_us, level=self.level
             )
         except ShoalError as error:
-            return error
+            return error.with_traceback(None)  # Its frames would keep the whole entry in memory.
         if decision.change is not None:
             view.apply(index, decision.change)
         return decision.result

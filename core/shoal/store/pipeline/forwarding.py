@@ -97,7 +97,7 @@ _RETRIED = (NoLeader, ShuttingDown)
 """Errors that mean the leader could not take a forwarded command. The follower resends it to the next leader."""
 
 
-class _Sent(msgspec.Struct, gc=False, eq=False):
+class _Sent(msgspec.Struct, eq=False):
     """A forwarded command, with the term in which it was forwarded and the monotonic time of its latest send."""
 
     pending: Pending

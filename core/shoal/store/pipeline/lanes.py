@@ -46,7 +46,7 @@ class ForwardedFrom(msgspec.Struct, frozen=True, gc=False):
     term: int
 
 
-class Pending(msgspec.Struct, gc=False, eq=False):
+class Pending(msgspec.Struct, eq=False):
     """A command that was submitted and has no result yet.
 
     - `deadline_ms` is a monotonic time.
