@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import socket
 from itertools import islice
 
 import pytest
@@ -59,3 +60,33 @@ def test_connections_over_the_limit_get_503_on_either_loop(loops: str) -> None:
     factory = uvloop.new_event_loop if loops == "uvloop" else asyncio.new_event_loop
     with asyncio.Runner(loop_factory=factory) as runner:
         runner.run(check_connection_limit(loops))
+
+
+async def check_unread_rest(header: bytes) -> None:
+    async def respond(request: web.BaseRequest) -> web.StreamResponse:
+        request.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 2_048)
+        # The kernel does not take all of it, but the rest is too short to pause the writer.
+        return web.Response(body=bytes(40_000))
+
+    connections = Emptied(respond, limit=3, header_timeout_s=10, stall_s=0.05)
+    connections.emptied = asyncio.Event()
+    loop = asyncio.get_running_loop()
+    server = await loop.create_server(connections, "127.0.0.1", 0)
+    with socket.socket() as client:
+        client.setblocking(False)
+        client.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 2_048)
+        await loop.sock_connect(client, server.sockets[0].getsockname())
+        await loop.sock_sendall(client, b"GET / HTTP/1.1\r\nHost: localhost\r\n%b\r\n" % header)
+        await loop.sock_recv(client, 1)
+        if not header:
+            connections.connections[0].force_close()  # as its idle timer does
+        await asyncio.wait_for(connections.emptied.wait(), 5)
+    server.close()
+    await server.wait_closed()
+
+
+@pytest.mark.parametrize("factory", [asyncio.new_event_loop, uvloop.new_event_loop])
+@pytest.mark.parametrize("header", [b"", b"Connection: close\r\n"])
+def test_a_client_that_never_reads_the_rest_of_a_response_loses_its_connection(factory, header) -> None:
+    with asyncio.Runner(loop_factory=factory) as runner:
+        runner.run(check_unread_rest(header))

@@ -159,11 +159,13 @@ class Connection(RequestLoop):
 
     __slots__ = (
         "_cancellable_task",
+        "_has_ended",
         "_head_bytes",
         "_head_since",
         "_head_timer",
         "_live",
         "_lost",
+        "_plain",
         "_responses",
         "_server",
         "_skipped",
@@ -184,6 +186,18 @@ class Connection(RequestLoop):
         self._cancellable_task: asyncio.Task[Any] | None = None
         self._writable: asyncio.Event | None = None
         self._skipped: StreamReader | None = None
+        self._plain: asyncio.Transport | None = None
+        """A transport without TLS, which has no time limit for closing. aiohttp forgets it when it begins to close."""
+        self._has_ended = False
+
+    async def start(self) -> None:
+        """Serve the connection's requests. Afterwards, a client that does not read the rest must not keep it open."""
+        try:
+            await super().start()
+        finally:
+            self._has_ended = True
+            if self._plain is not None and self._stall_timer is None and self._unsent():
+                self._watch_stall()
 
     @property
     def idle(self) -> bool:
@@ -213,6 +227,7 @@ class Connection(RequestLoop):
             _refuse(transport, self._server.limit)
             return
         super().connection_made(transport)
+        self._plain = None if transport.get_extra_info("sslcontext") else self.transport
         self._await_head()
 
     def data_received(self, data: bytes) -> None:
@@ -252,6 +267,7 @@ class Connection(RequestLoop):
             self.force_close()
 
     def connection_lost(self, exc: BaseException | None) -> None:
+        self._plain = None
         for timer in (self._head_timer, self._stall_timer):
             if timer is not None:
                 timer.cancel()
@@ -328,7 +344,7 @@ class Connection(RequestLoop):
         super().resume_writing()
         if self._writable is not None:
             self._writable.set()
-        if self._stall_timer is not None:
+        if self._stall_timer is not None and not self._has_ended:
             self._stall_timer.cancel()
             self._stall_timer = None
 
@@ -383,15 +399,16 @@ class Connection(RequestLoop):
             self.force_close()
 
     def _unsent(self) -> int:
-        return 0 if self.transport is None else self.transport.get_write_buffer_size()
+        transport = self._plain or self.transport
+        return 0 if transport is None else transport.get_write_buffer_size()
 
     def _watch_stall(self) -> None:
         self._stall_timer = self.loop.call_later(self._server.stall_s, self._check_stall, self._unsent())
 
     def _check_stall(self, before: int) -> None:
-        unsent = self._unsent()
-        if self.transport is not None and unsent >= before:
-            self.transport.abort()
+        transport, unsent = self._plain or self.transport, self._unsent()
+        if transport is not None and unsent >= before:
+            transport.abort()
         else:
             self._stall_timer = self.loop.call_later(self._server.stall_s, self._check_stall, unsent)
 
