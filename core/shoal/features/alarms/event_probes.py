@@ -188,6 +188,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         self._silences: dict[str, _Silence] = {}
         self._versions: dict[str, int] | None = None
         self._listed_at: tuple[int, int] | None = None
+        self._quiet_pause_ms = 0
         self._unmatched_since_ms = self._stored_since_ms.get(condition.stream)
         what = f"{' or '.join(condition.types)} event" if condition.types else "event"
         self._silence_text = f"has had no {short(what)}"
@@ -241,7 +242,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
                 self._report_silence(pattern, NO_STREAM)
         self._clear_all_but(versions or [pattern], "was deleted")
         if self._started:
-            pause_ms = max(self._quiet_ms(), (self._now_ms() - began_ms) * PAUSE_FACTOR)
+            self._quiet_pause_ms = self._quiet_ms()
+            pause_ms = max(self._quiet_pause_ms, (self._now_ms() - began_ms) * PAUSE_FACTOR)
             self.interval_s = max(Probe.interval_s, pause_ms / 1000)
         self._started = True
 
@@ -251,7 +253,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             return 0
         now_ms = self._now_ms()
         longest_ms = max(now_ms - each.seen_ms + each.age_ms for each in self._silences.values())
-        return min(self._for_ms - longest_ms, self._for_ms // 100, QUIET_PAUSE_MS)
+        return max(0, min(self._for_ms - longest_ms, self._for_ms // 100, QUIET_PAUSE_MS))
 
     async def _check(self, stream_id: str, version: int) -> None:
         """Restart a stream's silence timer if a new event has a later timestamp than all earlier events."""
@@ -274,8 +276,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             silence.timeline.follow_clock(newest_us, now.epoch_us)
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
                 # The event has come during the last pause, even if the clock has jumped since.
-                paused_ms = int(self.interval_s * 1_000) if self.interval_s > Probe.interval_s else 0
-                unnoticed_ms = min(paused_ms, max(0, now.epoch_us - newest.epoch_us) // 1_000)
+                unnoticed_ms = min(self._quiet_pause_ms, max(0, now.epoch_us - newest.epoch_us) // 1_000)
                 silence.seen_ms, silence.began_us = self._now_ms() - unnoticed_ms, newest.epoch_us
                 silence.age_ms = age_ms(newest, now, just_arrived=self._started)
                 # `fired_at` is the stream's version if the alarm was firing before a restart. Only a later event may
