@@ -53,6 +53,12 @@ def home() -> Iterator[Path]:
         yield Path(path)
 
 
+def test_a_seed_determines_every_byte_of_a_past(aged: Aged, tmp_path: Path) -> None:
+    (one, _), other = aged(FIRST_SEED + 1), live(FIRST_SEED + 1, tmp_path)
+    for image, same in zip((*one.earlier, one.files), (*other.earlier, other.files), strict=True):
+        assert [name for name in image | same if image.get(name) != same.get(name)] == []
+
+
 @pytest.mark.parametrize("kind", range(in_soak(PASTS, otherwise=2)))
 def test_an_undamaged_directory_is_salvaged_whole(aged: Aged, home: Path, kind: int) -> None:
     past, oracle = aged(FIRST_SEED + kind)

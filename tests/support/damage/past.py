@@ -1,15 +1,17 @@
 """Gives a single node a past, and records what happened at which log entry.
 
-The seed determines every byte but the salts of the write-ahead logs.
+The seed determines every byte, because the damage that a seed draws depends on the content of the files.
 """
 
 from __future__ import annotations
 
 import asyncio
 import io
+import struct
 from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any, Final
@@ -25,6 +27,7 @@ from shoal.model.time.corrections import Correction
 from shoal.node.node import Dependencies, Node
 from shoal.security.token_record import TokenRecord, save_record
 from shoal.security.tokens import Token, TokenFile, make_token
+from shoal.storage.disk.files import RealFiles
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.store.local import LocalStore
 from shoal.store.transfer.export_file import Reader, Writer
@@ -35,11 +38,14 @@ from shoal.types import ANY_VERSION, Event, EventFilter, NewEvent, StreamWrite
 from tests.support.damage.contents import Contents, contents_of, events_of, others_of
 from tests.support.fixtures.backups import back_up
 from tests.support.fixtures.nodes import commit, inline, opened, settle, small
+from tests.support.simulation.sim_loop import SimLoop, virtual_time
 
 Image = dict[str, bytes]
 """The files of a data directory, by their relative paths."""
 
 ERAS: Final = 5
+_STEP_S: Final = 0.005
+"""The simulated time between two log entries, in which the timers of the vacuum come due."""
 _SENSORS: Final = ("kitchen", "garden", "cellar", "küche ☃")
 _TYPES: Final = ("measured", "measured", "calibrated", "opened", "$lost")
 
@@ -100,9 +106,42 @@ def write_image(image: Image, directory: Path) -> None:
 def live(seed: int, home: Path) -> Past:
     """Return a past. Odd seeds end with a kill, and half of all seeds share their tokens as a card does."""
     past = Past(killed=seed % 2 == 1, shares_tokens=seed % 4 < 2)
-    asyncio.run(_Years(past, Random(seed), home).run())
+    loop = SimLoop(Random(seed))
+    with virtual_time(loop), asyncio.Runner(loop_factory=lambda: loop) as runner:
+        runner.run(_Years(past, Random(seed), home).run())
+    assert loop.errors == []
+    salts: dict[bytes, bytes] = defaultdict(partial(Random(seed).randbytes, 8))
+    for image in (*past.earlier, past.files):
+        image.update({name: _with_salts(log, salts) for name, log in image.items() if log and "-wal" in name})
     assert "journal/0000000000000001.seg" not in past.files, "the journal could rebuild everything"
     return past
+
+
+def _with_salts(log: bytes, salts: dict[bytes, bytes]) -> bytes:
+    """Replace the salts that SQLite has drawn for a write-ahead log, and the checksums that depend on them."""
+    words, frame_bytes = ">II" if log[3] & 1 else "<II", 24 + int.from_bytes(log[8:12])
+    first = second = 0
+
+    def checksum(data: bytes) -> bytes:
+        nonlocal first, second
+        for even, odd in struct.iter_unpack(words, data):
+            first = (first + even + second) % 2**32
+            second = (second + odd + first) % 2**32
+        return struct.pack(">II", first, second)
+
+    header = log[:16] + salts[log[16:24]]
+    parts = [header, checksum(header)]
+    for at in range(32, len(log), frame_bytes):
+        numbers, page = log[at : at + 8], log[at + 24 : at + frame_bytes]
+        parts += [numbers, salts[log[at + 8 : at + 16]], checksum(numbers + page), page]
+    return b"".join(parts)
+
+
+class _SteadyDisk(RealFiles):
+    """The node records its free space in a file."""
+
+    def free_bytes(self, _path: Path) -> int:
+        return 2**36
 
 
 class _Years:
@@ -120,7 +159,9 @@ class _Years:
 
     async def run(self) -> None:
         past = self.past
-        dependencies = Dependencies(clock=self.clock, workers=inline, entropy=self.random.randbytes)
+        dependencies = Dependencies(
+            clock=self.clock, files=_SteadyDisk(), workers=inline, entropy=self.random.randbytes
+        )
         for era, story in enumerate((self.found, self.grow, self.forget, self.grow_old, self.end)):
             async with opened(config_of(self.data_dir), dependencies) as self.node:
                 await story()
@@ -135,6 +176,7 @@ class _Years:
         """Await one log entry's worth of change, and note which events it added or removed."""
         await step
         await settle(self.node)
+        await asyncio.sleep(_STEP_S)
         self.clock.advance(self.random.randrange(1, 60_000))
         index = self.past.last_index = self.node._journal.last_index
         for name, store in self.node.stores.items():
