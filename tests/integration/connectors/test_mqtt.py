@@ -16,6 +16,7 @@ from shoal.features.connectors.mqtt import inbox, link
 from shoal.features.connectors.mqtt import input as mqtt_input
 from shoal.features.connectors.outputs.engine import create_target
 from shoal.features.connectors.outputs.target import Origin, WrongSetup
+from shoal.outbound.attempt import ResponseTimeout
 from shoal.outbound.mqtt import ConnectionEnded, Session
 from shoal.security.certificates import make_ca, make_key, make_request, sign
 from shoal.testing.clock import FakeClock
@@ -332,6 +333,29 @@ async def test_a_quiet_broker_is_pinged_in_time_even_if_it_sets_a_long_keep_aliv
         monkeypatch.setattr(link, "SILENCE_S", waiting.TIMEOUT_S)
         for _ in range(2):
             assert await connection.receive("") == []
+
+
+@pytest.mark.parametrize("end", ["close", "unread data"])
+async def test_a_link_that_nobody_reads_is_not_watched(monkeypatch, end):
+    async with scripted_link(b"\x20\x03\0\0\0", b"\xd0\0") as connection:
+        await connection.receive("")
+        with monkeypatch.context() as patch:
+            patch.setattr(link, "SILENCE_S", 0.001)
+            with pytest.raises(ResponseTimeout):
+                await connection.receive("")
+        descriptor = connection.client.socket().fileno()
+        watched = asyncio.get_running_loop()._selector.get_map()
+        assert descriptor in watched
+        if end == "close":
+            connection.close()
+            assert descriptor not in watched, "the next socket with this descriptor would get no data"
+        else:
+            connection.ping()
+            await until(lambda: descriptor not in watched)
+            await connection.receive("")
+            connection.ping()
+            await connection.receive("")
+            assert not connection.awaits_pong
 
 
 async def test_tls_trusts_a_private_authority(site, monkeypatch):

@@ -6,7 +6,7 @@ Nothing here uses a clock, a file or randomness. The caller fetches the stored s
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Protocol
 
 import msgspec
@@ -210,14 +210,19 @@ StoreCommand = (
 )
 
 
-def simple_changes(changes: Iterable[Change]) -> Iterator[Change]:
-    """Yield the changes, expanding each `DocumentSaved` into its component changes."""
+def simple_changes(changes: Sequence[Change]) -> Iterator[Change]:
+    """Yield the changes, expanding each `DocumentSaved` into its component changes.
+
+    Only the last revision of a document is saved, so that the appends between its revisions can share a statement.
+    """
+    last = {each.saved.command.stream_id: each for each in changes if isinstance(each, DocumentSaved)}
     for change in changes:
         if isinstance(change, DocumentSaved):
             if change.appended is not None:
                 yield change.appended
-            yield SnapshotsDeleted(change.saved.command.stream_id, None)
-            yield change.saved
+            if change is last[document_id := change.saved.command.stream_id]:
+                yield SnapshotsDeleted(document_id, None)
+                yield change.saved
         else:
             yield change
 

@@ -164,7 +164,7 @@ class StoreDb:
 
     # -- applying --------------------------------------------------------------------------------
 
-    def apply(self, changes: Iterable[Change], state: StoreState, index: int = 0) -> None:
+    def apply(self, changes: Sequence[Change], state: StoreState, index: int = 0) -> None:
         """Apply changes in the open transaction. `state` is the store's state after them, at the log entry `index`."""
         self.db.begin()
         self.db.meta |= {"position": state.position, "epoch_us": state.epoch_us}

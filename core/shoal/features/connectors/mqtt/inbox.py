@@ -98,8 +98,11 @@ class Inbox:
     async def take(self) -> list[Message]:
         """Wait until a batch is due, and return it. It is empty if the inbox is closed and has no more messages."""
         while not self._is_due() and not self._closed:
+            if not self._waiting:
+                await self._change()
+                continue
             with suppress(TimeoutError):
-                async with asyncio.timeout_at(self._due_at if self._waiting else None):
+                async with asyncio.timeout_at(self._due_at):
                     await self._change()
         self._taken, self._waiting = self._waiting[:RECEIVE_MAXIMUM], self._waiting[RECEIVE_MAXIMUM:]
         self._bytes -= sum(len(each.payload) + _MESSAGE_OVERHEAD for each in self._taken)

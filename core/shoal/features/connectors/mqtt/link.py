@@ -11,7 +11,7 @@ from typing import Final, cast
 from paho.mqtt.enums import MQTTProtocolVersion
 from paho.mqtt.reasoncodes import ReasonCode
 
-from shoal.base.futures import resolve
+from shoal.base.futures import fail
 from shoal.features.connectors.mqtt.packets import Message, PacketReader
 from shoal.outbound.attempt import TIMED_OUT, Attempt, ExchangeFailed, ResponseTimeout
 from shoal.outbound.mqtt import Connection, ConnectionEnded, Session, connect, connection_lost
@@ -38,7 +38,10 @@ class Link:
         self._reader = PacketReader(max_payload_bytes, has_properties=self.is_version_5)
         self._ended: ExchangeFailed | None = None
         self._loop = asyncio.get_running_loop()
-        client.on_socket_close = self._stop_writing
+        self._readable: asyncio.Future[None] | None = None
+        """What `receive` waits for or last waited for, or None if the event loop does not watch the socket."""
+        self._is_blocked = False
+        client.on_socket_close = self._unwatch
         self._pings = self._pongs = self._awaited = self._marked = 0
         self.in_response = False
         self.granted: dict[int | None, list[ReasonCode]] = {}
@@ -82,15 +85,14 @@ class Link:
             raise self._ended
         await asyncio.sleep(0)  # a fast broker must not keep other tasks from running
         while (received := self._read()) is None:
-            readable = self._loop.create_future()
-            self._loop.add_reader(self._socket.fileno(), resolve, readable, None)
+            if self._readable is None:
+                self._loop.add_reader(self._socket.fileno(), self._on_readable)
+            self._readable = self._loop.create_future()
+            timer = self._loop.call_later(SILENCE_S, _time_out, self._readable)
             try:
-                async with asyncio.timeout(SILENCE_S):
-                    await readable
-            except TimeoutError:
-                raise ResponseTimeout(TIMED_OUT) from None
+                await self._readable
             finally:
-                self._loop.remove_reader(self._socket.fileno())
+                timer.cancel()
         if not received:
             raise connection_lost(hint)
         messages, self.in_response = [], self._pongs < self._marked
@@ -107,6 +109,13 @@ class Link:
             # Raise the error on the next call, so that the messages already received are not lost.
             self._ended = error
         return messages
+
+    def _on_readable(self) -> None:
+        """Wake `receive`. The socket stays watched until data finds nobody waiting, which saves eight system calls."""
+        if self._readable is None or self._readable.done():
+            self._stop_reading()
+        else:
+            self._readable.set_result(None)
 
     def _read(self) -> bytes | None:
         try:
@@ -125,6 +134,7 @@ class Link:
                 del self._outgoing[: self._socket.send(self._outgoing[: 1 << 16])]
         except _WOULD_BLOCK:
             self._loop.add_writer(self._socket.fileno(), self.flush)
+            self._is_blocked = True
             return
         except OSError:
             # Do not raise here. `receive` will report the failure, after reading any disconnect reason that the broker
@@ -132,8 +142,20 @@ class Link:
             self._outgoing.clear()
         self._stop_writing()
 
-    def _stop_writing(self, *_: object) -> None:
-        self._loop.remove_writer(self._socket.fileno())
+    def _stop_reading(self) -> None:
+        if self._readable is not None:
+            self._readable = None
+            self._loop.remove_reader(self._socket.fileno())
+
+    def _stop_writing(self) -> None:
+        if self._is_blocked:
+            self._is_blocked = False
+            self._loop.remove_writer(self._socket.fileno())
+
+    def _unwatch(self, *_: object) -> None:
+        """Call this before the socket closes, because another socket may then get its descriptor."""
+        self._stop_reading()
+        self._stop_writing()
 
     def _keep_alive(self) -> None:
         """Ping the broker regularly, so that it keeps the connection open while this client waits for a slow store."""
@@ -147,9 +169,14 @@ class Link:
     def close(self) -> None:
         """Disconnect without waiting for the broker."""
         self._timer.cancel()
+        self._unwatch()
         with suppress(OSError):
             self._socket.send(self._outgoing + b"\xe0\0")  # DISCONNECT
         self.client.close()
+
+
+def _time_out(readable: asyncio.Future[None]) -> None:
+    fail(readable, ResponseTimeout(TIMED_OUT))
 
 
 async def open_link(server: Server, session: Session | None = None, max_payload_bytes: int = 0) -> Link:
