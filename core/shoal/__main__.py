@@ -22,6 +22,8 @@ from shoal.system.text_files import read_text
 from shoal.system.utf8_mode import use_utf8
 
 _REPEATED = frozenset({"store", "seeds", "archives", "nats.servers"})
+_YOUNG_OBJECTS = 2_000
+"""The garbage collector's threshold, as from Python 3.13 on. The former 700 is less than 64 appends in flight hold."""
 _EPILOG = """\
 Each option can also be set as an environment variable (SHOAL_DATA_DIR, ...) or as a key in the TOML file (data_dir).
 The command line takes precedence over the environment, and the environment over the file. All options are optional.
@@ -67,13 +69,12 @@ def _lasting_objects() -> Iterator[None]:
 
     Searching them again and again slows the start, each full collection and the exit.
     """
-    usual = gc.get_threshold()
     gc.set_threshold(20_000)
     try:
         yield
         gc.freeze()
     finally:
-        gc.set_threshold(*usual)
+        gc.set_threshold(_YOUNG_OBJECTS)
 
 
 def parser() -> argparse.ArgumentParser:

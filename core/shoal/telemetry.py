@@ -209,7 +209,7 @@ def system_time() -> int:
 
 def enabled_any(events: frozenset[EventName]) -> bool:
     """Whether one of `events` has a handler."""
-    return not events.isdisjoint(_attached)
+    return not _attached.keys().isdisjoint(events)
 
 
 class Span:

@@ -47,6 +47,8 @@ def validate_json(raw: bytes, limits: Limits) -> None:
 
 def _decode_whole(raw: bytes, depth: int) -> tuple[Any, int]:
     value = _decode(raw)
+    if type(value) is dict and depth > 0 and _SCALARS.issuperset(map(type, value.values())):  # most readings
+        return value, len(value)
     return value, _count_keys(value, depth)
 
 
@@ -99,7 +101,7 @@ def _keys_of_members(members: list[msgspec.Raw], depth: int) -> Iterator[int]:
 
 
 def _check(raw: bytes, limits: Limits, pointer: str, decode: Callable[[bytes, int], tuple[Any, int]]) -> Any:
-    if raw.count(b"{") + raw.count(b"[") > MAX_CONTAINERS:
+    if len(raw) > MAX_CONTAINERS and raw.count(b"{") + raw.count(b"[") > MAX_CONTAINERS:
         raise _refusal(f"more than {MAX_CONTAINERS:,} objects and arrays", pointer)
     if not raw:
         raise _refusal("there is nothing to parse: send at least {}", pointer)
@@ -113,7 +115,7 @@ def _check(raw: bytes, limits: Limits, pointer: str, decode: Callable[[bytes, in
         raise _refusal(str(error), pointer) from None
     if keys < 0:
         raise _refusal("nested too deeply", pointer)
-    if keys != _most_keys(raw):
+    if keys != raw.count(b":") and keys != _most_keys(raw):
         _refuse_repeated_keys(raw, pointer)
     return value
 
@@ -144,10 +146,7 @@ def _count_keys(value: Any, depth: int) -> int:
 
 def _most_keys(raw: bytes) -> int:
     """Return an upper bound for the number of keys in `raw`: the count of colons that follow a quote or white space."""
-    most = raw.count(b'":')
-    if most == raw.count(b":"):
-        return most
-    return most + raw.count(b" :") + raw.count(b"\t:") + raw.count(b"\n:") + raw.count(b"\r:")
+    return sum(map(raw.count, (b'":', b" :", b"\t:", b"\n:", b"\r:")))
 
 
 def _refuse_repeated_keys(raw: bytes, pointer: str) -> None:

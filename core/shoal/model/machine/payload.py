@@ -159,8 +159,13 @@ def propose(
     new_id: bytes,
     limits: Limits,
     occurred_at: Any = None,
+    *,
+    is_own: bool = False,
 ) -> ProposedEvent:
-    """Make an event from encoded payloads, after checking its names, size and time."""
+    """Make an event from encoded payloads, after checking its names, size and time.
+
+    `is_own` says that the UUID `new_id` comes from the caller, as `own_id` would.
+    """
     check_event_type(event_type, limits, "/event_type")
     size = len(data) if metadata is None else len(data) + len(metadata)
     if size > limits.event_bytes:
@@ -175,8 +180,8 @@ def propose(
         event_id: bytes | str = new_id
     else:
         check_event_id(own_id, limits, "/event_id")
-        event_id = pack(own_id)
-    fields = (event_id, own_id is not None, event_type, data, content_type, metadata, metadata_type, tags)
+        event_id, is_own = pack(own_id), True
+    fields = (event_id, is_own, event_type, data, content_type, metadata, metadata_type, tags)
     return (
         ProposedEvent(*fields)
         if occurred_at is None

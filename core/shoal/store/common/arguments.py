@@ -42,6 +42,8 @@ def _converting(method: Callable[..., Any], plain: Callable[[object], object]) -
         return method(self, *(args if _KEPT.issuperset(map(type, args)) else map(plain, args)), **named)
 
     async def awaited(self: object, /, *args: Any, **named: Any) -> Any:
+        if not named and _KEPT.issuperset(map(type, args)):
+            return await method(self, *args)
         return await call(self, *args, **named)
 
     return wraps(method)(awaited if iscoroutinefunction(method) else call)
