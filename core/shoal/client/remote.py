@@ -324,7 +324,11 @@ def check_store_name(name: object) -> None:
         raise ConfigError("store", f"{name!r:.80} is not the name of a store, such as 'main'")
 
 
-def _base(url: str) -> str:
+def _base(url: object) -> str:
+    if not isinstance(url, str):
+        raise ConfigError(
+            "urls", f"give each URL as a str argument, as in connect(*urls), not a {type(url).__name__}"
+        )
     if not is_node_url(url):
         raise ConfigError("urls", f"{url!r} is not the URL of a node, such as http://board-1:4589")
     return url.rstrip("/")

@@ -7,9 +7,10 @@ from typing import Any
 
 import pytest
 
+import shoal
 from shoal.client.members import MIN_REFRESH_MS, REFRESH_MS, MemberDiscovery, is_node_url
 from shoal.client.node_selection import Endpoint, NodePool
-from shoal.errors import Forbidden, NotFound, Unreachable
+from shoal.errors import ConfigError, Forbidden, NotFound, Unreachable
 from shoal.testing.clock import FakeClock
 
 
@@ -170,6 +171,11 @@ async def test_no_request_is_sent_after_closing() -> None:
 @pytest.mark.parametrize("url", ["http://[::1]:4589", "https://board-1", "HTTP://127.0.0.1:80"])
 def test_valid_node_urls_are_accepted(url: str) -> None:
     assert is_node_url(url)
+
+
+def test_a_list_of_urls_gets_advice() -> None:
+    with pytest.raises(ConfigError, match=r"connect\(\*urls\), not a list"):
+        shoal.connect(["http://127.0.0.1:1"])
 
 
 async def test_a_loopback_url_from_a_remote_node_is_ignored() -> None:
