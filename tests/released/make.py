@@ -9,6 +9,8 @@ It builds the release from git's history, and writes the folder `COMMIT` beside 
     archive.tar.xz            the archive that the node wrote; from feature level 3 on
     input.tar.xz, input.json  a data directory with an input, and its definition; from feature level 3 on
     salvaged.tar.xz, .json    a data directory with placeholders, and the report of its salvage; from level 4 on
+    backups.tar.xz, .json     a directory of backups of the first node, and what it restores; from level 5 on
+    tokens.tar.xz, .json      a data directory with tokens, one of them, and their list; from level 5 on
     log.tar.xz, log.json      a journal with every kind of command, their outcomes, and its expected HTTP responses
 
 Run it in the release's own checkout at release time, because the log is written with the release's modules. First

@@ -20,6 +20,7 @@ from shoal.node.restore import restore
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile, encode_since
 from shoal.storage.verify import verify
+from tests.support.fixtures.cli import run
 from tests.support.processes.shoald import Shoald
 from tests.support.released import data as kept
 from tests.support.released.build import environ_of
@@ -76,6 +77,18 @@ async def test_the_backup_of_a_release_restores_all_its_recorded_data(backup: Pa
         assert (
             list(lost(expected_responses, await get_all(writer.session, node.url, expected_responses))) == []
         )
+
+
+@pytest.mark.parametrize("commit", kept.commits_from(5), scope="session")
+async def test_a_directory_of_backups_of_a_release_restores_all_its_data(commit: str, tmp_path: Path) -> None:
+    backups, expected = (
+        kept.unpack(commit, kept.BACKUPS, tmp_path / "backups"),
+        kept.read(commit, "backups.json"),
+    )
+    done = await asyncio.to_thread(run, "restore", str(backups), "--data-dir", str(tmp_path / "board"))
+    assert done.exit_code == 0, done.output
+    async with running(tmp_path / "board") as (node, writer):
+        assert list(lost(expected, await get_all(writer.session, node.url, expected))) == []
 
 
 @pytest.mark.soak

@@ -166,3 +166,18 @@ async def test_the_release_reopens_its_data_with_everything_that_was_added(
         assert (await writer.call("GET", "streams/taken-back"))["version"] == 0
         # The positions that clients have stored are still valid.
         assert await history_of(node, writer.session) == history
+
+
+@pytest.mark.parametrize("commit", kept.commits_from(5), scope="session")
+async def test_the_tokens_of_a_release_still_guard_its_data(commit: str, tmp_path: Path) -> None:
+    recorded = kept.read(commit, "tokens.json")
+    node = Shoald(kept.unpack(commit, kept.TOKENS, tmp_path / "board"))
+    async with aiohttp.ClientSession() as session:
+        try:
+            await node.start()
+            assert await get_all(session, node.url, ["/v1/events"]) == {"/v1/events": [401, "unauthorized"]}
+            session.headers["Authorization"] = f"Bearer {recorded['token']}"
+            shown = await get_all(session, node.url, recorded["answers"])
+        finally:
+            await node.close()
+    assert list(lost(recorded["answers"], shown)) == []

@@ -13,6 +13,7 @@ from zipfile import ZipFile
 
 from tests.support import ROOT
 from tests.support.processes.shoald import clean_environ
+from tests.support.released.data import extract
 
 BUILDS = ROOT / "build" / "released"
 
@@ -40,7 +41,7 @@ def _build(commit: str, folder: Path) -> None:
     shutil.rmtree(work, ignore_errors=True)
     source, wheels, unpacked = work / "source", work / "wheels", work / "unpacked"
     with tarfile.open(fileobj=BytesIO(_archive(commit))) as archive:
-        archive.extractall(source, filter="data")
+        extract(archive, source)
     command = [sys.executable, "-m", "hatchling", "build", "--target", "wheel", "--directory", wheels]
     subprocess.run(command, cwd=source, check=True, capture_output=True)
     (wheel,) = wheels.glob("*.whl")

@@ -13,6 +13,7 @@ from shoal.model.machine.commands import (
     AppendAndSave,
     AppendExtended,
     AppendSkipping,
+    ChangeSelector,
     ChangeSubscription,
     ChangeTokens,
     Command,
@@ -101,6 +102,7 @@ def entries(generation_of: Callable[[str], int]) -> Iterator[list[Command]]:
     yield from _level_two(generation_of("all"))
     yield from _level_three()
     yield from _level_four()
+    yield from _level_five()
     other = Append("second", [Write("s", ANY_VERSION, [event(1)])])
     yield [other, other, CreateStore(MAIN), DropStore("second")]
     yield [other, DropStore("never made")]
@@ -275,3 +277,11 @@ def _level_four() -> Iterator[list[Command]]:
     yield [CutSkippingRollUps(MAIN, name, 3, Removed()) for name in ("h", "h", "none")]
     removal = RemoveRollUps(MAIN, "h", 3, 0, [rows[0].key])
     yield [removal, removal]
+
+
+def _level_five() -> Iterator[list[Command]]:
+    options, wider = SubscriptionOptions(max_in_flight=5), b'["measured","calibrated"]'
+    yield [
+        ChangeSelector(MAIN, name, options, ["max_in_flight"], selector=wider)
+        for name in ("late", "late", "unknown")
+    ]

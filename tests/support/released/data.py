@@ -17,12 +17,14 @@ OFFERS = "offers.json"
 BOARD = "board"
 LOG = "log"
 BACKUP = "backup.xz"
+BACKUPS = "backups"
+TOKENS = "tokens"
 ARCHIVE = "archive"
 INPUT = "input"
 EXPORTS = "exports"
 SALVAGED = "salvaged"
 
-LEVELS = {"d7668b9": 1, "b6116b1": 2, "99698b2": 3, "0c4588e": 4}
+LEVELS = {"d7668b9": 1, "b6116b1": 2, "99698b2": 3, "0c4588e": 4, "58db03c": 5}
 """The highest feature level that each release supports."""
 
 TOO_NEW = re.compile(r"written by a later release|understands levels up to \d")
@@ -79,5 +81,14 @@ def _wanted(member: tarfile.TarInfo) -> tarfile.TarInfo | None:
 def unpack(commit: str, name: str, data_dir: Path) -> Path:
     """Extracts a recorded data directory of a release."""
     with tarfile.open(FOLDER / commit / f"{name}.tar.xz") as archive:
-        archive.extractall(data_dir, filter="data")
+        extract(archive, data_dir)
     return data_dir
+
+
+def extract(archive: tarfile.TarFile, folder: Path) -> None:
+    """Extracts one of the project's own archives.
+
+    Python 3.11.2 has no filters and ignores the attribute, while Python 3.12 warns if there is no filter.
+    """
+    archive.extraction_filter = getattr(tarfile, "data_filter", None)
+    archive.extractall(folder)  # noqa: S202 - it comes from this repository

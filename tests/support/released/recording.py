@@ -58,6 +58,7 @@ def keep(commit: str, release: Path | None) -> None:
     with TemporaryDirectory(prefix="shoal-released-") as folder:
         asyncio.run(_keep_node(commit, environ, Path(folder)))
         asyncio.run(_keep_input(commit, environ, Path(folder)))
+        asyncio.run(_keep_tokens(commit, environ, Path(folder)))
         asyncio.run(_keep_log(commit, environ, Path(folder)))
         _keep_salvaged(commit, environ, Path(folder))
 
@@ -70,26 +71,40 @@ def _printed(module: str, environ: Mapping[str, str], *arguments: str) -> Any:
     )
 
 
+def _shoal(environ: Mapping[str, str], *arguments: str) -> str:
+    """Runs a command of a release, and returns its output."""
+    command = [sys.executable, "-m", "shoal_host.cli", *arguments]
+    return subprocess.run(command, env=environ, check=True, stdout=subprocess.PIPE, text=True).stdout
+
+
 async def _keep_node(commit: str, environ: Mapping[str, str], folder: Path) -> None:
     archiving = {
         **environ,
         "SHOAL_ARCHIVES": f"{ARCHIVE_NAME}={await asyncio.to_thread(disk, folder / 'archive')}",
     }
+    (folder / "backups").mkdir()
     first = Shoald(folder / "board", environ=archiving)
     second = Shoald(folder / "board", environ={**archiving, "SHOAL_STORAGE_COMMIT_ROWS": COMMIT_ROWS})
     async with aiohttp.ClientSession() as session:
         try:
             await first.start()
             await write_first_run(Writer(session, first.url))
+            await asyncio.to_thread(_shoal, environ, "backup", f"{folder}/backups", "--url", first.url)
             assert await first.stop() == 0
             await second.start()
             await write_second_run(Writer(session, second.url))
+            for kind in ("step", "round"):  # The hard delete has emptied the journal, which causes the step.
+                await Writer(session, second.url).append(f"in-{kind}", readings(0, 2))
+                await asyncio.to_thread(_shoal, environ, "backup", f"{folder}/backups", "--url", second.url)
+            backed_up = await everything(session, second.url, DELETED)
             await _kill_under_load(second, session)
         finally:
             await first.close()
             await second.close()
     kept.pack(folder / "board", commit, kept.BOARD)
     kept.pack(folder / "archive", commit, kept.ARCHIVE)
+    kept.pack(folder / "backups", commit, kept.BACKUPS)
+    kept.write(commit, "backups.json", backed_up)
     kept.write(commit, "board.json", await _shown(commit, kept.BOARD, environ, folder / "board-again"))
 
 
@@ -134,6 +149,25 @@ async def _keep_input(commit: str, environ: Mapping[str, str], folder: Path) -> 
                 await node.close()
     kept.pack(folder / "input", commit, kept.INPUT)
     kept.write(commit, "input.json", definition)
+
+
+async def _keep_tokens(commit: str, environ: Mapping[str, str], folder: Path) -> None:
+    """Records a token that another has created, in a data directory of its own, which then requires tokens."""
+    node = Shoald(folder / "tokens", environ=environ)
+    try:
+        await node.start()
+        assert await node.stop() == 0
+        creation = ("tokens", "create", "--role", "admin", "--data-dir", f"{folder}/tokens", "--json")
+        first = json.loads(await asyncio.to_thread(_shoal, environ, *creation))["token"]
+        await node.start()
+        async with aiohttp.ClientSession(headers={"Authorization": f"Bearer {first}"}) as session:
+            second = await Writer(session, node.url).call("POST", "tokens", {"role": "admin"}, 201)
+            answers = await get_all(session, node.url, ["/v1/tokens"])
+        assert await node.stop() == 0
+    finally:
+        await node.close()
+    kept.pack(folder / "tokens", commit, kept.TOKENS)
+    kept.write(commit, "tokens.json", {"token": second["token"], "answers": answers})
 
 
 async def _keep_log(commit: str, environ: Mapping[str, str], folder: Path) -> None:
@@ -194,8 +228,7 @@ def _keep_exports(commit: str, environ: Mapping[str, str], url: str) -> None:
     """Exports the store `main` in each lossless format, with the release's own command."""
     with TemporaryDirectory(prefix="shoal-exports-") as folder:
         for suffix in SUFFIXES:
-            command = [sys.executable, "-m", "shoal_host.cli", "export", f"main{suffix}", "--url", url]
-            subprocess.run(command, cwd=folder, env=environ, check=True, stdout=subprocess.DEVNULL)
+            _shoal(environ, "export", f"{folder}/main{suffix}", "--url", url)
         kept.pack(Path(folder), commit, kept.EXPORTS)
 
 

@@ -23,6 +23,8 @@ SETTINGS_PATHS = (
     "/v1/correlations/job-2",
     *(f"/v1/overrides?stream=rolled-up-{run}" for run in (1, 2)),
     *(f"/v1/series?stream=rolled-up-{run}&field=celsius&every=1d" for run in (1, 2)),
+    *(f"/v1/overrides?stream=mended-{run}" for run in (1, 2)),
+    *(f"/v1/series?stream=mended-{run}&field=celsius&every=1d" for run in (1, 2)),
 )
 """The routes that return what the functions `_use_level_*` have set up."""
 
@@ -92,6 +94,7 @@ async def write_first_run(writer: Writer) -> None:
     await _use_level_two(writer, 1)
     await _use_level_three(writer, 1)
     await _use_level_four(writer, 1)
+    await _use_level_five(writer, 1)
 
 
 async def write_second_run(writer: Writer) -> None:
@@ -112,6 +115,7 @@ async def write_second_run(writer: Writer) -> None:
     await _use_level_two(writer, 2)
     await _use_level_three(writer, 2)
     await _use_level_four(writer, 2)
+    await _use_level_five(writer, 2)
 
 
 async def _use_level_two(writer: Writer, run: int) -> None:
@@ -173,6 +177,21 @@ async def _use_level_four(writer: Writer, run: int) -> None:
     await writer.call("POST", f"streams/{stream_id}/scavenge", removal)
     override = {"title": f"Cellar {run}", "group": "Below", "fields": {"celsius": {"label": "Air"}}}
     await writer.call("PATCH", f"overrides?stream={stream_id}", override)
+
+
+async def _use_level_five(writer: Writer, run: int) -> None:
+    """Uses mended series, problem alarms and changed selectors, which came with level 5."""
+    stream_id = f"mended-{run}"
+    dated = [
+        {"event_type": "measured", "data": {"celsius": celsius}, "occurred_at": f"2026-01-05T1{at}:00:00Z"}
+        for at, celsius in enumerate((19, 85, 20, 21))
+    ]
+    await writer.append(stream_id, dated)
+    field = {"valid": [-30, 60], "ignore": [["2026-01-05T11:30:00Z", "2026-01-05T12:30:00Z"]]}
+    override = {"continues": f"rolled-up-{run}", "fields": {"celsius": field}}
+    await writer.call("PATCH", f"overrides?stream={stream_id}", override)
+    await writer.call("PUT", f"alarms/trouble-{run}", {"condition": {"kind": "problem"}, "for_ms": 10**13})
+    await writer.call("PATCH", "subscriptions/pattern", {"selector": "measured"[: 4 + run] + "*"})
 
 
 async def _append_every_kind(writer: Writer) -> None:
