@@ -479,15 +479,13 @@ class RaftDriver:
         # heartbeats never reaches its deadline.
         self.core.set_preferred_timeout(self.response_time.election_timeout_ms)
         if self.core.deadline_ms() <= now_ms:
-            served = self.core.serves
+            served, stalled, stall_ms = self.core.serves, self.core.stalled(now_ms), self.core.stall_ms
             self.core.handle_deadline(now_ms)
             if served and not self.core.serves:
                 _log.warning(
                     "this node gives up the leadership, because %s for %d ms",
-                    "its disk has not finished a write"
-                    if self.core.stalled(now_ms)
-                    else "no quorum has responded",
-                    self.core.timeout_ms,
+                    "its disk has not finished a write" if stalled else "no quorum has responded",
+                    stall_ms if stalled else self.core.timeout_ms,
                 )
         self._process_ready()
 

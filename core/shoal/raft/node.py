@@ -39,6 +39,11 @@ from shoal.raft.state import NEVER_MS, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN, Own, Rand
 
 LONE_PAUSE_MS = 30_000
 """How long a leader without other members sleeps."""
+BUSY_DISK_MS = 4_000
+"""How long a leader waits for its disk at least. A healthy memory card can take three seconds for one sync.
+
+It is below a request's default timeout, so that a successor can still respond to the requests that wait.
+"""
 
 
 class RaftNode:
@@ -381,7 +386,7 @@ class RaftNode:
         # The disk stall timeout does not apply if this node is the only voter, or is transferring leadership.
         if self.is_alone or self._leading.target is not None:
             return self._leading.deadline_ms
-        return min(self._leading.deadline_ms, self._persisting_since_ms + state.timeout_ms)
+        return min(self._leading.deadline_ms, self._persisting_since_ms + self.stall_ms)
 
     def handle_deadline(self, now_ms: int) -> None:
         """Start an election, send heartbeats or check the quorum, whichever is due."""
@@ -430,9 +435,14 @@ class RaftNode:
         if self._leading is not None:
             self._leading.announce_commit()
 
+    @property
+    def stall_ms(self) -> int:
+        """How long a disk write may take. A leader gets longer, because its MQTT inputs stop with its term."""
+        return max(self._state.timeout_ms, 0 if self._leading is None else BUSY_DISK_MS)
+
     def stalled(self, now_ms: int) -> bool:
-        """Return whether the disk write in progress has already taken an election timeout or longer."""
-        return now_ms - self._persisting_since_ms >= self._state.timeout_ms
+        """Return whether the disk write in progress has taken so long that this node must not lead."""
+        return now_ms - self._persisting_since_ms >= self.stall_ms
 
     # -- output ----------------------------------------------------------------------------------
 

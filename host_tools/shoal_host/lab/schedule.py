@@ -161,5 +161,5 @@ def _fault(rng: random.Random, kind: Kind, target: int | None) -> Fault:
         details = {"amount_ms": rng.choice((20, 60, 200))}
     elif kind == "slow-disk":
         once = rng.random() < 0.4
-        details = {"once": once, "amount_ms": rng.choice((1_000, 3_000) if once else (30, 100, 300))}
+        details = {"once": once, "amount_ms": rng.choice((3_000, 5_000) if once else (30, 100, 300))}
     return Fault(kind, target, **details)

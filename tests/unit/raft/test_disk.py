@@ -133,14 +133,25 @@ def test_entries_lost_in_a_power_cut_are_sent_again() -> None:
     assert cluster.boards["B"].applied == index
 
 
+@pytest.mark.parametrize("busy", ["A", "ABC"])
+def test_a_leader_outlasts_syncs_of_three_seconds(busy: str) -> None:
+    cluster = led_by_a()
+    cluster.slow.update(busy)
+    for _ in range(3):
+        index = cluster.propose("A")
+        cluster.run(3_200)
+        for name in busy:
+            cluster.persist(name)
+        cluster.deliver()
+        assert (cluster["A"].serves, cluster["A"].term, cluster.boards["A"].applied) == (True, 2, index)
+
+
 def test_a_leader_whose_disk_hangs_transfers_leadership() -> None:
     """A leader with a hung disk still sends heartbeats, so no follower would start an election by itself."""
     cluster = led_by_a()
     cluster.slow.add("A")
     index = cluster.propose("A")
-    cluster.run(cluster["A"].timeout_ms // 2)
-    assert cluster["A"].role == "leader"
-    cluster.run(cluster["A"].timeout_ms)
+    cluster.run(4_500)
     successor = cluster["B"].leader
     assert successor in ("B", "C")
     assert cluster[successor].term == 3
@@ -154,6 +165,7 @@ def test_a_leader_whose_disk_hangs_and_who_has_no_successor_steps_down() -> None
     cluster.run(900)
     cluster.slow.add("A")
     cluster.propose("A")
+    cluster.run(3_500)
     calls = 0
     while cluster["A"].role == "leader":
         calls += 1
@@ -169,6 +181,7 @@ def test_a_leader_whose_disk_hangs_and_whose_successor_does_not_take_over_steps_
     cluster = led_by_a()
     cluster.slow.add("A")
     cluster.propose("A")
+    cluster.run(3_500)
     calls = 0
     while cluster["A"].role == "leader":
         calls += 1
