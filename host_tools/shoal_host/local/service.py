@@ -39,6 +39,7 @@ from shoal_host.local.writable_directories import (
     directories_of,
     is_unused,
     obstacles,
+    quoted,
     with_access,
 )
 from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, USAGE, Failure
@@ -291,7 +292,7 @@ def _plan_tokens(system: System, data_dir: Path) -> Plan:
     if any(token.role == "admin" and not token.streams for token in of_users):
         plan.summary.append(
             "An admin token exists already. If you have lost it, create another: "
-            f"sudo shoal tokens create --role admin --data-dir {data_dir}"
+            f"sudo shoal tokens create --role admin --data-dir {shlex.quote(str(data_dir))}"
         )
     elif not (data_dir / MEMBER_DIR).exists():  # An invited node receives the tokens of its cluster.
         description = "create an admin token; from then on, requests without a token are refused"
@@ -332,8 +333,8 @@ def _unit(name: str, installation: Installation, config: Config) -> str:
         client.append(f"SHOAL_CA_FILE={DATA_DIR / keys / 'ca.pem'}")
     return _HEADER + (
         _read(_SHIPPED_UNITS / name)
-        .replace("=/opt/shoal/bin/shoald", f"={installation.shoald}")
-        .replace("=/opt/shoal/bin/python", f"={installation.python}")
+        .replace("=/opt/shoal/bin/shoald", f"={quoted(str(installation.shoald))}")
+        .replace("=/opt/shoal/bin/python", f"={quoted(str(installation.python))}")
         .replace("SHOAL_URL=http://127.0.0.1:4589", shlex.join(client).replace("%", "%%"))
     )
 

@@ -61,8 +61,9 @@ def require_usable(installation: Installation) -> None:
 
 def _problems(installation: Installation) -> Iterator[str]:
     for program in (installation.python, installation.shoald):
-        if not re.fullmatch(r"[\w/.+@-]+", str(program)):
-            yield f"the path {program} has a space or another special character"
+        # Even in quotes, systemd refuses these characters in a program's path, or takes them for a variable.
+        if re.search(r"""["'\\$*?\[]""", str(program)) or not str(program).isprintable():
+            yield f"the path {str(program)!r} has a special character that systemd does not accept"
     for file in (installation.python, installation.shoald, *installation.libraries):
         if not file.exists():
             yield f"{file} is missing"

@@ -73,12 +73,12 @@ def with_access(unit: str, directories: list[Directory]) -> str:
     # With the "-", the node starts although a directory is missing. A disk that is mounted later is writable anyway,
     # because ProtectSystem= covers only the mounts that exist at the start.
     paths = sorted({path for each in directories for path in (each.path, each.real)})
-    granted = [f"ReadWritePaths={_quoted(f'-{path}')}\n" for path in paths]
-    granted += [f"BindPaths={_quoted(f'-{path}')}\n" for path in paths if _is_below(path, HOMES + TEMPORARY)]
+    granted = [f"ReadWritePaths={quoted(f'-{path}')}\n" for path in paths]
+    granted += [f"BindPaths={quoted(f'-{path}')}\n" for path in paths if _is_below(path, HOMES + TEMPORARY)]
     # Nothing can be mounted below ProtectHome=yes. An empty tmpfs hides the rest of the homes just as well.
     protection = "tmpfs" if any(_is_below(path, HOMES) for path in paths) else "yes"
     # A store must not start empty on the bare mount point. An archive has its marker against that, and may be absent.
-    mounts = [f"RequiresMountsFor={_quoted(str(each.real))}\n" for each in directories if not each.is_archive]
+    mounts = [f"RequiresMountsFor={quoted(str(each.real))}\n" for each in directories if not each.is_archive]
     return unit.replace("\nProtectHome=yes\n", f"\nProtectHome={protection}\n{''.join(granted)}").replace(
         "\n[Unit]\n", f"\n[Unit]\n{''.join(mounts)}"
     )
@@ -126,5 +126,6 @@ def _is_below(path: Path, parents: tuple[str, ...]) -> bool:
     return any(map(path.is_relative_to, parents))
 
 
-def _quoted(word: str) -> str:
+def quoted(word: str) -> str:
+    """Return `word` as one word of a directive in a systemd unit."""
     return '"' + re.sub(r'(["\\])', r"\\\1", word).replace("%", "%%") + '"'

@@ -102,9 +102,15 @@ def test_an_installation_has_a_user_tokens_and_enabled_units_whatever_the_umask(
 
 
 @needs_systemd
-def test_systemd_understands_the_units_and_finds_the_agent_confined(root: Path) -> None:
+def test_systemd_understands_the_units_and_finds_the_agent_confined(root, tmp_path, monkeypatch) -> None:
+    programs = tmp_path / "my programs (100%)"
+    programs.symlink_to(Path(sys.executable).parent)
+    installation = service_python.Installation(programs / "python", programs / "shoald")
+    monkeypatch.setattr(command, "this_installation", lambda: installation)
     succeed(root, "install")
-    example = (EXAMPLE / "ds18b20.service").read_text().replace("/opt/shoal/bin/python", sys.executable)
+    example = (
+        (EXAMPLE / "ds18b20.service").read_text().replace("/opt/shoal/bin/python", f'"{sys.executable}"')
+    )
     put(root / UNITS / "ds18b20.service", example)
     for arguments in (
         ("verify", "--man=no", *(root / UNITS).glob("*.service")),
@@ -308,7 +314,9 @@ def test_the_commands_of_the_units_record_the_board_and_a_sensor(root: Path) -> 
         root / "w1/28-0b/w1_slave",
         "58 01 4b 46 7f ff 08 10 aa : crc=aa YES\n58 01 4b 46 7f ff 08 10 aa t=21500\n",
     )
-    example = (EXAMPLE / "ds18b20.service").read_text().replace("/opt/shoal/bin/python", sys.executable)
+    example = (
+        (EXAMPLE / "ds18b20.service").read_text().replace("/opt/shoal/bin/python", f'"{sys.executable}"')
+    )
     with ExitStack() as stack:
         node = stack.enter_context(started(root, (root / UNITS / NODE).read_text()))
         assert "shoald ready" in node.stdout.readline()

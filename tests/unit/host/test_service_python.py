@@ -72,8 +72,10 @@ def test_files_that_other_users_may_not_read_are_refused(top: Path, closed: str)
     assert f"may not read {top / closed}." in refusal(installation)
 
 
-def test_a_missing_program_and_a_path_that_systemd_would_split_are_refused(top: Path) -> None:
-    assert "has a space" in refusal(environment(top, "my env"))
+def test_a_missing_program_and_a_path_that_systemd_cannot_run_are_refused(top: Path) -> None:
+    require_usable(environment(top, "my env (100%)"))
+    for name in ("ada's env", "$env", "two\nlines"):
+        assert "has a special character" in refusal(environment(top, name))
     installation = environment(top, "opt")
     installation.shoald.unlink()
     assert "shoald is missing" in refusal(installation)
