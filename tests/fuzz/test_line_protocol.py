@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import tracemalloc
 from random import Random
 from typing import Any
 
@@ -10,6 +11,7 @@ import pytest
 
 from shoal.base.ids import EventIds, unpack
 from shoal.features.connectors.influx import line_protocol
+from shoal.features.connectors.influx.line_protocol import parse
 from shoal.features.connectors.influx.points import Points, point_id
 from shoal.http.protocol.auth import EVERYTHING
 from shoal.types import Limits
@@ -139,3 +141,16 @@ def test_the_id_of_a_point_is_the_same_in_every_release() -> None:
         unpack(point_id(b"m,a=1", 1_700_000_000 * 10**9, b'{"f":1.0}'))
         == "018bcfe5-6800-8908-a9e1-b5f0e02b7d49"
     )
+
+
+@pytest.mark.parametrize(
+    ("start", "piece"), [("", "\\ "), ("", "#\n"), ("m ", "\\,"), ("m ", "="), ('m f="', '\\"')]
+)
+def test_long_repetitions_take_little_memory(start: str, piece: str) -> None:
+    text = start + piece * 200_000
+    tracemalloc.start()
+    try:
+        list(parse(text, 1))
+        assert tracemalloc.get_traced_memory()[1] < 5 * len(text)
+    finally:
+        tracemalloc.stop()

@@ -111,6 +111,23 @@ def test_errors_are_set_on_futures_only_through_the_shared_helper() -> None:
     assert found == own
 
 
+def test_no_regular_expression_has_a_possessive_group() -> None:
+    """They match wrongly on Debian 12, but not on an updated system. Use `shoal.base.patterns.repeated`.
+
+    A placeholder in an f-string may stand for a group too.
+    """
+    possessive = re.compile(r"(?<!\\)[)}](?:[*+?]|\{+[\d,]+\}+)\+")
+    assert [place for place in lines_matching(possessive) if ".py:" in place] == []
+
+
+def test_connections_are_aborted_only_through_the_shared_helper() -> None:
+    """On Debian 12, the method raises an error if a TLS connection is closed. A tunnel is shoal's own transport."""
+    direct = re.compile(r"(?<!tunnel)\.abort(?!\(error\))\b")
+    found = {where(path) for path in python_files(SOURCES) if direct.search(path.read_text("utf-8"))}
+    # A microcontroller cannot import the helper. Its client never closes a connection in another way.
+    assert found == {"core/shoal/base/transports.py", "device/shoal_mp/transport.py"}
+
+
 def test_structs_that_can_reach_an_error_are_tracked_by_the_garbage_collector() -> None:
     """An error refers to the frames that it passed. A cycle through a struct with `gc=False` is never freed."""
     assert not [

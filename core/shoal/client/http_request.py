@@ -19,6 +19,7 @@ from weakref import WeakSet
 from shoal.base.futures import cancel_and_wait, run_detached
 from shoal.base.portable.machine import IS_POSIX
 from shoal.base.processes import Home, own
+from shoal.base.transports import abort
 from shoal.client.http_messages import HISTORY, HttpRequest, Response
 from shoal.client.problems import error_of
 from shoal.errors import ConfigError, Outcome, ShoalError, ShuttingDown, Timeout, Unavailable, Unreachable
@@ -247,8 +248,8 @@ class HttpExchange:
             session.detach()
             for response in responses:
                 # `close` alone would first flush the send buffer, which never ends if the node hangs.
-                if response.connection is not None and response.connection.transport is not None:
-                    response.connection.transport.abort()
+                if response.connection is not None:
+                    abort(response.connection.transport)
                 response.close()
 
     def _make_socket(self, address: AddrInfoType) -> socket.socket:

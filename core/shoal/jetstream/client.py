@@ -16,6 +16,7 @@ from nats.aio.msg import Msg
 from nats.aio.transport import TcpTransport, Transport
 
 from shoal.base.address import join_address
+from shoal.base.transports import abort
 from shoal.config import NatsConfig
 from shoal.errors import ConfigError
 from shoal.jetstream.credentials import UserKey, tls_context
@@ -62,7 +63,7 @@ class _Socket(TcpTransport):
 
     def close(self) -> None:
         if self._bare_io_writer is not None:
-            self._bare_io_writer.transport.abort()
+            abort(self._bare_io_writer.transport)
 
     async def wait_closed(self) -> None:
         await asyncio.sleep(0)

@@ -12,6 +12,7 @@ from typing import Any, Final
 import msgspec
 
 from shoal.base.findings import Finding, Level
+from shoal.base.patterns import repeated
 from shoal.observe.board_findings import of_board
 
 IN_PROBLEMS: Final = (
@@ -21,8 +22,9 @@ IN_PROBLEMS: Final = (
 )
 """The kinds in the health's `problems`, in order. Released commands find the others by themselves."""
 
-_FIRST_SENTENCE: Final = re.compile(r"""((?:(?<!\w)'[^']*'|"[^"]*"|(?!\. ).)*+)\. (.*)""", re.DOTALL)
+_SENTENCE: Final = repeated(r"""(?<!\w)'[^']*'|"[^"]*"|(?!\. ).""")
 """A full stop within a quoted name ends no sentence."""
+_FIRST_SENTENCE: Final = re.compile(rf"({_SENTENCE})\. (.*)", re.DOTALL)
 _FAILING: Final = re.compile(r"((?:in|out)put) (\S+)(?: of store (\S+))? is failing: ")
 _NOTES: Final[dict[str, tuple[str, Level]]] = {
     "removal by age begins in": ("retention-clock", "info"),

@@ -13,6 +13,7 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
 
+from shoal.base.transports import abort
 from shoal.model.time.shared_time import TimeMessage
 from shoal.peers.frames import FRAME_BYTES_MAX, ControlMessage, Decoder, FrameError, encode, pack, unpack
 from shoal.peers.hello import AnyControlMessage, Hello, PeerSeen, Ping, Pong, Refusal, Welcome, objection_to
@@ -189,7 +190,7 @@ class Link(asyncio.Protocol):
         if self._transport is None:
             return
         if self._transport.is_closing():
-            self._transport.abort()  # the graceful close has not finished by this tick, so force it
+            abort(self._transport)  # the graceful close has not finished by this tick, so force it
             if self.switched_protocol:
                 # The connection was handed to another asyncio protocol, so asyncio no longer calls this link's
                 # `connection_lost`.
@@ -198,7 +199,7 @@ class Link(asyncio.Protocol):
             pass  # the HTTP server enforces its own timeouts on this connection
         elif self._protocol == ENROLMENT:
             if self.age_ticks > ENROLMENT_TICKS:
-                self._transport.abort()
+                abort(self._transport)
         elif not self.ready:
             if self.age_ticks > HELLO_TICKS:
                 self.end("the peer has not sent a hello message")
@@ -222,8 +223,8 @@ class Link(asyncio.Protocol):
         self._ending, self.ready = True, False
         if self._transport is not None and self._protocol == PEERS:
             self._transport.close()
-        elif self._transport is not None:
-            self._transport.abort()
+        else:
+            abort(self._transport)
 
     def end(self, why: str = "") -> None:
         """Close the connection immediately. `why`, if given, is reported to the local operator."""
@@ -231,7 +232,7 @@ class Link(asyncio.Protocol):
             self._owner.link_problem(self, f"connection closed: {why}")
         self._ending, self.ready = True, False
         if self._transport is not None:
-            self._transport.abort()
+            abort(self._transport)
             # uvloop may never report the end of a connection whose attempt was cancelled as its handshake completed.
             self._loop.call_soon(self.connection_lost, None)
 

@@ -9,6 +9,7 @@ from typing import Final
 import msgspec
 
 from shoal.base.address import join_address, split_address
+from shoal.base.transports import abort
 
 DEFAULT_PEER_PORT: Final = 4590
 _TIMEOUT_S: Final = 3.0
@@ -59,7 +60,7 @@ async def _get_livez(host: str, port: int, tls: ssl.SSLContext | None) -> bytes:
             response += more
         return response
     finally:
-        writer.transport.abort()
+        abort(writer.transport)
 
 
 def _any_certificate() -> ssl.SSLContext:

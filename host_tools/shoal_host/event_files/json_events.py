@@ -10,6 +10,7 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base.patterns import STRING_CONTENT
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.cbor import decode_cbor
 from shoal.types import BINARY, JSON, Limits, NewEvent
@@ -22,16 +23,17 @@ MakeEvent = Callable[[bytes, str], NewEvent]
 """Creates an event from JSON text and the text's location in the file, which is used in error messages."""
 
 _MARK: Final = re.compile(rb'["\[\]{},]')
-_REST_OF_TEXT: Final = re.compile(rb'[^"\\]*+(?:\\.[^"\\]*+)*+', re.DOTALL)
+_REST_OF_TEXT: Final = re.compile(STRING_CONTENT.encode())
 _BLANK: Final = re.compile(rb"\s*")
 _TABLE: Final = re.compile(rb"[^\[{]*[,;\t][^\[{]*")
 """Matches a line that looks like a CSV or TSV header rather than a JSON object or array."""
 _ONE_ARRAY: Final = "--format jsonl reads each line as one value, even if the line is an array"
-_PRINTED_PAGE: Final = re.compile(rb'\s*\{(?:[^{\["]|"(?:[^"\\]|\\.)*+")*?"events"\s*:\s*\[')
+_PRINTED_PAGE: Final = re.compile(rf'\s*\{{(?:[^{{\["]|"{STRING_CONTENT}")*?"events"\s*:\s*\['.encode())
 """Matches the beginning of what `shoal read --json` and `shoal query --json` print, up to the first event."""
 _NOT_FINITE: Final = re.compile(rb"(?i)nan|inf")
 _TEXT_OR_NOT_FINITE: Final = re.compile(
-    rb'(?P<text>"(?:[^"\\]|\\.)*+"?)(?P<colon>\s*:)?|(?<![\w.+-])[-+]?(?:nan|inf|infinity)\b', re.IGNORECASE
+    rf'(?P<text>"{STRING_CONTENT}"?)(?P<colon>\s*:)?|(?<![\w.+-])[-+]?(?:nan|inf|infinity)\b'.encode(),
+    re.IGNORECASE,
 )
 _NAMES_COUNTED: Final = 20
 

@@ -12,6 +12,7 @@ import time
 from contextlib import suppress
 from typing import Final
 
+from shoal.base.transports import abort
 from shoal.system.listening import close_listeners
 
 _CHUNK: Final = 64 * 1024
@@ -86,7 +87,7 @@ class Proxy:
                 await self._connect(reader, writer)
         finally:
             self._tasks.discard(task)
-            writer.transport.abort()
+            abort(writer.transport)
 
     async def _connect(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         await self._out.wait_until_open()  # simulate the SYN
@@ -107,7 +108,7 @@ class Proxy:
         except* OSError:
             pass  # one side has disconnected
         finally:
-            far_writer.transport.abort()
+            abort(far_writer.transport)
 
 
 async def _read(direction: Direction, reader: asyncio.StreamReader, chunks: _Chunks) -> None:

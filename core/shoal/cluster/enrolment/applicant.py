@@ -19,6 +19,7 @@ from pathlib import Path
 from typing import Final, NamedTuple
 
 from shoal.base.address import split_address
+from shoal.base.transports import abort
 from shoal.cluster.enrolment.join_tokens import TEXT_CHARS_MAX, TokenText, read_token
 from shoal.cluster.enrolment.messages import (
     ENROLMENT_VERSION,
@@ -262,7 +263,7 @@ async def _ask(address: str, text: TokenText, request: _Request, https_key: byte
         )
         response = await receive(reader, Enrolled | Denied)
     finally:
-        writer.transport.abort()
+        abort(writer.transport)
     if isinstance(response, Denied):
         raise EnrolmentRefused(_printable(response.detail), reason=_printable(response.reason))
     for_https = https_roots(response.https_ca_pem) if response.https_ca_pem else ()

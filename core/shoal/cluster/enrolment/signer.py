@@ -16,6 +16,7 @@ import msgspec
 
 from shoal.base.clock import Clock
 from shoal.base.futures import cancel_and_wait
+from shoal.base.transports import abort
 from shoal.cluster.enrolment.join_tokens import JoinToken, JoinTokens
 from shoal.cluster.enrolment.messages import (
     ENROLMENT_VERSION,
@@ -126,7 +127,7 @@ class Enroller:
     async def _serve(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         host = str((writer.get_extra_info("peername") or ("",))[0])
         if not self._admits(host):
-            writer.transport.abort()
+            abort(writer.transport)
             return
         self._in_flight[host] += 1
         self._failed[host] += 1  # count the attempt as a failure until it succeeds

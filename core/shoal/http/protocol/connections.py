@@ -22,6 +22,7 @@ from typing import Any, Final, cast
 from aiohttp import StreamReader, web
 
 from shoal import errors
+from shoal.base.transports import abort
 from shoal.http.protocol import problems
 from shoal.system.aiohttp_private import Handler, RawRequestMessage, RequestLoop
 
@@ -408,7 +409,7 @@ class Connection(RequestLoop):
     def _check_stall(self, before: int) -> None:
         transport, unsent = self._plain or self.transport, self._unsent()
         if transport is not None and unsent >= before:
-            transport.abort()
+            abort(transport)
         else:
             self._stall_timer = self.loop.call_later(self._server.stall_s, self._check_stall, unsent)
 

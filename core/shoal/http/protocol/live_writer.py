@@ -14,6 +14,7 @@ from typing import Final, cast
 
 from aiohttp import web
 
+from shoal.base.transports import abort
 from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import LARGE_BYTES
@@ -80,8 +81,7 @@ class LiveWriter:
         Aborting makes the client discard the incomplete event.
         """
         if self._offset:
-            if self._request.transport is not None:
-                self._request.transport.abort()
+            abort(self._request.transport)
             raise ConnectionResetError("an event was sent only in part")
 
     async def _becomes_writable(self) -> bool:

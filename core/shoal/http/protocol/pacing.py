@@ -10,6 +10,7 @@ from typing import Final
 
 from aiohttp import web
 
+from shoal.base.transports import abort
 from shoal.http.protocol.budget import NoMemory, Share
 from shoal.http.protocol.connections import limit_unsent
 from shoal.types import Limits
@@ -127,5 +128,4 @@ def disconnect(request: web.BaseRequest) -> None:
         "disconnected %s, which does not read its response fast enough while other requests need the memory",
         request.remote,
     )
-    if request.transport is not None:
-        request.transport.abort()
+    abort(request.transport)

@@ -14,6 +14,7 @@ import click
 import msgspec
 
 from shoal.base.findings import Finding
+from shoal.base.transports import abort
 from shoal.errors import ConfigError, NotFound, ShoalError
 from shoal.observe import cluster_findings
 from shoal.observe.released_texts import IN_PROBLEMS, in_health, of_text
@@ -358,7 +359,7 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Check:
             host, port = split_address(address)
             _, writer = await asyncio.open_connection(host, port, ssl=identity.dial, server_hostname="")
         shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
-        writer.transport.abort()
+        abort(writer.transport)
         subject = subject_of(shown)
     except ssl.SSLError as error:
         remedy = (

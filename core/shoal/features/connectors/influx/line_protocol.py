@@ -12,6 +12,7 @@ from collections.abc import Iterator
 from math import isinf
 from typing import Any, Final
 
+from shoal.base.patterns import STRING_CONTENT, repeated
 from shoal.errors import InvalidRequest
 
 PRECISIONS: Final = {
@@ -33,20 +34,30 @@ _INT64: Final = 1 << 63
 _NOT_UTF_8: Final = r"\udc80-\udcff"
 _UNPRINTABLE: Final = rf"\x00-\x1f\x7f{_NOT_UTF_8}"
 _ESCAPED: Final = rf"\\++[^{_UNPRINTABLE}]"
-_KEY: Final = rf"(?:[^{_UNPRINTABLE} ,=\\]++|{_ESCAPED})++"
-_STRING: Final = r'[^"\\]*+(?:\\[\s\S][^"\\]*+)*+'
+
+
+def _name(ends: str) -> str:
+    """Return the pattern of a name, which is not empty, and has the characters `ends` only after a backslash."""
+    plain = rf"[^{_UNPRINTABLE}{ends}\\]++"
+    part = f"{plain}|{_ESCAPED}"
+    return rf"(?>{plain}(?!\\)|(?:{part}){repeated(part)})"  # The first branch only saves time.
+
+
+_KEY: Final = _name(" ,=")
 _VALUE: Final = (
     r"(?:(-?(?:[0-9]++(?:\.[0-9]*+)?|\.[0-9]++)(?:[eE][+-]?[0-9]++)?)|(-?[0-9]{1,99}i|[0-9]{1,99}u)"
-    rf'|"({_STRING})"|(t|T|true|True|TRUE)|f|F|false|False|FALSE)'
+    rf'|"({STRING_CONTENT})"|(t|T|true|True|TRUE)|f|F|false|False|FALSE)'
 )
 _VALUE_END: Final = r"(?=[, \r\n]|\Z)"
+_BETWEEN_POINTS: Final = r"[ \r\n]*+" + repeated(r"#[^\n]*+[ \r\n]*+")
+_SERIES: Final = r"[^ \n]*+" + repeated(r"(?<=\\) [^ \n]*+")
 
-_start: Final = re.compile(r"(?:[ \r\n]++|#[^\n]*+)*+((?:[^ \n]++|(?<=\\) )*+) *+").match
+_start: Final = re.compile(rf"{_BETWEEN_POINTS}({_SERIES}) *+").match
 _field: Final = re.compile(rf"({_KEY})={_VALUE}(?:(,)|(?: ++(-?[0-9]{{1,99}}))? *+\r?(?:\n|\Z))").match
-_rest: Final = re.compile(rf'(?:[^\n=]++|="{_STRING}"{_VALUE_END}|=)*+').match
+_rest: Final = re.compile(repeated(rf'[^\n=]++|="{STRING_CONTENT}"{_VALUE_END}|=')).match
 _field_key: Final = re.compile(rf"({_KEY})=").match
 _field_value: Final = re.compile(_VALUE + _VALUE_END).match
-_measurement: Final = re.compile(rf"(?:[^{_UNPRINTABLE} ,\\]++|{_ESCAPED})++").fullmatch
+_measurement: Final = re.compile(_name(" ,")).fullmatch
 _tag: Final = re.compile(rf"({_KEY})=({_KEY})").fullmatch
 _split_at_commas: Final = re.compile(r"(?<!\\),").split
 _not_utf_8: Final = re.compile(f"[{_NOT_UTF_8}]").search

@@ -11,12 +11,15 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base.patterns import STRING_CONTENT
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.strict_json import check_json
 from shoal.model.time.timestamps import parse_timestamp, read_time_text
 from shoal.types import BINARY, Limits
 
-_STRING_OR_NAN: Final = re.compile(rb'("(?:[^"\\]|\\.)*+"?)|[-+]?\b(?:nan|inf|infinity)\b', re.IGNORECASE)
+_STRING_OR_NAN: Final = re.compile(
+    rf'("{STRING_CONTENT}"?)|[-+]?\b(?:nan|inf|infinity)\b'.encode(), re.IGNORECASE
+)
 _CONTROL: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 _INVALID_BYTE: Final = re.compile(r"[\udc80-\udcff]")
 _SAMPLE_BYTES: Final = 1_024

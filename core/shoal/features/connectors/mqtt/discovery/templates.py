@@ -5,6 +5,7 @@ from __future__ import annotations
 import re
 from typing import Final, NamedTuple
 
+from shoal.base.patterns import repeated
 from shoal.model.series.series import field_name, is_index
 
 _CHARACTERS: Final = 1_000
@@ -13,14 +14,14 @@ _LITERAL: Final = rf"(?:{_QUOTED}|-?[\d.]++|[Tt]rue|[Ff]alse|[Nn]one)"
 _STEP: Final = re.compile(
     rf"\.get\( ?({_QUOTED}) ?(?:, ?(?:{_LITERAL}|\{{\}}) ?)?\)|\.(\w++)(?!\()|\[ ?({_QUOTED}|\d++) ?\]"
 )
-_REFERENCE: Final = re.compile(rf"(?<![\w.'\"])value(?:_json((?:{_STEP.pattern})*+))?(?!\w)")
-_ARGUMENTS: Final = rf"(?:\((?:(?:\w+=)?{_LITERAL},?)*+\))?"
+_REFERENCE: Final = re.compile(rf"(?<![\w.'\"])value(?:_json({repeated(_STEP.pattern)}))?(?!\w)")
+_ARGUMENTS: Final = r"(?:\(" + repeated(rf"(?:\w+=)?{_LITERAL},?") + r"\))?"
 # In these patterns, @ stands for the field, and there are no spaces. The second argument of `int` is a base.
 _FILTER: Final = (
     rf"\|(?:(?:float|round|is_defined|default|d|string|trim|truncate|lower|upper){_ARGUMENTS}"
     rf"|int(?:\((?:(?:default=)?{_LITERAL})?\))?)"
 )
-_PLAIN: Final = re.compile(rf"(?:(?:float|int)?\()*+@(?:{_FILTER}|(?:,{_LITERAL})?\))*+")
+_PLAIN: Final = re.compile(repeated(r"(?:float|int)?\(") + "@" + repeated(rf"{_FILTER}|(?:,{_LITERAL})?\)"))
 _OUTPUT: Final = re.compile(r"\{\{-?(.*?)-?\}\}")
 _CONDITION: Final = re.compile(r"\{%-? ?(?:if|elif|else|endif)\b.*?%\}")
 
