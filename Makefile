@@ -90,12 +90,16 @@ bench: $(BENCH) native  ## Measure, and compare with fdatasync, raw SQLite and o
 ##@ Check
 
 .PHONY: test
-test: $(TEST) native  ## Every test but those of `make slow-test` and `make soak`. ARGS goes to pytest.
-	$(BIN)/pytest $(PARALLEL) -m 'not soak and not slow' $(ARGS)
+test: $(TEST) native  ## The quick tests, with a case of every kind of fault. ARGS goes to pytest.
+	$(BIN)/pytest $(PARALLEL) -m 'not soak and not slow' --durations=10 $(ARGS)
 
 .PHONY: slow-test
-slow-test: $(SLOW) native  ## The tests that mostly wait for processes and timers, or need large packages.
+slow-test: $(SLOW) native  ## The tests that take longer, or need large packages.
 	$(BIN)/pytest $(PARALLEL) -m 'slow and not soak' $(ARGS)
+
+.PHONY: root-test
+root-test: $(SLOW) native  ## The tests that need root, or check more with it.
+	$(BIN)/pytest $(PARALLEL) -m 'root and not soak' $$(grep -rlF --include='test_*.py' mark.root tests) $(ARGS)
 
 .PHONY: page-test
 page-test: $(PAGE)  ## Lint the web page and test it in Chromium; needs chromium and npm. Screenshots go to build/screenshots.
@@ -109,6 +113,10 @@ bench-test: $(TEST) $(BENCH) native  ## Run every scenario of the benchmark once
 .PHONY: firmware-test
 firmware-test: $(SLOW)  ## Build real images and test them in an emulator. .ci/packages lists what that needs.
 	$(BIN)/pytest tests/firmware -m 'not soak' --timeout=900 $(ARGS)
+
+.PHONY: quick-firmware-test
+quick-firmware-test: $(SLOW)  ## The same, but it boots only the dead card and an update that falls back.
+	$(BIN)/pytest tests/firmware -m 'not soak and not boots' --timeout=900 $(ARGS)
 
 .PHONY: service-test
 service-test: $(TEST) build/service/debian  ## Follow the manual on Debian under systemd-nspawn; needs root, mmdebstrap, systemd-container and iproute2.

@@ -8,7 +8,7 @@ import shutil
 import signal
 import socket
 from asyncio.selector_events import BaseSelectorEventLoop
-from collections.abc import Iterator
+from collections.abc import Generator, Iterator
 from functools import wraps
 from pathlib import Path
 
@@ -57,6 +57,17 @@ def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     Use no workers when output goes to the terminal (`-s`), because a worker has no terminal.
     """
     return 0 if config.getoption("capture") == "no" else (len(os.sched_getaffinity(0)) * 3 + 1) // 2
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_pycollect_makeitem() -> Generator[None, object, object]:
+    """Mark all cases of a `sampled` test as slow, except the last one that is not slow already."""
+    cases = yield
+    if isinstance(cases, list) and cases and cases[0].get_closest_marker("sampled"):
+        quick = [case for case in cases if not {"slow", "soak"} & {mark.name for mark in case.iter_markers()}]
+        for case in quick[:-1]:
+            case.add_marker(pytest.mark.slow)
+    return cases
 
 
 def pytest_collection_finish() -> None:

@@ -104,7 +104,13 @@ def jetstream(shoald: Shoald, name: str) -> Store:
     return http(shoald, name)
 
 
-FACTORIES = (embedded, memory, http, small_pages, pytest.param(jetstream, marks=pytest.mark.soak))
+FACTORIES = (
+    embedded,
+    memory,
+    http,
+    pytest.param(small_pages, marks=pytest.mark.slow),
+    pytest.param(jetstream, marks=pytest.mark.soak),
+)
 _SERVERS = {small_pages: "small_page_shoald", jetstream: "jetstream_follower"}
 
 

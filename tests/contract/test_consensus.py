@@ -217,6 +217,7 @@ async def group(request, tmp_path):
         made.check()
 
 
+@pytest.mark.slow
 async def test_every_replica_receives_the_same_entries_and_configurations_even_if_it_starts_late(group):
     leader, follower = await group.leader()
     assert (leader.consensus.role, follower.consensus.role) == ("leader", "follower")
@@ -267,6 +268,7 @@ async def test_entries_wait_while_the_disk_is_full(group):
     await group.delivered(written.index)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("planned", [True, False], ids=["handover", "crash"])
 async def test_the_next_leader_has_a_later_term_and_all_committed_entries(group, planned):
     await group.start("c")
@@ -289,6 +291,7 @@ async def test_the_next_leader_has_a_later_term_and_all_committed_entries(group,
         assert (follower.payloads, follower.announced) == ([b"before", b"after"], (name, False))
 
 
+@pytest.mark.slow
 async def test_a_replica_whose_next_entry_is_gone_asks_for_a_copy(group):
     leader, _ = await group.leader()
     for _ in range(12):  # write more data than Raft's in-memory log holds

@@ -98,6 +98,7 @@ def test_a_refused_request_leaves_the_node_running(
     assert not paths.salvage_order.exists()
 
 
+@pytest.mark.slow
 def test_a_repeated_request_starts_nothing_and_the_damaged_directory_stays_until_it_is_deleted(
     board: SupervisedBoard,
 ) -> None:
@@ -170,6 +171,7 @@ def test_a_job_that_keeps_crashing_gives_the_board_its_node_back(board: Supervis
     assert contents(board.paths.store) == before
 
 
+@pytest.mark.slow
 def test_a_card_that_fills_up_gets_its_space_and_its_node_back(board: SupervisedBoard) -> None:
     def full(step: str, *_: int) -> None:
         if step.startswith("verifying"):
@@ -182,6 +184,7 @@ def test_a_card_that_fills_up_gets_its_space_and_its_node_back(board: Supervised
     assert contents(board.paths.store) == before
 
 
+@pytest.mark.slow
 def test_only_the_requests_token_survives_if_the_tokens_are_dropped(
     board: SupervisedBoard, monkeypatch: pytest.MonkeyPatch
 ) -> None:

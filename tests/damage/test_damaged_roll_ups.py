@@ -60,6 +60,7 @@ def make_stale(connection: apsw.Connection) -> None:
     connection.execute(f"DELETE FROM roll_up {THIRD}; INSERT INTO roll_up VALUES (?,?,?,?,?,?,?,?)", row)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("harm", "problem"),
     [
@@ -116,6 +117,7 @@ def test_rows_that_change_during_a_verification_are_no_damage(data_dir: Path) ->
     assert found.problems == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "page",
     [

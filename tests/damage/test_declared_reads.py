@@ -228,6 +228,7 @@ async def test_an_unreadable_page_hides_no_other_sensor(data, version, values):
         assert await latest(node) == [(values, "damaged"), ([5], None)]
 
 
+@pytest.mark.slow
 async def test_the_api_names_the_damaged_sensor_and_serves_the_others(data):
     change(data, FLIP.format("9234.5"))
     async with running_node(data) as node:

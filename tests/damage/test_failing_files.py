@@ -69,6 +69,7 @@ def killed(tmp_path):
     return run(live())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("name", "number"), [("killed", 0), ("killed", 19), ("stopped", 25), ("stopped", 29)]
 )
@@ -86,6 +87,7 @@ def test_a_damaged_record_that_the_databases_lack_keeps_the_node_down(killed, pa
         run(reopened(killed.with_name(pattern.partition("/")[0])))
 
 
+@pytest.mark.slow
 def test_any_damage_before_the_last_record_costs_no_event_in_silence(killed):
     random, started = Random(FIRST_SEED), 0
     for case in range(25):
@@ -155,6 +157,7 @@ async def old_store(directory):
             await commit(node)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("mark", "command"),
     [

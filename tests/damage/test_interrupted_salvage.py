@@ -72,6 +72,7 @@ def finish(damaged: Path, new: Path) -> str:
     return state
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("exists", [False, True])
 @pytest.mark.parametrize(
     ("module", "slow_step"),

@@ -132,6 +132,7 @@ def span(error: DatabaseCorrupt, noun: str) -> range:
 # -- reads and appends ---------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("checked_bytes", [0, engine.CHECKED_BYTES])
 async def test_a_read_names_the_lost_part_and_all_else_works_also_after_a_restart(
     data, monkeypatch, checked_bytes
@@ -388,6 +389,7 @@ async def test_a_stream_that_is_missing_from_the_index_of_names_prevents_the_sta
     await failure(Node.open(small(data), dependencies=inline_dependencies()))
 
 
+@pytest.mark.slow
 async def test_a_stale_index_of_ids_stores_no_retry_twice(data, large, tmp_path):
     number = leaves(data, "event_by_id")[0]
     stale = database(data).read_bytes()[(number - 1) * PAGE :][:PAGE]
@@ -416,6 +418,7 @@ async def test_damage_where_every_append_writes_prevents_the_start(data, large, 
     await failure(Node.open(small(data), dependencies=inline_dependencies()))
 
 
+@pytest.mark.slow
 async def test_an_event_that_cannot_be_written_is_saved_by_the_advised_command(data, large, tmp_path):
     write_page(data, leaves(data, "sqlite_autoindex_type_1")[0])
     async with node_on(data) as node:
@@ -445,6 +448,7 @@ async def test_a_damaged_journal_names_salvage(data):
 # -- consumers, outputs and reports --------------------------------------------------------------------
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "selector", "options", "wanted"),
     [

@@ -141,6 +141,7 @@ async def test_a_placeholder_expires_with_the_next_event_that_survived(
         assert (await streams.read("s"))[0].version == first
 
 
+@pytest.mark.slow
 async def test_archives_and_backups_keep_placeholders(data_dir: Path, tmp_path: Path) -> None:
     archive = await asyncio.to_thread(disk, tmp_path / "archive")
     async with opened(with_archives(data_dir, usb=archive)) as node:
@@ -153,6 +154,7 @@ async def test_archives_and_backups_keep_placeholders(data_dir: Path, tmp_path: 
         assert await marks(node.store("main")) == MARKS
 
 
+@pytest.mark.slow
 async def test_an_export_shows_the_gaps_and_an_import_stops_at_them(tmp_path: Path) -> None:
     file = tmp_path / "all.jsonl"
     async with running_node(
@@ -214,6 +216,7 @@ async def test_a_placeholder_is_no_sign_of_life_for_an_alarm(tmp_path: Path) -> 
         assert "has had no event that this alarm counts" in status.warning
 
 
+@pytest.mark.slow
 async def test_another_shoal_is_told_of_each_gap_and_the_output_counts_it(tmp_path: Path) -> None:
     data_dir = await with_gaps(tmp_path / "data", [*GAP, ("$lost", None), ("s", NewEvent("$lost", {}))])
     async with running_node(data_dir) as node, running_node(tmp_path / "central") as central:
@@ -228,6 +231,7 @@ async def test_another_shoal_is_told_of_each_gap_and_the_output_counts_it(tmp_pa
     assert not any(each.get("lost") for each in copies)
 
 
+@pytest.mark.slow
 async def test_tables_show_the_gaps(tmp_path: Path) -> None:
     def rows(text: str) -> list[dict[str, str]]:
         return [*csv.DictReader(text.splitlines())]

@@ -88,6 +88,7 @@ SELECTED = [
 ]
 
 
+@pytest.mark.slow
 async def test_reads_of_all_streams_get_the_placeholders_with_any_page_size(store: Store) -> None:
     for selection, expected in [*SELECTED, (EventFilter(until=time_at(2)), [1, 2, *OF_USERS])]:
         for count in (1, 2, 100):
@@ -97,6 +98,7 @@ async def test_reads_of_all_streams_get_the_placeholders_with_any_page_size(stor
     assert everything == [at for at in range(1, LAST + 1) if at != 1_103]
 
 
+@pytest.mark.slow
 async def test_queries_and_tails_get_the_placeholders(store: Store) -> None:
     query = Query((QueryItem(("rare",), ("red",)), QueryItem(tags=("blue",))))
     assert positions((await store.streams.query(query)).events) == sorted([*OF_USERS, RARE])
@@ -106,6 +108,7 @@ async def test_queries_and_tails_get_the_placeholders(store: Store) -> None:
     assert await tailed(store, EventFilter(since=time_at(LAST)), "b") == [1_100, LAST]
 
 
+@pytest.mark.slow
 async def test_a_read_of_a_stream_by_time_gets_the_placeholders_of_its_versions(store: Store) -> None:
     read = store.streams.read
     for count in (1, 2, 3):
@@ -115,11 +118,13 @@ async def test_a_read_of_a_stream_by_time_gets_the_placeholders_of_its_versions(
     assert positions(await read("a", 5, None, "backward", until=time_at(1))) == [11, 1]
 
 
+@pytest.mark.slow
 async def test_a_time_in_seconds_is_still_refused(store: Store) -> None:
     with pytest.raises(InvalidRequest, match="looks like seconds"):
         await store.streams.read_all(since=1_800_000_000)
 
 
+@pytest.mark.slow
 async def test_a_token_for_some_streams_gets_no_placeholder_of_another(data_dir: Path) -> None:
     async with opened(small(data_dir)) as embedded:
         for selection in (EventFilter(types=("never",)), EventFilter(since=time_at(LAST + 1), system=True)):
@@ -129,6 +134,7 @@ async def test_a_token_for_some_streams_gets_no_placeholder_of_another(data_dir:
         assert positions(related) == [1_100, 1_101]
 
 
+@pytest.mark.slow
 async def test_subscriptions_deliver_the_placeholders_and_move_past_them(store: Store) -> None:
     subscriptions = store.subscriptions
     definitions: list[tuple[Any, Any, list[int]]] = [
@@ -148,6 +154,7 @@ async def test_subscriptions_deliver_the_placeholders_and_move_past_them(store: 
         assert (await subscriptions.stats(kind)).lag == 0
 
 
+@pytest.mark.slow
 async def test_a_parked_placeholder_is_still_marked(store: Store) -> None:
     await store.subscriptions.create("tags", ["blue"], "s")
     (first,) = await store.subscriptions.pull("s", 1)
@@ -155,6 +162,7 @@ async def test_a_parked_placeholder_is_still_marked(store: Store) -> None:
     assert positions([*await store.subscriptions.parked("s")]) == [11]
 
 
+@pytest.mark.slow
 async def test_causation_shows_that_related_events_may_be_lost(store: Store) -> None:
     causation = store.causation
     assert positions(await causation.get_correlated("c")) == sorted([*LOST, RARE])
@@ -166,11 +174,13 @@ async def test_causation_shows_that_related_events_may_be_lost(store: Store) -> 
     assert (positions([*graph.nodes]), graph.truncated) == ([11, RARE], True)
 
 
+@pytest.mark.slow
 async def test_the_placeholders_of_a_deleted_stream_are_gone(store: Store) -> None:
     await store.streams.delete("a")
     assert await paged(store, EventFilter(types=("never",)), 1, "forward") == [1_100, 1_101]
 
 
+@pytest.mark.slow
 async def test_every_format_marks_placeholders_and_nothing_else(node: HttpNode) -> None:
     async def get(path: str, media: str) -> bytes:
         return (await node.call("GET", path, headers={"Accept": media})).body
@@ -194,6 +204,7 @@ async def test_every_format_marks_placeholders_and_nothing_else(node: HttpNode) 
     assert in_json[-1]["event_type"] == "$lost"
 
 
+@pytest.mark.slow
 async def test_no_append_can_make_a_placeholder(node: HttpNode) -> None:
     event = {"event_type": "$lost", "data": {}}
     for more in ({"lost": True}, {"metadata_content_type": "lost"}, {"metadata_type": "lost"}):
@@ -203,6 +214,7 @@ async def test_no_append_can_make_a_placeholder(node: HttpNode) -> None:
     assert "lost" not in (await node.call("GET", "/v1/streams/new/0")).json
 
 
+@pytest.mark.slow
 async def test_series_and_searches_in_metadata_report_the_gap(node: HttpNode) -> None:
     await node.append("whole", {"event_type": "t", "data": {"n": 1}})
     for which, lost in (("stream=a", 2), ("stream=whole", None), ("type=t", 4), ("stream_pattern=b*", 2)):
@@ -227,6 +239,7 @@ async def test_latest_values_say_that_newer_ones_may_be_lost(tmp_path: Path) -> 
     ]
 
 
+@pytest.mark.slow
 async def test_the_blocking_store_gets_the_placeholders(data_dir: Path) -> None:
     def read() -> list[Event]:
         with shoal.sync.open("main", data_dir) as store:

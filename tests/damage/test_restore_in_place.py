@@ -92,6 +92,7 @@ def order(board: SupervisedBoard, content: bytes, order_id: str = "1") -> Salvag
     return orders
 
 
+@pytest.mark.slow
 def test_a_service_keeps_its_names_keys_tokens_and_former_data(
     tmp_path: Path, backup: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -59,6 +59,7 @@ def test_the_command_that_verify_names_lists_the_loss_and_gives_a_healthy_direct
     assert run("verify", "--data-dir", command[-1]).exit_code == 0
 
 
+@pytest.mark.slow
 def test_a_backup_fills_the_gap_and_the_exit_code_says_so(data: Path, original: Path) -> None:
     lost = zero_a_page(data)
     result = salvage(data, "--backup", original / "monday.shoal", "--json", code=0)
@@ -68,6 +69,7 @@ def test_a_backup_fills_the_gap_and_the_exit_code_says_so(data: Path, original: 
     assert not result.stderr
 
 
+@pytest.mark.slow
 def test_the_verification_says_how_far_it_is(data: Path) -> None:
     seen: list[tuple[str, int, int]] = []
     library.salvage(
@@ -98,6 +100,7 @@ def test_wrong_arguments_are_explained_and_change_nothing(data: Path, original: 
     assert contents(data) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("error", "code"), [(KeyboardInterrupt(), 130), (OSError(errno.ENOSPC, "No space left on device"), 5)]
 )
@@ -118,6 +121,8 @@ def test_after_ctrl_c_or_a_full_disk_the_same_command_finishes(
     assert "Nothing was lost." in salvage(data, code=0).stdout
 
 
+@pytest.mark.root
+@pytest.mark.slow
 @pytest.mark.skipif(os.geteuid() != 0, reason="only root can give files away")
 def test_under_sudo_the_result_belongs_to_the_owner_of_the_damaged_directory(data: Path) -> None:
     os.chown(data, 1234, 1235)
@@ -126,6 +131,7 @@ def test_under_sudo_the_result_belongs_to_the_owner_of_the_damaged_directory(dat
     assert [path for path in (new, *new.rglob("*")) if path.stat()[4:6] != (1234, 1235)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("role", "advice"), [("member", "other members"), ("cache", "empty data directory")])
 def test_repair_from_others_is_advised_first_without_a_question(
     data: Path, monkeypatch: pytest.MonkeyPatch, role: str, advice: str

@@ -88,12 +88,14 @@ def test_a_wiped_block_costs_only_its_chunk() -> None:
     assert EVENTS - 120 < as_advised()[0] < EVENTS
 
 
+@pytest.mark.slow
 def test_a_backup_that_is_cut_off_before_its_names_is_exported() -> None:
     content = BACKUP.read_bytes()
     BACKUP.write_bytes(content[: content.rindex(b"freezer")])
     assert as_advised() == (0, EVENTS)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["altered", "invalid", "repeated id"])
 def test_a_bad_row_under_a_valid_digest_is_exported(fault: str) -> None:
     backup, writer = BackupFile(BACKUP), BackupWriter()
@@ -110,6 +112,7 @@ def test_a_bad_row_under_a_valid_digest_is_exported(fault: str) -> None:
     assert as_advised() == (EVENTS - 1, 1)
 
 
+@pytest.mark.slow
 def test_a_directory_is_salvaged_with_the_rounds_after_a_damaged_one(tmp_path: Path) -> None:
     (disk := tmp_path / "usb disk").mkdir()
 
@@ -126,6 +129,7 @@ def test_a_directory_is_salvaged_with_the_rounds_after_a_damaged_one(tmp_path: P
     assert as_advised(disk) == (30, 0)
 
 
+@pytest.mark.slow
 def test_damage_at_the_start_of_the_file_costs_no_readable_event() -> None:
     with database_of(Path("data")).open("r+b") as file:
         file.write(bytes(128 * 1024))
@@ -133,6 +137,7 @@ def test_damage_at_the_start_of_the_file_costs_no_readable_event() -> None:
     assert sum(salvaged("salvage", "--data-dir", "data", "--to", "salvaged")) >= len(readable) > 500
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("lost", ["full", "round"])
 def test_rounds_are_salvaged_without_the_file_that_has_the_creation_of_their_store(
     tmp_path: Path, lost: str

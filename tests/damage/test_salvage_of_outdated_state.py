@@ -29,6 +29,7 @@ async def test_a_token_that_the_log_has_revoked_is_left_out_although_the_file_ha
     assert (report.tokens, [*await asyncio.to_thread(TokenFile(new.data_dir).tokens)]) == ("kept", [valid])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("how", ["ack", "reset"])
 async def test_events_that_move_to_settled_positions_are_still_delivered(tmp_path: Path, how: str) -> None:
     config = small(tmp_path / "old")

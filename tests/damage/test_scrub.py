@@ -85,6 +85,7 @@ class Board:
             connection.execute(sql)
 
 
+@pytest.mark.slow
 async def test_a_store_is_checked_soon_after_its_first_start_and_then_monthly_with_few_writes(
     tmp_path, monkeypatch
 ):
@@ -142,6 +143,7 @@ def test_many_quick_restarts_do_not_make_a_check_due():
     assert not schedule.is_due(clock.wall())
 
 
+@pytest.mark.slow
 async def test_a_check_resumes_after_each_restart_and_reaches_every_store(tmp_path):
     board, starts = Board(tmp_path, "main", "other"), 0
     await board.fill(600)
@@ -175,6 +177,7 @@ async def test_the_catalogue_is_checked(tmp_path):
     assert board.found == [("", Effect("misleading"))]
 
 
+@pytest.mark.slow
 async def test_a_resting_check_does_not_pin_the_wal_and_ignores_a_dropped_store(tmp_path):
     board, emptied = Board(tmp_path, "main"), []
     await board.fill()
@@ -195,6 +198,7 @@ async def test_a_resting_check_does_not_pin_the_wal_and_ignores_a_dropped_store(
     assert board.found == []
 
 
+@pytest.mark.slow
 async def test_a_check_continues_in_the_new_files_after_a_compaction(tmp_path):
     board = Board(tmp_path)
     await board.fill(600)

@@ -86,6 +86,7 @@ def bytes_read() -> int:
     return int(Path("/proc/thread-self/io").read_text().split()[1])
 
 
+@pytest.mark.slow
 def test_interleaved_streams_are_read_about_once(path):
     before = bytes_read()
     found = verified(path)
@@ -99,6 +100,7 @@ def test_more_streams_than_are_followed_are_verified_as_well(path, monkeypatch):
     assert effects(path) == {Effect("altered", (777, 777))}
 
 
+@pytest.mark.slow
 def test_every_tree_of_the_schema_is_checked(path):
     """A new table or index needs a check, too. Zeroing its root shows whether anything reads it."""
     trees = execute(path, "SELECT name, rootpage FROM sqlite_schema")
@@ -123,6 +125,7 @@ def test_all_damage_is_found_with_its_exact_positions(path):
     assert effects(path) == expected
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("index", ["event_by_stream", "event_by_id", "event_by_type"])
 def test_a_scan_of_an_index_continues_behind_a_damaged_page(path, index):
     leaves = pages(path, index)
@@ -132,6 +135,7 @@ def test_a_scan_of_an_index_continues_behind_a_damaged_page(path, index):
     assert [problem.where for problem in found.problems].count(f"main, index {index}") == 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "index", ["event_by_stream", "event_by_id", "event_by_type", "sqlite_autoindex_stream_1"]
 )
@@ -149,6 +153,7 @@ def test_a_changed_key_in_an_inner_page_is_found(path):
     assert any("out of order" in problem.what for problem in verified(path).problems)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "change",
     ["data = x'31'", "data = 5", "chain = zeroblob(32)", "epoch_us = 1", "tags = x'01'", "metadata = NULL"],
@@ -171,6 +176,7 @@ def test_a_wrong_count_is_found_when_counting_takes_several_slices(path, monkeyp
     assert problem.what == f"3000 events have this type, but the stored count is {3000 + difference}"
 
 
+@pytest.mark.slow
 def test_a_check_that_is_resumed_again_and_again_finds_the_same(path):
     execute(
         path, "UPDATE event SET data = x'31' WHERE position = 777; DELETE FROM tagged WHERE position = 2002"

@@ -82,6 +82,8 @@ async def board():
             await board.store.close()
 
 
+@pytest.mark.root
+@pytest.mark.slow
 async def test_an_admin_manages_the_board_through_the_store(board: Board) -> None:
     paths = board.paths
     assert "agent does not respond" in await board.shoal("device", "status", code=5)

@@ -114,6 +114,7 @@ async def test_a_failed_check_keeps_its_exit_code_if_the_pipe_is_closed(node: Sh
     assert (process.returncode, err) == (7, b"")
 
 
+@pytest.mark.slow
 async def test_a_pipe_that_is_closed_before_any_output_is_not_an_error() -> None:
     """The test uses `shoal bench`, because it parses its own options and so differs from the other commands."""
     reading, writing = os.pipe()

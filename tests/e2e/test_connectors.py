@@ -107,6 +107,7 @@ async def test_a_reading_goes_from_a_sensor_to_the_query_for_grafana(tmp_path, b
     assert await asyncio.to_thread(postgresql.sql, power, database) == ["41"]
 
 
+@pytest.mark.slow
 async def test_the_commands_report_a_broker_that_cannot_be_reached(tmp_path, monkeypatch):
     address = f"127.0.0.1:{free_port()}"
     url = f"mqtt://ada:s3cret@{address}"
@@ -160,6 +161,7 @@ async def test_the_time_to_gather_is_a_duration_with_a_limit(tmp_path):
         assert "gathered" not in await shoal(node, f"{command} off")
 
 
+@pytest.mark.slow
 async def test_a_wildcard_of_the_wrong_kind_gets_a_warning(tmp_path):
     url = f"mqtt://127.0.0.1:{free_port()}"
     async with running_node(tmp_path) as node:
@@ -170,6 +172,7 @@ async def test_a_wildcard_of_the_wrong_kind_gets_a_warning(tmp_path):
         assert "no wildcard" not in await shoal(node, f"output set live {url} --stream 'home/a+b/*'")
 
 
+@pytest.mark.slow
 async def test_a_message_with_an_unreadable_time_is_not_listed_as_lost(tmp_path, broker):
     async with running_node(tmp_path) as node:
         await shoal(node, f"input set home {broker.url} --topic plug --time-field Time")
@@ -188,6 +191,7 @@ async def test_the_commands_for_parked_events_name_an_unknown_output(tmp_path):
         assert "no output" not in await shoal(node, "output parked nobody --store other", NOT_FOUND)
 
 
+@pytest.mark.slow
 async def test_a_node_without_connectors_loads_none_of_their_libraries(tmp_path):
     process = await asyncio.create_subprocess_exec(
         sys.executable, "-c", IDLE_NODE, str(tmp_path), stdout=asyncio.subprocess.PIPE, env=clean_environ()

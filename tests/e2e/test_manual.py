@@ -95,6 +95,7 @@ def assert_printed(expected_output: list[str], printed: str) -> None:
         rest = rest.partition(expected)[2]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("block", PYTHON, ids=lambda block: block.page)
 async def test_python_prints_what_the_manual_says(block: Block, node: Shoald, tmp_path: Path) -> None:
     if DEFAULT_URL in block.text:
@@ -104,6 +105,7 @@ async def test_python_prints_what_the_manual_says(block: Block, node: Shoald, tm
     assert_printed(block.expected_output, await output_of(sys.executable, str(script), cwd=tmp_path))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "block",
     [block if block.page == "quickstart" else pytest.param(block, marks=pytest.mark.slow) for block in SHELL],

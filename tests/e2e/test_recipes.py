@@ -156,6 +156,7 @@ def balances(database: sqlite3.Connection) -> list[int]:
     return [cents for (cents,) in database.execute("SELECT cents FROM balances")]
 
 
+@pytest.mark.slow
 def test_the_projection_refuses_another_history_until_it_is_cleared(recipe, database, store, tmp_path):
     recipe.project(store, database)
     with shoal.sync.open("main", data_dir=tmp_path / "second") as other:

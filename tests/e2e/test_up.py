@@ -278,6 +278,7 @@ async def measurements(node: Shoald, at_least: int) -> list[dict[str, Any]]:
             await asyncio.sleep(0.05)  # polls, because the agent is another process
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("taken", quick_first([True, False]))
 async def test_a_node_that_cannot_start_reports_why_and_exits_with_2(tmp_path: Path, *, taken: bool) -> None:
     """Startup fails in two ways: if `taken`, the port is in use; otherwise the data directory is in use."""

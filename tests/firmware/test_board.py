@@ -26,6 +26,8 @@ from tests.support.fixtures.cli import run
 from tests.support.fixtures.firmware import LAYOUT
 from tests.support.processes.emulated_board import EmulatedBoard, until
 
+pytestmark = pytest.mark.boots
+
 
 @pytest.fixture(scope="module")
 def board(image: Path, tmp_path_factory: pytest.TempPathFactory, figure) -> Iterator[EmulatedBoard]:

@@ -62,6 +62,7 @@ def board(tmp_path: Path) -> EmulatedBoard:
     return made
 
 
+@pytest.mark.boots
 @pytest.mark.timeout(1800)  # three boots and a full firmware update take 15 minutes on a busy machine
 def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
     board: EmulatedBoard, image: Path, tmp_path: Path, figure

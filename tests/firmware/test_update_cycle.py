@@ -1,6 +1,7 @@
 """Tests firmware updates of a real image in QEMU, with RAUC and U-Boot.
 
 Each test continues from the state that the previous test left.
+Those without the mark `boots` also work without the others.
 """
 
 from __future__ import annotations
@@ -80,13 +81,17 @@ def board(image: Path, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Emu
     made = EmulatedBoard(image, tmp_path_factory.mktemp("updated"), reading_interval_s=60)
     made.power_on()
     try:
-        build(made.card.parent, "2", "print('This is version 2.', flush=True)")
         build(made.card.parent, "3", "sys.exit('This version is broken.')")
         made.expect("READY")
         assert state(made).running.version == "1"
         yield made
     finally:
         made.machine.cut_power()
+
+
+@pytest.fixture(scope="module")
+def bundle(board: EmulatedBoard) -> Path:
+    return build(board.card.parent, "2", "print('This is version 2.', flush=True)")
 
 
 def test_wrong_bundles_are_refused_and_change_nothing(board: EmulatedBoard, tmp_path: Path) -> None:
@@ -110,10 +115,11 @@ def test_wrong_bundles_are_refused_and_change_nothing(board: EmulatedBoard, tmp_
     assert (state(board), untouched()) == before
 
 
+@pytest.mark.boots
 def test_the_old_slot_boots_when_the_power_is_cut_while_the_other_is_written(
-    board: EmulatedBoard, figure
+    board: EmulatedBoard, bundle: Path, figure
 ) -> None:
-    bundle, started_s = board.card.with_name("2.raucb"), time.monotonic()
+    started_s = time.monotonic()
     install(board, bundle)
     figure(
         f"sending and checking a whole bundle: {bundle.stat().st_size:,} bytes, {time.monotonic() - started_s:.0f} s"
@@ -127,13 +133,14 @@ def test_the_old_slot_boots_when_the_power_is_cut_while_the_other_is_written(
     assert ("interrupted" in failure.reason, failure.banned) == (True, False)
 
 
+@pytest.mark.boots
 def test_an_update_under_load_keeps_all_events_and_the_program(
-    board: EmulatedBoard, tmp_path: Path, figure
+    board: EmulatedBoard, bundle: Path, tmp_path: Path, figure
 ) -> None:
     (tmp_path / "main.py").write_text(PROGRAM)
     (tmp_path / "requirements.txt").write_text("MarkupSafe==3.0.4\n")
     board.shoal("app", "push", tmp_path, "--watch", 3)
-    bundle, acknowledged = board.card.with_name("2.raucb"), set()
+    acknowledged = set()
     with ThreadPoolExecutor() as pool, board.connect(timeout_ms=5000) as store:
         pushing = pool.submit(board.shoal, "ota", "push", bundle, "--json")
         while not wait([pushing], timeout=0.2).done:
@@ -156,15 +163,21 @@ def test_an_update_under_load_keeps_all_events_and_the_program(
     assert board.ssh("ls /data/app-data; ps -o user | grep -c app; true") == "0\n"
 
 
+@pytest.mark.boots
 def test_the_board_rolls_back_on_request(board: EmulatedBoard) -> None:
     with pytest.raises(InvalidRequest, match="restarted meanwhile"):
         with_client(board, lambda client: client.change("POST", "/rollback", boot_id="an earlier one"))
     board.shoal("ota", "rollback")
     found = state(board)
     assert (found.phase, found.running.version, found.previous.version) == ("idle", "1", "2")
+    with board.connect() as store:
+        assert store.streams.get_version("load") > 10
 
 
 def test_a_version_whose_store_does_not_start_falls_back_with_a_reason(board: EmulatedBoard, figure) -> None:
+    with board.connect() as store:
+        store.streams.append("load", ANY_VERSION, [NewEvent("counted", {"at": 0})])
+        stored = [event.event_id for event in store.streams.read("load", count=None)]
     bundle = board.card.with_name("3.raucb")
     assert make_delta(bundle, "1", bundle.with_suffix(".delta"))
     figure(f"delta for one changed module: {bundle.with_suffix('.delta').stat().st_size:,} bytes")
@@ -186,4 +199,4 @@ def test_a_version_whose_store_does_not_start_falls_back_with_a_reason(board: Em
     with pytest.raises(InvalidRequest, match="has failed here"):
         install(board, bundle)
     with board.connect() as store:
-        assert store.streams.get_version("load") > 10
+        assert [event.event_id for event in store.streams.read("load", count=None)] == stored

@@ -5,6 +5,7 @@ from __future__ import annotations
 from contextlib import suppress
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -68,6 +69,7 @@ def decode(raw: bytes) -> None:
             check(event)
 
 
+@pytest.mark.slow
 @given(st.lists(EVENTS, max_size=10))
 def test_any_event_is_refused_or_readable(events: list[SentEvent]) -> None:
     for event in events:
@@ -79,6 +81,7 @@ def test_any_bytes_are_decoded_or_refused(raw: bytes) -> None:
     decode(raw)
 
 
+@pytest.mark.slow
 def test_every_message_with_one_wrong_or_missing_byte_is_decoded_or_refused() -> None:
     for valid in (FRAME, RESPONSE):
         for at in range(len(valid)):

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import hmac
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -32,6 +33,7 @@ def test_signed_noise_is_ignored_or_decodes_to_a_valid_beacon(body: bytes) -> No
     assert beacon is None or decode(encode(beacon, SECRET), SECRET) == beacon
 
 
+@pytest.mark.slow
 @given(beacons)
 def test_every_encodable_beacon_round_trips(beacon: Beacon) -> None:
     try:
@@ -41,6 +43,7 @@ def test_every_encodable_beacon_round_trips(beacon: Beacon) -> None:
     assert decode(datagram, SECRET) == beacon
 
 
+@pytest.mark.slow
 @given(st.lists(beacons, max_size=40), st.integers(0, 1000))
 def test_receiving_all_beacons_again_in_reverse_changes_nothing(
     received: list[Beacon], later_ms: int

@@ -6,6 +6,7 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -23,6 +24,7 @@ members = st.lists(st.tuples(st.sampled_from(["a", "b", "c", ""]), st.binary(max
 nearly = st.tuples(st.sampled_from(["ask", "begin", "grant", "refuse"]), members | trees)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=300) | (trees | nearly).map(msgspec.msgpack.encode))
 def test_any_bytes_are_ignored_or_decode_to_a_message_that_can_be_handled(body: bytes) -> None:
     message = decode(body)

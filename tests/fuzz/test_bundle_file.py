@@ -43,6 +43,7 @@ def is_read(content: bytes) -> bool:
     return True
 
 
+@pytest.mark.slow
 def test_only_the_complete_file_is_read():
     good = signature(LINES)
     assert is_read(framed(good))

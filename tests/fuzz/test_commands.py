@@ -171,6 +171,7 @@ def test_any_bytes_decode_or_are_refused(data):
         assert isinstance(decode(data), Proposal)
 
 
+@pytest.mark.slow
 @given(proposals, st.integers(0, 10**6), st.integers(1, 255))
 def test_a_changed_byte_decodes_or_is_refused(proposal, at, change):
     data = bytearray(encode(proposal))
@@ -187,6 +188,7 @@ def test_a_changed_byte_of_a_subscriptions_command_decodes_or_is_refused(proposa
         assert isinstance(decode(bytes(data)), Proposal)
 
 
+@pytest.mark.slow
 @given(st.integers(7, 12), st.lists(plain, max_size=9))
 def test_fields_of_any_kind_decode_or_are_refused(tag, fields):
     data = b"\1" + msgspec.msgpack.encode([1, 1, [[tag, *fields]]])
@@ -219,6 +221,7 @@ def test_an_entry_of_a_later_release_is_named(proposal):
         decode(data)
 
 
+@pytest.mark.slow
 @given(st.builds(Proposal, u53, u53, st.lists(commands | on_subscriptions, min_size=1, max_size=2)), plain)
 def test_an_entry_with_a_field_of_a_later_release_is_refused_at_any_level(proposal, field):
     """If a node ignored the unknown field, it would apply a different command than the leader did."""

@@ -83,6 +83,7 @@ def test_any_definition_is_accepted_or_refused(type: Any, selector: Any, start_f
     assert compile_selector(made).routes
 
 
+@pytest.mark.slow
 @given(
     st.dictionaries(
         st.sampled_from(SubscriptionOptions.__struct_fields__)

@@ -4,6 +4,7 @@ import json
 from random import Random
 
 import msgspec
+import pytest
 
 from shoal.features.connectors.mqtt.discovery.catalogue import Catalogue
 from shoal.features.connectors.mqtt.discovery.templates import reading_of
@@ -39,6 +40,7 @@ def damaged(value, random):
     return [damaged(each, random) for each in value[:8]] if isinstance(value, list) else value
 
 
+@pytest.mark.slow
 def test_damaged_messages_are_harmless():
     random, catalogue, home = Random(FIRST_SEED), Catalogue(), Home(1_800_000_000, zigbee_discovery=True)
     messages = [each for each in home.retained() + home.readings(1_800_000_000) if each[1][:1] in ("{", "[")]

@@ -55,6 +55,7 @@ def parse(data: bytes, kind: Any) -> Any:
     return asyncio.run(run())
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=300) | values.map(encode) | values.map(lambda value: encode(ControlMessage(value))))
 def test_noise_is_refused_or_decodes_to_a_valid_message(data: bytes) -> None:
     for kind in (Offer, Join, Enrolled | Denied):

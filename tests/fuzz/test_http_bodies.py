@@ -136,6 +136,7 @@ def is_valid_response(status: int, body: bytes) -> bool:
     return status < 500 and problem["status"] == status and bool(problem["code"])
 
 
+@pytest.mark.slow
 @given(TARGETS, BODIES, MEDIA)
 @settings(max_examples=in_soak(400))
 def test_any_value_as_body_is_accepted_or_refused(
@@ -176,6 +177,7 @@ def test_a_valid_body_with_a_few_bytes_changed_is_accepted_or_refused(
 PATH = st.text(st.sampled_from("abc/%.?&=~$*012FfüÄ-_ "), max_size=20)
 
 
+@pytest.mark.slow
 @given(st.sampled_from(["GET", "POST", "PUT", "DELETE", "HEAD"]), PATH)
 @settings(max_examples=in_soak(400))
 def test_any_path_and_query_gets_a_valid_response(client: Client, method: str, rest: str) -> None:
@@ -200,6 +202,7 @@ HEADERS = st.dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(st.sampled_from(["GET", "POST"]), HEADERS)
 @settings(max_examples=in_soak(200))
 def test_any_header_is_understood_or_refused(client: Client, method: str, headers: dict[str, str]) -> None:

@@ -6,6 +6,7 @@ import json
 from math import isfinite
 from typing import Any
 
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -150,6 +151,7 @@ def test_any_python_value_is_refused_or_has_a_stable_encoding(value: Any) -> Non
     assert encode_value(stored, LIMITS) == (raw, content_type)
 
 
+@pytest.mark.slow
 @given(ANYTHING, ANYTHING, ANYTHING, ANYTHING, ANYTHING)
 def test_any_event_is_prepared_or_refused(
     event_type: Any, data: Any, metadata: Any, tags: Any, event_id: Any
@@ -173,6 +175,7 @@ EVENTS = st.builds(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(EVENTS, max_size=5))
 @example([NewEvent("t", {"a": 1.5}), NewEvent("t", {"a": float("nan")})])
 @example([NewEvent("t", {"a": 1}), NewEvent("t", {"a": None, "b": float("-inf")})])

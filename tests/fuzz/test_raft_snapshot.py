@@ -68,6 +68,7 @@ def test_any_bytes_are_a_cursor_or_refused(data):
         assert "cursor" in str(error)
 
 
+@pytest.mark.slow
 @settings(max_examples=in_soak(60), deadline=None)
 @given(st.data())
 def test_a_corrupted_transfer_is_refused_and_a_correct_one_is_then_accepted(target, sent, data):
@@ -117,6 +118,7 @@ bodies = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=in_soak(100), deadline=None)
 @given(st.lists(bodies, min_size=1, max_size=6), st.none() | st.lists(places, max_size=3))
 def test_arbitrary_chunks_with_valid_checksums_are_refused(target, sent, chunk_bodies, stores):

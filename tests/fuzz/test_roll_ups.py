@@ -64,6 +64,7 @@ def mutated(random: Random) -> RollUp:
     )
 
 
+@pytest.mark.slow
 def test_damage_behind_a_correct_checksum_raises_nothing_else() -> None:
     random, usable = Random(1), 0
     for _ in range(500):

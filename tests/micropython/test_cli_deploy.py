@@ -37,6 +37,7 @@ def contents(directory):
     return {path: path.read_bytes() for path in directory.rglob("*") if path.is_file()}
 
 
+@pytest.mark.slow
 @needs_micropython
 def test_a_damaged_byte_is_sent_again_and_the_log_and_the_running_slot_stay(flash):
     assert mp_json(*TO_FOLDER)["slot"] == "b"
@@ -57,6 +58,7 @@ def test_a_damaged_byte_is_sent_again_and_the_log_and_the_running_slot_stay(flas
     assert micropython.run(code, flash / "a", library=flash / "lib") == "QQQQQQ\n"
 
 
+@pytest.mark.slow
 @needs_micropython
 def test_a_line_that_keeps_failing_leaves_the_confirmed_application(flash):
     mp(*TO_FOLDER)
@@ -68,6 +70,7 @@ def test_a_line_that_keeps_failing_leaves_the_confirmed_application(flash):
     assert not (flash / "a/app.mpy").exists()
 
 
+@pytest.mark.slow
 @needs_micropython
 def test_a_device_that_loads_no_bytecode_gets_sources(flash):
     mp(*TO_FOLDER)

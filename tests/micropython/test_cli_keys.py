@@ -146,6 +146,7 @@ def test_mistakes_leave_no_device():
     assert mp_json("list")["devices"] == []
 
 
+@pytest.mark.slow
 def test_deploying_never_undoes_a_rotation():
     mp("provision", "barn")
     deploy()
@@ -178,6 +179,7 @@ def test_a_revoked_key_does_not_come_back():
     assert is_accepted()
 
 
+@pytest.mark.slow
 def test_keys_are_put_back_after_a_restore_at_any_stage_of_a_rotation(tmp_path):
     names = ("plain", "rotated", "rotating")
     mp("provision", "barn")

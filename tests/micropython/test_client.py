@@ -146,6 +146,7 @@ async def test_a_replayed_response_is_refused(start, node):
     assert node.requests == ["hello", "events", "hello"]
 
 
+@pytest.mark.slow
 async def test_fuzzed_responses_change_nothing(start, node):
     random = Random(1)
     node.alter = lambda response: damaged(response, random)
@@ -155,6 +156,7 @@ async def test_fuzzed_responses_change_nothing(start, node):
     assert set(node.requests) == {"hello"}
 
 
+@pytest.mark.slow
 @needs_micropython
 async def test_micropython_survives_fuzzed_responses_and_timeouts(tmp_path, node):
     random = Random(2)

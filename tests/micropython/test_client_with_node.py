@@ -93,6 +93,7 @@ def test_cbor_arrives(node, tmp_path):
     assert cbor2.loads(base64.b64decode(event["data_base64"])) == {"celsius": 21.5, "raw": b"\xff"}
 
 
+@pytest.mark.slow
 def test_after_a_rotation_only_the_new_key_works(node, tmp_path):
     node.provision(tmp_path, "rotor")
     salt = bytes.fromhex(node.call_api("POST", "/v1/mp/devices/rotor/rotate")["salt"])
@@ -103,6 +104,7 @@ def test_after_a_rotation_only_the_new_key_works(node, tmp_path):
     assert node.data("rotor") == [1, 2]
 
 
+@pytest.mark.slow
 def test_a_damaged_record_becomes_a_gap_and_a_damaged_id_duplicates_nothing(node, tmp_path):
     configure(tmp_path, name="worn")
     assert send(tmp_path, "one", "two", "three") == "no node found"

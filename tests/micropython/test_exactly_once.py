@@ -182,6 +182,7 @@ def forged_acknowledgement(request: bytes) -> bytes:
     return struct.pack("<IIQ", first + count - 1, crc, 0) + bytes(32)
 
 
+@pytest.mark.slow
 def test_lost_refused_replayed_and_spoofed_responses_only_cause_retries(sensor):
     faults = ["dropped", "spoofed", "replayed", 429, 503, "dropped"]
     with faulty_proxy(sensor.node.url, faults) as url:
@@ -214,6 +215,7 @@ def test_a_restored_flash_image_loses_and_repeats_nothing(sensor, tmp_path, afte
     assert (len(sensor.stored("device.diverged")), sensor.stored("device.gap")) == (2, [])
 
 
+@pytest.mark.slow
 def test_two_boards_with_the_same_flash_both_deliver_and_are_reported(sensor, tmp_path):
     sensor.count(0, 10)
     twins = (sensor.flash, shutil.copytree(sensor.flash, tmp_path / "twin"))
@@ -224,6 +226,7 @@ def test_two_boards_with_the_same_flash_both_deliver_and_are_reported(sensor, tm
     assert len(sensor.stored("device.conflict")) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("full", ["drop_oldest", "refuse"])
 def test_a_full_flash_keeps_one_end_and_counts_the_rest(sensor, full):
     sensor.configure(log={"segments": 2, "full": full})

@@ -45,6 +45,7 @@ def test_a_new_key_is_on_flash_before_it_is_used(check):
     assert check("cut_rotation") == [["aa", "aa"], ["aa", "bb"]]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("full", ["drop_oldest", "refuse"])
 @pytest.mark.parametrize("trouble", ["small flash", "other file", "errors"])
 def test_every_event_is_delivered_or_counted(check, trouble, full):
@@ -62,6 +63,7 @@ def test_small_events_are_delivered_while_other_files_fill_the_flash(check, prog
     assert check("emit_beside_full_flash", progsize) == list(range(60))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("progsize", [ESP32, RP2])
 def test_syncing_every_16_events_saves_most_erases(check, progsize):
     each, grouped = (check("erases_per_event", progsize, urgent) for urgent in (True, False))

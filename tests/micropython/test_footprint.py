@@ -28,6 +28,7 @@ def test_every_module_imports(library, tmp_path):
     run("\n".join(f"import shoal_mp.{name}" for name in names), tmp_path, library=library, heap="128k")
 
 
+@pytest.mark.slow
 @needs_micropython
 async def test_the_live_heap_is_small_and_steady_over_5000_events(library, tmp_path):
     async with scripted_node() as node:

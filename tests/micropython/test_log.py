@@ -40,16 +40,19 @@ def filled(count=9):
     return log
 
 
+@pytest.mark.slow
 def test_truncation_at_any_byte_keeps_the_whole_records(check):
     assert check("truncations") == 47 * 4
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", quick_first([7, 1]))
 def test_any_flipped_bit_costs_at_most_one_record(check, step):
     """A step of 7 bits is enough to damage every byte, and every bit position within a byte."""
     assert check("bit_flips", step) == sum(len(range(0, 8 * size, step)) for size in (46, 46, 24))
 
 
+@pytest.mark.slow
 def test_the_log_follows_its_model(check):
     cases = []
 

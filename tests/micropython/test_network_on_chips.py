@@ -98,6 +98,7 @@ async def test_a_sleeping_device_follows_a_name_to_its_new_address(tmp_path, nod
     assert json.loads((tmp_path / "dev.json").read_text())["addresses"] == NAMES
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "stored"), [("barn-1", [1]), ("barn-2", [])])
 async def test_a_certificate_is_checked_against_the_name_and_not_its_address(tmp_path, node, name, stored):
     authority = make_https_ca("farm")

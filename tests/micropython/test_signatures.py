@@ -80,6 +80,7 @@ async def test_other_encodings_and_the_neutral_key_are_refused():
     assert not await ed25519.verify(b"", b"", b"")
 
 
+@pytest.mark.slow
 @needs_micropython
 def test_micropython_gives_the_same_results(tmp_path):
     cases = [*VECTORS, *map(signed, (2, 7))]

@@ -256,6 +256,7 @@ async def test_versions_rise_even_after_a_withdrawal(site):
     assert (await site.release(""))["version"] == 8
 
 
+@pytest.mark.slow
 async def test_no_new_key_is_made_for_provisioned_devices(site):
     (site.directory / "keys" / "release.key").unlink()
     assert "--mp-dir" in (await site.release("", code=2))["error"]["detail"]

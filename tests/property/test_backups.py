@@ -8,6 +8,7 @@ import tempfile
 from pathlib import Path
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec import structs
@@ -89,6 +90,7 @@ class History:
                     await workload.poll(node.store(name))
 
 
+@pytest.mark.slow
 @settings(max_examples=in_soak(6, otherwise=4), deadline=None)
 @given(
     seed=st.integers(0, 2**32),

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -52,6 +53,7 @@ def test_an_unknown_clock_gains_no_more_than_time_passed_and_a_second(
         last_us = max(last_us + 1, clock_us)
 
 
+@pytest.mark.slow
 @given(steps)
 def test_within_one_boot_the_order_stays_near_the_first_synchronised_reading(
     history: list[tuple[WallReading, int]],

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -19,11 +20,13 @@ EVENTS = st.lists(st.dictionaries(st.sampled_from("abc"), FIELDS), max_size=6)
 SUMS = st.lists(st.dictionaries(st.sampled_from("abc"), st.builds(Sum, NUMBERS)), max_size=6)
 
 
+@pytest.mark.slow
 @given(EVENTS, EVENTS)
 def test_folding_in_two_steps_equals_folding_in_one(first: list[Any], second: list[Any]) -> None:
     assert foldl(second, foldl(first)) == foldl(first + second)
 
 
+@pytest.mark.slow
 @given(EVENTS, EVENTS)
 def test_folding_continues_from_a_state_that_was_serialised_as_json(
     first: list[Any], second: list[Any]
@@ -39,6 +42,7 @@ def test_sums_do_not_depend_on_the_order(events: list[Any]) -> None:
         assert total == sum_field(events, name)
 
 
+@pytest.mark.slow
 @given(EVENTS)
 def test_finalizing_twice_is_finalizing_once(events: list[Any]) -> None:
     final = finalize(foldl(events))

@@ -46,6 +46,7 @@ def sign(message: bytes, secret: int, nonce: int, key: bytes, commitment: bytes)
 TORSION = [times(count, ed25519._decode(ed25519._Y_OF_ORDER_8)) for count in range(8)]
 
 
+@pytest.mark.slow
 @FEW
 @given(st.binary(min_size=32, max_size=32), st.binary(), st.integers(0, 96 * 8 - 1))
 def test_a_signature_is_valid_until_a_bit_or_the_message_changes(
@@ -123,6 +124,7 @@ def test_wildcards_select_the_same_texts(items: list[str], pattern: str) -> None
     assert both(count_matches, items, pattern) == len(indices) >= 3
 
 
+@pytest.mark.slow
 @given(st.lists(ids), st.lists(st.tuples(ids, ids), max_size=12))
 def test_a_graph_has_the_same_order_unless_it_has_a_cycle(nodes: list, edges: list) -> None:
     known = [(cause, effect) for cause, effect in edges if cause in nodes and effect in nodes]

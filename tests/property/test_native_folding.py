@@ -60,6 +60,7 @@ def event(payload: bytes, content_type: str | None = None) -> Event:
     return Event("s", 0, 1, "id", "t", 0, payload, content_type)
 
 
+@pytest.mark.slow
 @given(st.lists(ITEMS, max_size=5), FIELDS, st.booleans())
 def test_any_items_fold_to_the_same_state(items, initial, exact):
     assert_same(aggregate.aggregate_events, items, initial, finalize=False, exact=exact)
@@ -74,6 +75,7 @@ def test_every_pair_of_odd_values_adds_to_the_same(exact):
             assert_same(aggregate.merge_tagged_batch, [("n", Sum(right))], {"n": left}, exact=exact)
 
 
+@pytest.mark.slow
 def test_decimal_fractions_of_every_length_add_exactly_to_the_same():
     random = Random(1)
 
@@ -97,6 +99,7 @@ class Unreadable(dict):
         raise OSError("unreadable")
 
 
+@pytest.mark.slow
 def test_neither_results_nor_errors_leak_references():
     name, number, fraction = "".join(["na", "me"]), int("1" * 30), float("0.25")  # noqa: FLY002 - avoids interning
     fields = {name: {"$sum": number}, "f": Sum(fraction), "o": {"$overwrite": number}, "p": fraction}

@@ -7,6 +7,7 @@ from math import inf
 from typing import Any
 
 import cbor2
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -55,6 +56,7 @@ def digest(data: bytes, content_type: str | None = None) -> bytes:
     return exact
 
 
+@pytest.mark.slow
 @given(JSON_VALUES)
 def test_a_json_value_round_trips(value: Any) -> None:
     raw, content_type = encode_value(value, LIMITS)
@@ -69,6 +71,7 @@ def test_a_value_with_bytes_round_trips(value: Any) -> None:
     assert decode_cbor(raw, LIMITS) == decode_payload(raw, CBOR) == [value, b"x"]
 
 
+@pytest.mark.slow
 @given(JSON_VALUES)
 def test_the_serialisation_does_not_change_the_digest(value: Any) -> None:
     raw, _ = encode_value(value, LIMITS)
@@ -76,6 +79,7 @@ def test_the_serialisation_does_not_change_the_digest(value: Any) -> None:
     assert digest(raw) == digest(other)
 
 
+@pytest.mark.slow
 @given(st.recursive(SCALARS, containers, max_leaves=12))
 def test_json_and_cbor_have_the_same_digest(value: Any) -> None:
     raw, _ = encode_value(value, LIMITS)
@@ -84,12 +88,14 @@ def test_json_and_cbor_have_the_same_digest(value: Any) -> None:
     assert digest(raw) == digest(cbor2.dumps(value), CBOR) == digest(other, CBOR)
 
 
+@pytest.mark.slow
 @given(JSON_VALUES, JSON_VALUES)
 def test_different_values_have_different_digests(left: Any, right: Any) -> None:
     same = json.dumps(shuffled(left), sort_keys=True) == json.dumps(shuffled(right), sort_keys=True)
     assert (digest(encode_value(left, LIMITS)[0]) == digest(encode_value(right, LIMITS)[0])) is same
 
 
+@pytest.mark.slow
 @given(st.dictionaries(TEXTS, JSON_VALUES | st.builds(Sum, NUMBERS), max_size=4))
 def test_tags_are_encoded_as_objects(value: dict[str, Any]) -> None:
     raw, _ = encode_value(value, LIMITS)

@@ -144,6 +144,7 @@ def history(seed):
     return member.seen, member.decider.counters
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [50, pytest.param(1_000, marks=pytest.mark.soak)])
 def test_results_rows_and_state_are_those_of_the_general_rules(monkeypatch, seeds):
     lengths = Counter()

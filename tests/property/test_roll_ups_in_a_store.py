@@ -251,6 +251,7 @@ async def live(disk: PowerCutDisk, clock: FakeClock, sensors: Sensors, minutes: 
     return range(acknowledged, len(disk.log.entries) + 1), len(sensors.sent) - sum(map(len, kept))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("seed", "runs"),
     [

@@ -40,6 +40,7 @@ def test_a_restart_is_refused_exactly_if_it_stops_a_working_cluster(others: int)
             assert costs_quorum(members(roles, down), name) != stores_events(roles, down | {name})
 
 
+@pytest.mark.slow
 @settings(max_examples=200)
 @given(clusters, st.lists(st.tuples(st.sets(names, max_size=2), names), max_size=20), st.booleans())
 def test_a_rollout_ends_and_loses_the_quorum_only_if_an_outage_is_allowed(

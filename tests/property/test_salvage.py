@@ -53,18 +53,21 @@ def home() -> Iterator[Path]:
         yield Path(path)
 
 
+@pytest.mark.slow
 def test_a_seed_determines_every_byte_of_a_past(aged: Aged, tmp_path: Path) -> None:
     (one, _), other = aged(FIRST_SEED + 1), live(FIRST_SEED + 1, tmp_path)
     for image, same in zip((*one.earlier, one.files), (*other.earlier, other.files), strict=True):
         assert [name for name in image | same if image.get(name) != same.get(name)] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", range(in_soak(PASTS, otherwise=2)))
 def test_an_undamaged_directory_is_salvaged_whole(aged: Aged, home: Path, kind: int) -> None:
     past, oracle = aged(FIRST_SEED + kind)
     assert faults_of(Case(past, Harm(past.files), oracle.hits(past.files), 0), home) == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + in_soak(1_000, otherwise=12)))
 def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home: Path, seed: int) -> None:
     case = draw(*aged(FIRST_SEED + seed % in_soak(PASTS, otherwise=2)), seed)

@@ -13,6 +13,7 @@ from random import Random
 from typing import Any
 
 import cbor2
+import pytest
 from hypothesis import example, given, settings
 from hypothesis import strategies as st
 
@@ -161,6 +162,7 @@ async def compare_related(store: Any, random: Random, scope: Scope, events: list
     assert found == (wanted if direction == "forward" else wanted[::-1])
 
 
+@pytest.mark.slow
 @settings(max_examples=settings().max_examples // 4)
 @given(random=st.randoms(use_true_random=True), key=keys)
 @example(random=Random(1), key="0")

@@ -7,6 +7,7 @@ from typing import Any
 
 import cbor2
 import msgspec
+import pytest
 from hypothesis import example, given
 from hypothesis import strategies as st
 
@@ -150,6 +151,7 @@ def nearly_matching(draw: st.DrawFn) -> tuple[Any, Any]:
     return wanted, {**data, **draw(st.dictionaries(KEYS, VALUES, max_size=1))}
 
 
+@pytest.mark.slow
 @given(PAYLOADS, DATA)
 @example({"a": {}}, {})
 def test_a_compiled_selector_selects_what_the_definition_does(wanted: Any, data: Any) -> None:
@@ -167,6 +169,7 @@ def test_a_compiled_selector_agrees_with_the_definition_on_nearly_matching_data(
     assert found.matches(row("s", "t", cbor2.dumps(data), CBOR, None)) is selected(wanted, data)
 
 
+@pytest.mark.slow
 @given(written_twice())
 def test_a_selector_is_the_same_bytes_however_it_is_written(pair: tuple[Any, Any]) -> None:
     first, second = (make_definition("event_payload", wanted, None, LIMITS) for wanted in pair)
@@ -174,6 +177,7 @@ def test_a_selector_is_the_same_bytes_however_it_is_written(pair: tuple[Any, Any
     assert make_definition("event_payload", msgspec.json.decode(first.selector), None, LIMITS) == first
 
 
+@pytest.mark.slow
 @given(PAYLOADS, PAYLOADS, DATA)
 def test_selectors_with_the_same_encoding_select_the_same_data(one: Any, other: Any, data: Any) -> None:
     first, second = (make_definition("event_payload", wanted, None, LIMITS) for wanted in (one, other))
@@ -226,6 +230,7 @@ def test_any_bytes_match_or_not(wanted: Any, raw: bytes, content_type: str | Non
     assert selector("event_payload", wanted).matches(row("s", "t", raw, content_type, None)) in (True, False)
 
 
+@pytest.mark.slow
 @given(PAYLOADS, st.dictionaries(KEYS, STRANGE, max_size=3) | STRANGE)
 def test_any_value_matches_or_not(wanted: Any, data: Any) -> None:
     raw = cbor2.dumps(data, timezone=UTC)

@@ -111,6 +111,7 @@ async def compare(folder: Path, random: Random) -> None:
                 assert (found.points, found.sampled) == (naive(events, query), False)
 
 
+@pytest.mark.slow
 @settings(max_examples=settings().max_examples // 10)
 @given(seed=st.integers(0, 2**32))
 def test_summaries_agree_with_reading_every_event(seed: int) -> None:

@@ -4,12 +4,15 @@ from __future__ import annotations
 
 from pathlib import Path
 
+import pytest
+
 import shoal
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.processes.shoald import Shoald
 from tests.support.released.build import environ_of
 
 
+@pytest.mark.slow
 async def test_an_old_node_gives_exact_sums_from_its_snapshot(release: Path, tmp_path: Path) -> None:
     node = Shoald(tmp_path / "board", environ={**environ_of(release), "SHOAL_STORAGE_RESERVE_BYTES": "0"})
     try:

@@ -104,6 +104,7 @@ async def test_a_problem_alarm_waits_for_the_update_and_its_confirmation(tmp_pat
         assert (await store.alarms.list()).alarms[0].condition == rule.condition
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", ["b6116b1", "0c4588e"])
 async def test_the_released_client_lists_alarms_with_new_fields(commit, tmp_path):
     release = await asyncio.to_thread(built, commit)

@@ -43,6 +43,7 @@ def contents(response: Any) -> list[list[Any]]:
     return [[event.get(field) for field in FIELDS] for event in events]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("commit", kept.commits_from(ARCHIVES), scope="session")
 @pytest.mark.parametrize("suffix", SUFFIXES)
 async def test_the_export_of_a_release_is_imported_whole(commit: str, suffix: str, tmp_path: Path) -> None:
@@ -72,6 +73,7 @@ def test_the_archive_of_a_release_has_the_removed_events(commit: str, stream_id:
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", ["b6116b1"], scope="session")
 async def test_archives_are_refused_by_an_earlier_node_and_at_its_level(
     release: Path, tmp_path: Path

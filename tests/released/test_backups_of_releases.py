@@ -65,6 +65,7 @@ async def restored(chain: Sequence[BackupFile], data_dir: Path) -> Path:
     return data_dir
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "backup", sorted(kept.FOLDER.glob(f"*/{kept.BACKUP}")), ids=lambda path: path.parent.name
 )

@@ -22,6 +22,7 @@ from tests.support.released.build import environ_of
 INDEX_LEVEL = 3
 
 
+@pytest.mark.sampled
 async def test_the_index_exists_only_from_its_level_on(commit: str, tmp_path: Path) -> None:
     data_dir = await asyncio.to_thread(kept.unpack, commit, kept.BOARD, tmp_path / "board")
     async with (
@@ -58,6 +59,7 @@ async def test_the_index_exists_only_from_its_level_on(commit: str, tmp_path: Pa
         assert (await shoald._node.verify()).problems == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", ["b6116b1"], scope="session")
 async def test_a_chain_that_the_earlier_release_stored_is_traced_before_and_after_confirming(
     release: Path, tmp_path: Path

@@ -59,6 +59,7 @@ async def test_a_release_refuses_its_data_once_a_later_level_is_confirmed(
             await today.close()
 
 
+@pytest.mark.slow
 async def test_what_the_first_release_deleted_is_stored_again_once_the_level_is_confirmed(
     tmp_path: Path,
 ) -> None:

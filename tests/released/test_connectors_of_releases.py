@@ -29,6 +29,7 @@ async def refuses(url):
             await store.inputs.set("home", InputDefinition("mqtt://127.0.0.1:1", ("a",)))
 
 
+@pytest.mark.slow
 async def test_a_connector_needs_a_confirmed_level_3(level_2, tmp_path):  # noqa: F811 - the fixture
     async with released_node(tmp_path / "board", level_2) as node:
         await refuses(node.url)

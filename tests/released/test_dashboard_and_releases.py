@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.released.test_alarms_of_releases import level_2, released_node  # noqa: F401 - a fixture
 from tests.support.fixtures.http_node import running_node
 
 
+@pytest.mark.slow
 async def test_a_dashboard_needs_a_confirmed_level_3(level_2, tmp_path):  # noqa: F811 - `level_2` is a fixture
     async with released_node(tmp_path / "board", level_2):
         pass

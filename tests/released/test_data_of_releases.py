@@ -62,6 +62,7 @@ async def verified(data_dir: Path) -> Verification:
     return await asyncio.to_thread(verify, data_dir)
 
 
+@pytest.mark.sampled
 async def test_the_recorded_data_of_a_release_is_served_after_each_start(
     data_dir: Path, expected_responses: Responses
 ) -> None:
@@ -74,6 +75,7 @@ async def test_the_recorded_data_of_a_release_is_served_after_each_start(
     assert (await verified(data_dir)).problems == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", kept.commits_from(PLACEHOLDERS), scope="session")
 def test_what_a_release_salvaged_has_the_placeholders_that_it_reported(commit: str, tmp_path: Path) -> None:
     report = kept.read(commit, "salvaged.json")

@@ -43,6 +43,7 @@ def days(*numbers: int) -> str:
     return "time,n\n" + "".join(f"2026-01-{day:02}T06:00:00Z,{day}\n" for day in numbers)
 
 
+@pytest.mark.slow
 async def test_what_a_release_imported_is_not_stored_again(release: Path, tmp_path: Path) -> None:
     node = Shoald(tmp_path / "board", environ=environ_of(release) | SMALL)
     rain, text = tmp_path / "rain.csv", tmp_path / "text.csv"

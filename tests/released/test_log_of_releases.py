@@ -40,6 +40,7 @@ async def test_the_storage_engine_replays_the_log_to_the_same_state(commit: str,
     assert f"{digest:016x}" == kept.read(commit, "log.json")["state"]["digest"]
 
 
+@pytest.mark.slow
 async def test_replaying_the_log_gives_the_recorded_responses(commit: str, data_dir: Path) -> None:
     """Compare HTTP responses, because the state digest does not cover payloads, snapshots or parked events."""
     expected_responses = kept.read(commit, "log.json")["answers"]

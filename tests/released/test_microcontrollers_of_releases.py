@@ -61,6 +61,7 @@ def update_by_air_and_cable(home, url, release):
     start()
 
 
+@pytest.mark.slow
 @needs_micropython
 async def test_a_released_client_takes_a_release_and_then_todays_client(level_2, tmp_path, monkeypatch):  # noqa: F811
     monkeypatch.chdir(tmp_path)

@@ -17,6 +17,7 @@ from tests.support.released.build import environ_of
 from tests.support.released.surface import missing, offers
 
 
+@pytest.mark.sampled
 def test_the_public_interface_of_a_release_is_still_available(commit: str) -> None:
     assert missing(kept.read(commit, kept.OFFERS), offers()) == []
 
@@ -59,6 +60,7 @@ def test_a_name_that_is_gone_is_found() -> None:
     assert missing({"shoal.open": None}, {}) == ["shoal.open is gone"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", kept.commits_from(3), indirect=True)
 def test_what_a_release_pickled_of_alarms_and_connectors_is_loaded(release: Path) -> None:
     script = """

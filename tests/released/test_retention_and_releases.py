@@ -18,6 +18,7 @@ from tests.support.processes.shoald import Shoald
 from tests.support.released.build import environ_of
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", ["b6116b1"], scope="session")
 async def test_the_client_finds_the_overruled_policies_of_an_earlier_node(
     release: Path, tmp_path: Path
@@ -33,6 +34,7 @@ async def test_the_client_finds_the_overruled_policies_of_an_earlier_node(
         await old.stop()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", ["99698b2"], scope="session")
 async def test_roll_ups_are_refused_by_an_earlier_node_and_at_its_level(
     release: Path, tmp_path: Path

@@ -14,6 +14,7 @@ from tests.support.released.build import environ_of
 SMALL = {"SHOAL_STORAGE_RESERVE_BYTES": "0", "SHOAL_STORAGE_SEGMENT_BYTES": "262144"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", ["b6116b1"], scope="session")
 async def test_concurrent_appends_fall_back_to_single_requests(release: Path, tmp_path: Path) -> None:
     old = Shoald(tmp_path / "board", environ=environ_of(release) | SMALL)

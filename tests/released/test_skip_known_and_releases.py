@@ -30,6 +30,7 @@ async def append(node: Shoald, ids: str, *, skip_known: bool) -> shoal.Appended:
         return await store.streams.append("s", shoal.ANY_VERSION, events, skip_known=skip_known)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", ["b6116b1"], scope="session")
 async def test_skip_known_waits_for_its_level_and_then_survives_a_crash(
     release: Path, tmp_path: Path

@@ -19,6 +19,7 @@ from tests.support.released.build import environ_of
 from tests.support.released.data import commits_below
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", ["b6116b1"], scope="session")
 async def test_summaries_are_right_after_a_downgrade_and_an_upgrade(release: Path, tmp_path: Path) -> None:
     query = SeriesQuery("t", None, Fields(("n",)), None, None, 1)

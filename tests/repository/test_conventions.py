@@ -10,6 +10,8 @@ from collections.abc import Iterable, Iterator
 from itertools import chain
 from pathlib import Path
 
+import pytest
+
 ROOT = Path(__file__).parents[2]
 FOLDERS = ("core", "docs", "device", "host_tools", "tests", "tools", "buildroot", "nerves-like-image", ".ci")
 SOURCES = ("core", "device", "host_tools")
@@ -56,6 +58,7 @@ def lines_matching(pattern: re.Pattern[str]) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_every_named_document_exists() -> None:
     """Every Markdown file that is mentioned in the project must exist in the repository."""
     here = {path.name for path in project_files()}
@@ -82,6 +85,7 @@ def statements(node: ast.AST) -> Iterator[ast.AST]:
             yield from statements(child)
 
 
+@pytest.mark.slow
 def test_functions_stay_short() -> None:
     long = {}
     for path in python_files():
@@ -93,14 +97,17 @@ def test_functions_stay_short() -> None:
     assert long == {}
 
 
+@pytest.mark.slow
 def test_nothing_is_postponed_in_a_comment() -> None:
     assert lines_matching(POSTPONED) == []
 
 
+@pytest.mark.slow
 def test_no_path_of_one_machine_and_no_registry_address() -> None:
     assert lines_matching(ELSEWHERE) == []
 
 
+@pytest.mark.slow
 def test_errors_are_set_on_futures_only_through_the_shared_helper() -> None:
     """The helper marks the error as retrieved.
 
@@ -128,6 +135,7 @@ def test_connections_are_aborted_only_through_the_shared_helper() -> None:
     assert found == {"core/shoal/base/transports.py", "device/shoal_mp/transport.py"}
 
 
+@pytest.mark.slow
 def test_structs_that_can_reach_an_error_are_tracked_by_the_garbage_collector() -> None:
     """An error refers to the frames that it passed. A cycle through a struct with `gc=False` is never freed."""
     assert not [

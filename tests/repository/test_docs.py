@@ -96,11 +96,11 @@ def test_tests_and_modules_that_are_named_exist(document: Path) -> None:
         assert (ROOT / name).exists(), name
 
 
-@pytest.mark.parametrize("document", DOCUMENTS, ids=lambda path: str(path.relative_to(ROOT)))
-def test_named_test_functions_exist(document: Path) -> None:
+def test_named_test_functions_exist() -> None:
     there = "\n".join(path.read_text() for path in ROOT.glob("tests/**/test_*.py"))
-    for name in re.findall(r"`(?:[\w./]+::)?(test_\w+)`", document.read_text()):
-        assert f"def {name}(" in there, name
+    for document in DOCUMENTS:
+        for name in re.findall(r"`(?:[\w./]+::)?(test_\w+)`", document.read_text()):
+            assert f"def {name}(" in there, f"{document}: {name}"
 
 
 def shoald_commands() -> Iterator[tuple[str, dict[str, str]]]:
@@ -125,7 +125,7 @@ def test_readme_has_two_commands_that_the_makefile_has() -> None:
     for block, target in re.findall(r"```sh (run|test)\nmake (\w+)\n", README.read_text()):
         assert block == target
         assert re.search(rf"^{target}:", makefile, re.MULTILINE)
-    assert re.search(r"^make\b[^\n]*\btest\b", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    assert re.search(r"^stage .* as_user make test$", (ROOT / ".ci/run").read_text(), re.MULTILINE)
 
 
 def wrong_citations(text: str) -> Iterator[str]:

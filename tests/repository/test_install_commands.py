@@ -14,6 +14,7 @@ NAME = r"[ \t]+['\"]?shoal(?:[-_]native)?(?![\w./:-]|\[[^\]]*\] ?@| ?@)"
 BARE_NAME = re.compile(INSTALLER + ARGUMENTS + NAME)
 
 
+@pytest.mark.slow
 def test_no_command_installs_shoal_by_its_bare_name() -> None:
     assert lines_matching(BARE_NAME) == []
 

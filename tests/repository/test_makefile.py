@@ -32,6 +32,7 @@ def test_pip_finds_the_constraints_although_it_splits_their_path_at_spaces(place
     assert (place / constraints).is_file()
 
 
+@pytest.mark.slow
 def test_make_run_passes_from_make_and_its_arguments(place: Path) -> None:
     commands = make(place, "-n", "run", "ARGS=--listen 127.0.0.1:4600")
     assert re.search(r"shoal up --from-make .*--listen 127\.0\.0\.1:4600$", commands, re.MULTILINE)
@@ -52,6 +53,7 @@ def test_a_cluster_on_jetstream_gets_nats_and_its_own_data_directory(place: Path
     assert "nats" not in make(place, "-n", "run", "NODES=3")
 
 
+@pytest.mark.slow
 def test_make_test_installs_neither_linters_nor_the_packages_of_slow_tests(place: Path) -> None:
     extras = {*",".join(re.findall(r"'\.\[(.*)\]'", make(place, "-n", "test"))).split(",")}
     assert extras & {"test", "slow-test", "parquet", "lint", "dev"} == {"test"}

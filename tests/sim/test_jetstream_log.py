@@ -207,6 +207,7 @@ class World:
                 node.step(partial(self.request, node))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", quick_first([4, 100]))
 def test_outcomes_and_reads_are_true_under_faults(count: int) -> None:
     for seed in range(FIRST_SEED, FIRST_SEED + count):

@@ -39,6 +39,7 @@ def _in_processes(count: int) -> list[node_sim.Outcome]:
         return [outcome for part in parts for outcome in part.result()]
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(0)
 @pytest.mark.skipif("SHOAL_SIM_SEED" in os.environ, reason="a single seed was requested")
 def test_every_response_stays_true() -> None:

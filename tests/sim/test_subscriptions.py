@@ -8,6 +8,8 @@ from collections import Counter
 from concurrent.futures import ProcessPoolExecutor
 from pathlib import Path
 
+import pytest
+
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 from tests.support.simulation.subscription_sim import simulate_block
 
@@ -17,6 +19,7 @@ BLOCK = 5
 STEPS = 150
 
 
+@pytest.mark.slow
 def test_nothing_is_lost(tmp_path: Path) -> None:
     with ProcessPoolExecutor(4, mp_context=multiprocessing.get_context("spawn")) as pool:
         blocks = [

@@ -40,6 +40,7 @@ BEYOND = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("event", list(WITHIN.values()), ids=list(WITHIN))
 async def test_an_event_at_a_limit_is_accepted(store, event):
     assert await store.streams.append("s", NO_STREAM, [event]) == 0
@@ -55,6 +56,7 @@ async def test_an_event_beyond_a_limit_is_refused(store, event):
     assert not await store.streams.exists("s")
 
 
+@pytest.mark.sampled
 async def test_events_per_append(store):
     events = [NewEvent("e", 1)] * LIMITS.events_per_append
     assert await store.streams.append("s", NO_STREAM, events) == LIMITS.events_per_append - 1
@@ -64,6 +66,7 @@ async def test_events_per_append(store):
     assert len(await store.streams.read("s", 0, LIMITS.page_events)) == LIMITS.events_per_append
 
 
+@pytest.mark.sampled
 async def test_streams_and_events_per_append_to_several(store):
     writes = [
         StreamWrite(f"s-{n}", NO_STREAM, [NewEvent("e", n)]) for n in range(LIMITS.writes_per_append + 1)
@@ -78,6 +81,7 @@ async def test_streams_and_events_per_append_to_several(store):
     assert result.position == LIMITS.writes_per_append
 
 
+@pytest.mark.slow
 async def test_bytes_per_append(store):
     events = [NewEvent("e", "x" * (LIMITS.body_bytes // 5)) for _ in range(6)]
     with pytest.raises(BodyTooLarge) as caught:
@@ -86,6 +90,7 @@ async def test_bytes_per_append(store):
     assert not await store.streams.exists("s")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("event", "size"),
     [
@@ -114,6 +119,7 @@ async def test_metadata_and_tags_count_towards_the_size_limits(store, event, siz
         assert page.next
 
 
+@pytest.mark.slow
 async def test_a_page_is_limited_in_bytes_and_later_pages_have_the_rest(store):
     for n in range(10):
         await store.streams.append("s", ANY_VERSION, [NewEvent("e", bytes([n]) * (3 * 1024 * 1024))])

@@ -164,6 +164,7 @@ async def test_raw_data_is_what_was_sent(store):
     assert event.data_raw == '{"b":[1,2],"a":"é"}'.encode()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", NAMES, ids=lambda name: repr(name)[:30])
 async def test_a_stream_may_have_any_name(store, name):
     assert await store.streams.append(name, NO_STREAM, [NewEvent(name[:100], 1, tags=[name[:64]])]) == 0

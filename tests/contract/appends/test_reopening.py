@@ -16,6 +16,7 @@ from shoal.model.machine.commands import DeleteSnapshots
 from shoal.types import ANY_VERSION, NO_STREAM, NewEvent
 
 
+@pytest.mark.slow
 async def test_events_deletions_and_snapshots_survive_reopening(tmp_path):
     async with shoal.open(data_dir=tmp_path) as store:
         await store.streams.append(
@@ -79,6 +80,7 @@ async def test_a_closed_store_raises_shutting_down(tmp_path):
         await store.streams.append("s", NO_STREAM, [NewEvent("e", 1)])
 
 
+@pytest.mark.slow
 async def test_no_argument_puts_an_unreadable_entry_into_the_journal(tmp_path):
     async with shoal.open(data_dir=tmp_path / "running") as store:
         for name in ("soft", "hard", "kept"):

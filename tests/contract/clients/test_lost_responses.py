@@ -286,6 +286,7 @@ def _id(made):
     return "-".join([made.method, *made.named, *(each for each in made.args if isinstance(each, str))])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "made",
     [
@@ -358,6 +359,7 @@ async def test_a_change_of_tokens_is_sent_once(shoald, capsys):
         assert (proxy.requests, "may be left over" in capsys.readouterr().err) == (2, True)
 
 
+@pytest.mark.slow
 async def test_no_call_is_left_out():
     parts = {"alarms": RemoteAlarms, "connectors": RemoteConnectors}
     offered = {

@@ -15,6 +15,7 @@ from tests.support.simulation.seeds import FIRST_SEED, in_soak
 CALLS = 150
 
 
+@pytest.mark.sampled
 @pytest.mark.filterwarnings("ignore::shoal.errors.TruncatedReadWarning")
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + in_soak(150, otherwise=3)))
 async def test_every_store_responds_alike_to_random_calls(shoald, seed):

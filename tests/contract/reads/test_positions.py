@@ -49,6 +49,7 @@ async def test_a_tail_after_the_head_has_caught_up(store):
     assert await tail(store, 1) == CaughtUp(1)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("call", STORED.values(), ids=STORED)
 async def test_a_position_from_another_history_is_refused(store, call):
     await store.streams.append("s", ANY_VERSION, [NewEvent("e", 1)])
@@ -61,6 +62,7 @@ async def test_a_position_from_another_history_is_refused(store, call):
     assert refused.value.actual_history == store.history
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "call",
     [

@@ -29,6 +29,7 @@ def positions(events) -> list[int]:
     return [event.position for event in events]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("args", "found"),
     [
@@ -54,6 +55,7 @@ async def test_an_empty_store_has_no_events(store):
     assert (page.events, page.head, page.next) == ([], 0, 0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("args", [(-1,), (0, 0), (0, -5), (0, 2**53), (2**53,), (0, 1, "up"), ("0", 1)])
 async def test_arguments_out_of_range_are_refused_not_clamped(mixed, args):
     with pytest.raises(InvalidRequest):
@@ -75,6 +77,7 @@ async def test_a_batch_keeps_its_order_across_streams(store):
         assert len({event.stream_id for event in batch}) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("types", "found"),
     [
@@ -94,6 +97,7 @@ async def test_events_of_a_type_in_pages(mixed):
     assert positions(await mixed.streams.read_by_event_types(["x", "y"], 4, 5)) == [7, 8]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("tags", "match", "found"),
     [
@@ -165,6 +169,7 @@ async def test_empty_lists_are_refused(mixed):
         await mixed.streams.query(Query(()))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("items", "found"),
     [
@@ -199,6 +204,7 @@ async def test_the_cursor_advances_even_when_nothing_matched(mixed):
     ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("direction", ["forward", "backward"])
 @pytest.mark.parametrize("count", [1, 2, 3, 100])
 async def test_following_next_finds_everything_once(mixed, direction, count):
@@ -214,6 +220,7 @@ async def test_following_next_finds_everything_once(mixed, direction, count):
     assert found == (expected if direction == "forward" else expected[::-1])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("selection", "found"),
     [

@@ -58,6 +58,7 @@ async def test_the_list_of_parked_events_warns_too(store):
     assert len(await subscriptions.parked("all", count=None)) == 101
 
 
+@pytest.mark.slow
 async def test_the_gateway_and_blocking_calls_warn_at_the_line_of_their_caller(shoald):
     await shoald._node.create_store("truncated")
 

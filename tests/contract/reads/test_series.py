@@ -58,6 +58,7 @@ async def test_the_repeated_hour_has_its_own_time(store):
     assert [each.time.hour for each in points[25:29]] == [1, 2, 2, 3]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("every", "zone", "start"),
     [
@@ -80,6 +81,7 @@ async def test_the_range_is_given_as_in_other_reads(store):
     assert len((await store.series("meter", "kwh", since=datetime(1970, 1, 2, tzinfo=UTC))).points) == 1
 
 
+@pytest.mark.sampled
 async def test_roll_ups_stand_in_for_removed_events_and_say_when_they_are_too_coarse(store):
     await record(store, range(120), step=HOUR / 4)
     days = {"every": "1d", "zone": "Europe/Berlin", "increase": True}

@@ -84,6 +84,7 @@ async def test_streams_do_not_share_snapshots(store):
     assert (await store.snapshots.load("a/1")).data == "a"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "data", [None, 0, "text", [1], {"a": {"b": None}}, b"\0\xff", {"raw": b"\1", "n": 1}], ids=repr
 )

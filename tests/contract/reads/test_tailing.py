@@ -145,6 +145,7 @@ async def test_concurrent_tails_yield_the_same_events(store):
         await tail.aclose()
 
 
+@pytest.mark.sampled
 async def test_a_slow_reader_misses_nothing(store):
     async with aclosing(store.streams.tail(ALL, 0)) as tail:
         assert await take(tail, 1) == [CaughtUp(0)]

@@ -107,6 +107,7 @@ async def test_a_hard_delete_tombstones_a_missing_stream(store):
         await store.streams.append("nobody", NO_STREAM, make_events(1))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("expected", [NO_STREAM, ANY_VERSION, STREAM_EXISTS, 2])
 async def test_a_tombstoned_stream_refuses_appends(two, expected):
     await two.streams.delete("s", hard=True)

@@ -101,6 +101,7 @@ async def test_roll_ups_are_removed_only_by_time(store, options):
         await store.streams.scavenge("a", roll_ups=True, **options)
 
 
+@pytest.mark.slow
 async def test_fields_that_are_left_out_are_reported_beforehand_and_recorded_once(store):
     await hourly(store, "a", 6, WIDE)
     (note,) = (await store.retention.set("a", max_count=MANY, roll_up_ms=HOUR_MS)).notes
@@ -119,6 +120,7 @@ async def test_fields_that_are_left_out_are_reported_beforehand_and_recorded_onc
     }
 
 
+@pytest.mark.slow
 async def test_a_pattern_for_all_streams_does_not_roll_up_system_streams(store):
     await store.retention.set("*", max_count=MANY, roll_up_ms=HOUR_MS)
     for stream_id in "ab":

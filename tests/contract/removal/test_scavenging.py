@@ -108,6 +108,7 @@ async def test_a_limit_takes_the_oldest_first(ten):
     assert (done.first_version, done.events, done.left) == (6, 2, 0)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("arguments", "pointer"),
     [
@@ -203,6 +204,7 @@ async def test_after_a_delete_removed_events_are_deleted_too(ten):
     assert (await ten.aggregate("s")).state == {"n": 1}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("item", "after", "last"),
     [

@@ -47,6 +47,7 @@ async def test_what_is_removed_by_force_is_recorded(store):
     assert [event.version for event in await store.subscriptions.pull("mail", 100)] == [9]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "selector", "first"),
     [
@@ -89,6 +90,7 @@ async def test_holds_and_sizes_are_found_when_the_events_exceed_the_scan_limit(s
     assert done.bytes * 0.5 < planned.bytes < done.bytes * 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("how", ["one", "pattern"])
 async def test_old_losses_are_removed_as_other_events_are(store, how):
     await ten(store)

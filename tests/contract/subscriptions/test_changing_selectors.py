@@ -33,6 +33,7 @@ async def test_the_advice_of_the_refusal_keeps_the_progress(store):
     assert positions(await pull(store, 2)) == [3, 4]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("durability", ["durable", "lazy"])
 async def test_leases_and_acks_beyond_the_checkpoint_stay_and_the_gaps_are_filled(store, durability):
     await prepared(store, "old new old new old", ack_durability=durability)

@@ -57,6 +57,7 @@ async def test_competing_consumers_share_the_events(store):
     assert sorted(positions([*one, *two])) == [1, 2, 3, 4, 5, 6]
 
 
+@pytest.mark.sampled
 async def test_a_stream_is_assigned_to_one_consumer_at_a_time(store):
     for n in range(30):
         await append(store, 1, 2, stream_id=f"s-{n}")
@@ -130,6 +131,7 @@ async def test_a_nacked_event_is_redelivered_to_its_consumer(store):
     assert await checkpoint(store) == 2
 
 
+@pytest.mark.slow
 async def test_a_pool_handles_everything_and_parks_what_keeps_failing(store):
     for n in range(10):
         await append(store, *range(10), stream_id=f"s-{n}")

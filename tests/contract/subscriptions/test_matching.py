@@ -29,6 +29,7 @@ async def write(store, events) -> None:
         await store.streams.append(stream_id, ANY_VERSION, [event])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("type_", "selector", "found"),
     [
@@ -146,6 +147,7 @@ async def test_deleted_events_are_not_delivered(store):
     assert await nothing(store)
 
 
+@pytest.mark.sampled
 async def test_writes_during_catch_up_cause_no_gaps_or_duplicates(store):
     for n in range(20):
         await append(store, *[n] * 10, stream_id=f"early-{n % 3}")

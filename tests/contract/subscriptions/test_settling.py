@@ -110,6 +110,7 @@ async def test_a_late_ack_counts_while_nobody_else_has_the_event(store):
     assert await store.subscriptions.parked("sub") == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "garbage",
     ["s", 5, None, ("s",), ("s", 1, 2), ("s", "1"), ("s", True), ("s", -1), (1, "s"), (["s"], 1), {"s": 1}],
@@ -350,6 +351,7 @@ async def test_a_reset_to_a_position_keeps_the_events_parked_before_it(store):
     assert positions(await pull(store, 2)) == [3, 4]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("skipped", "delivered", "parked"), [(False, [], [1, 2]), (True, [2], [])])
 async def test_an_event_that_stays_parked_after_a_reset_still_holds_back_its_stream(
     store, skipped, delivered, parked

@@ -26,6 +26,7 @@ async def waiting(store, position: int) -> asyncio.Task[None]:
     return task
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("durability", ["durable", "lazy"])
 async def test_the_wait_ends_with_the_last_ack_although_the_last_event_does_not_match(store, durability):
     await prepared(store, ack_durability=durability, checkpoint_interval_ms=60_000)
@@ -37,6 +38,7 @@ async def test_the_wait_ends_with_the_last_ack_although_the_last_event_does_not_
     await task
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("kind", "selector"), [("stream", "none"), ("event_type", "none"), ("event_payload", {"a": 1})]
 )
@@ -102,6 +104,7 @@ async def test_deleting_the_subscription_ends_the_wait(store):
         await task
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("position", "timeout_ms"), [(5, LONG_MS), (-1, 0), (True, 0), (1, -1), (1, 0.5)])
 async def test_a_position_beyond_the_store_and_invalid_numbers_are_refused(store, position, timeout_ms):
     await prepared(store)
@@ -109,6 +112,7 @@ async def test_a_position_beyond_the_store_and_invalid_numbers_are_refused(store
         await store.subscriptions.wait_for("sub", position, timeout_ms=timeout_ms)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("failure", ["park", "retry", "replay", "none"])
 async def test_a_wait_for_one_stream_ignores_what_happens_to_the_others(store, failure):
     await store.subscriptions.create("event_type", "e", "sub")

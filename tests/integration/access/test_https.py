@@ -61,6 +61,7 @@ async def test_one_setting_serves_https_with_the_keys_of_the_cluster(tmp_path: P
                 await store.streams.append("s", shoal.ANY_VERSION, [shoal.NewEvent("t", 1)])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("init", ["--cluster-id reef", "--data-dir data"])
 async def test_the_advice_for_a_certificate_of_another_node_leads_to_a_cluster_with_the_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, init: str

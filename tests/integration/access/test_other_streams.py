@@ -369,6 +369,7 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
         monkeypatch.setattr(series_candidates, name, value)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_limits")
 @pytest.mark.parametrize(("patterns", "below_store"), [(SEVERAL, False), (("kitchen-*",), True)])
 async def test_other_streams_change_no_response(tmp_path: Path, patterns: tuple[str, ...], below_store: bool):
@@ -388,6 +389,7 @@ async def test_only_the_listed_routes_need_no_token() -> None:
     assert {f"{route.method} {route.path}" for route in ROUTES if route.role is None} == WITHOUT_TOKEN
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("small_limits")
 async def test_the_token_still_gets_all_events_of_its_own_streams(tmp_path: Path) -> None:
     own = [(name, one) for name, one in history(FIRST_SEED, 0) if name in OWN]
@@ -416,6 +418,7 @@ async def test_the_token_still_gets_all_events_of_its_own_streams(tmp_path: Path
         assert (held.json["events"], held.json["held_by"]) == (0, [HIDDEN])
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("exact_rows", [25, 80])
 async def test_a_series_is_exact_if_only_other_streams_have_many_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, exact_rows: int

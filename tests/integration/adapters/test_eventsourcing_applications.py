@@ -133,6 +133,7 @@ def test_ids_keep_their_type(either, new_factory):
     assert [recorder.select_events(key)[0].originator_id for key in keys] == keys
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("first", [0, 1, 7])
 def test_versions_may_start_anywhere_but_have_no_gaps(embedded, new_factory, first):
     recorder, versions = new_factory().application_recorder(), range(first, first + 4)
@@ -194,6 +195,7 @@ def test_a_boundary_read_stops_at_its_head_so_later_events_conflict(embedded, ne
         recorder.append([DCBEvent("booked", b"", ["seat"])], DCBAppendCondition(query, response.head))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "runner_class",
     [SingleThreadedRunner, NewSingleThreadedRunner, MultiThreadedRunner, NewMultiThreadedRunner],
@@ -325,6 +327,7 @@ def test_closing_ends_a_waiting_subscription_and_leaves_other_applications_open(
     assert kept.max_notification_id() == 2
 
 
+@pytest.mark.slow
 def test_a_recorder_without_its_factory_keeps_the_store_open_until_it_is_dropped(embedded):
     view = Factory(os.environ).tracking_recorder()
     view.insert_tracking(Tracking("up", 1))
@@ -373,6 +376,7 @@ def test_wrong_settings_are_explained(no_store, settings, message):
         Freezers(settings)
 
 
+@pytest.mark.slow
 def test_the_error_without_the_library_names_the_extra():
     program = "import sys; sys.modules['eventsourcing'] = None; import shoal.adapters.eventsourcing"
     result = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=False)

@@ -112,6 +112,7 @@ async def test_silence_is_detected_per_stream_except_for_the_summaries_of_a_boar
     assert await hook.next() == "[over] quiet: board-a gets events again"
 
 
+@pytest.mark.slow
 async def test_a_pattern_fires_if_it_matches_nothing_or_too_much(node, hook, monkeypatch):
     monkeypatch.setattr(event_probes, "MAX_SUBJECTS", 2)
     await set_alarm(node, "none", {"kind": "silent", "stream": "x*"}, hook.url, for_ms=1)
@@ -187,6 +188,7 @@ async def test_evaluation_continues_after_an_error(node, hook, monkeypatch, capl
     assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
 
 
+@pytest.mark.slow
 async def test_a_target_that_never_responds_does_not_delay_other_targets(node, hook):
     async with tcp_server(lambda reader, _: reader.read()) as port:
         await set_alarm(node, "hot", HOT, f"http://127.0.0.1:{port}", hook.url)
@@ -208,6 +210,7 @@ async def test_an_alarm_can_be_changed_by_sending_back_its_hidden_targets(node, 
     assert await hook.next() == "[over] hot: the condition of the alarm was changed"
 
 
+@pytest.mark.slow
 async def test_alarms_are_limited_and_end_with_their_store(node, monkeypatch):
     monkeypatch.setattr(store_alarms, "MAX_ALARMS", 1)
     await set_alarm(node, "one", HOT)
@@ -257,6 +260,7 @@ async def test_a_backup_has_the_alarms_without_their_secrets(node, hook, tmp_pat
         assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
 
 
+@pytest.mark.slow
 async def test_nothing_is_written_without_alarms_or_while_a_value_hovers(node, hook):
     async def entries():
         return (await node.call("GET", "/v1/info")).json["node"]["commit_index"]
@@ -279,6 +283,7 @@ async def test_the_server_does_not_import_evaluation_or_delivery_code():
     assert await (await asyncio.create_subprocess_exec(sys.executable, "-c", program)).wait() == 0
 
 
+@pytest.mark.slow
 async def test_the_command_line_sets_lists_tests_and_removes(node, hook):
     async def alarm(line, code=0):
         result = await asyncio.to_thread(CliRunner().invoke, main, f"alarm {line} --url {node.url}")

@@ -13,6 +13,7 @@ from tests.support.fixtures.alarms import HOT, accept_from_now_on, hurry, measur
 from tests.support.fixtures.cluster import in_process_cluster
 
 
+@pytest.mark.slow
 async def test_a_new_leader_neither_loses_nor_repeats_notifications(tmp_path, monkeypatch):
     hurry(monkeypatch)
     async with webhook() as hook, webhook() as late, in_process_cluster(tmp_path, monkeypatch) as cluster:

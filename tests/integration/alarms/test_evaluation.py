@@ -29,6 +29,7 @@ async def node(tmp_path):
         yield made
 
 
+@pytest.mark.slow
 async def test_an_event_that_happened_before_the_latest_changes_nothing(tmp_path):
     clock = FakeClock()
     async with stepped(tmp_path, clock) as node:
@@ -168,6 +169,7 @@ async def test_silence_ignores_restart_reports_and_other_types(node):
     assert "firing: oven has had no read event for 2 hours" in await node.after(HOUR)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("condition", "level_2"),
     [
@@ -236,6 +238,7 @@ async def test_without_a_clock_the_last_event_of_the_store_shows_how_long_a_stre
         assert await node.after(600) == [SILENT]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("comparison", "value", "fires"),
     [
@@ -275,6 +278,7 @@ async def test_an_alarm_without_input_warns_with_the_reason(node):
         await node.set(HOT | {"equals": "ON"})
 
 
+@pytest.mark.slow
 async def test_many_firing_streams_do_not_hide_another_one(tmp_path, monkeypatch):
     monkeypatch.setattr(evaluation, "MAX_FIRING", 2)
     clock = FakeClock()
@@ -407,6 +411,7 @@ async def test_the_warning_follows_the_latest_value_of_each_stream(node, no_numb
     assert await warnings() == [False, False]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("limit", [{"above": 30}, {"equals": "40"}])
 @pytest.mark.parametrize(
     ("field", "good", "broken"),
@@ -427,6 +432,7 @@ async def test_null_warns_and_ends_no_incident_but_a_missing_field_does_neither(
     assert f"{field} in oven is null" in warnings[2]
 
 
+@pytest.mark.slow
 async def test_the_values_of_a_hard_deleted_stream_are_erased_from_an_alarm(node, tmp_path, monkeypatch):
     monkeypatch.setattr(erasure, "GATHER_S", 0.01)
     await node.set(HOT)
@@ -455,6 +461,7 @@ async def test_an_alarm_warns_when_its_last_stream_is_deleted(node):
         assert node.alarms.get("a").view().warning == warning
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("comparison", "value", "shown"),
     [

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
 from click.testing import CliRunner
 
 from shoal.base.findings import Finding
@@ -57,6 +58,7 @@ async def test_what_all_members_report_fires_once_and_a_restart_does_not_end_it(
         assert await alarms.after(10) == ["over: critical: nats is no longer found"]
 
 
+@pytest.mark.slow
 async def test_the_owner_hears_of_a_job_that_fails_on_a_follower(tmp_path, monkeypatch):
     hurry(monkeypatch)
 

@@ -105,6 +105,7 @@ async def test_a_notification_has_the_title_the_label_and_the_unit(node):
     assert await node.after() == ["firing: Temperature in Bakery is 40 °C, above 30 °C"]
 
 
+@pytest.mark.slow
 async def test_working_sensors_are_read_together_and_a_silent_one_is_found_on_time(node, monkeypatch):
     reads, read = [], watched_sensors.read_latest
     monkeypatch.setattr(watched_sensors, "read_latest", lambda *a, **k: reads.append(a) or read(*a, **k))

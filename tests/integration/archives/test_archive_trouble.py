@@ -32,6 +32,7 @@ async def test_a_full_disk_is_reported_before_any_write(tmp_path: Path) -> None:
         assert "is full" in problem
 
 
+@pytest.mark.slow
 async def test_the_leaders_unmounted_archive_shows_in_health_and_in_commands_sent_to_a_follower(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

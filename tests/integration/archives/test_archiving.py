@@ -65,6 +65,7 @@ class FakeUsb(RealFiles):
         super().sync_dir(path)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("fault", "why"),
     [

@@ -58,6 +58,7 @@ async def test_the_response_is_a_backup_file_and_needs_an_admin_for_all_streams(
     assert not (tmp_path / "new" / "tokens.json").exists()
 
 
+@pytest.mark.slow
 async def test_a_client_that_disconnects_lets_the_next_backup_start(tmp_path: Path) -> None:
     async with running_node(tmp_path / "data") as node:
         for number in range(8):
@@ -75,6 +76,7 @@ async def test_a_client_that_disconnects_lets_the_next_backup_start(tmp_path: Pa
                     await asyncio.sleep(0.01)
 
 
+@pytest.mark.slow
 async def test_a_node_that_closes_ends_the_backup_at_once(tmp_path: Path) -> None:
     async with aiohttp.ClientSession() as session:
         async with running_node(tmp_path / "data") as node:
@@ -98,6 +100,7 @@ def wal_bytes(node: Node) -> int:
     return sum(database.wal_bytes() for database in databases)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("free", [None, 0])
 async def test_a_slow_reader_does_not_block_sqlite_checkpoints_unless_the_disk_is_full(
     tmp_path: Path, free: int | None

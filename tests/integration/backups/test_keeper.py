@@ -69,6 +69,7 @@ async def test_rounds_commit_nothing_and_restore_everything(
     assert await content_of(disk) == expected
 
 
+@pytest.mark.slow
 async def test_a_backlog_comes_in_several_rounds_or_as_an_increment(tmp_path: Path, disk: Path) -> None:
     async with opened(small(tmp_path / "data")) as node:
         await one_round(node, disk)
@@ -82,6 +83,7 @@ async def test_a_backlog_comes_in_several_rounds_or_as_an_increment(tmp_path: Pa
         assert await content_of(disk) == await everything(node)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("is_copy", "appends"), [(False, 0), (False, 9), (True, 0), (True, 9)])
 async def test_another_store_displaces_nothing(
     tmp_path: Path, disk: Path, is_copy: bool, appends: int
@@ -103,6 +105,7 @@ async def test_another_store_displaces_nothing(
         assert await content_of(disk) == await everything(node)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("vanishes", [False, True])
 @pytest.mark.parametrize(("number", "healing"), [(0, "full"), (1, "step")])
 async def test_a_bad_file_is_replaced(
@@ -118,6 +121,7 @@ async def test_a_bad_file_is_replaced(
         assert await content_of(disk) == await everything(node)
 
 
+@pytest.mark.slow
 async def test_neither_a_jump_of_the_clock_nor_a_damaged_node_prunes(tmp_path: Path, disk: Path) -> None:
     clock = FakeClock(BUILD_EPOCH_US)
     async with opened(small(tmp_path / "data"), Dependencies(clock=clock)) as node:
@@ -136,6 +140,7 @@ async def test_neither_a_jump_of_the_clock_nor_a_damaged_node_prunes(tmp_path: P
         assert set(before) < set(await files(disk))
 
 
+@pytest.mark.slow
 async def test_hard_deleted_data_leaves_even_if_nothing_else_happens(tmp_path: Path, disk: Path) -> None:
     clock = FakeClock(BUILD_EPOCH_US)
     async with opened(small(tmp_path / "data"), Dependencies(clock=clock)) as node:

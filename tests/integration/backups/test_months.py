@@ -72,6 +72,7 @@ async def killed_round(node: Node, disk: Path, steps: int) -> None:
     await asyncio.to_thread(put_back, image, disk)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + in_soak(2, otherwise=1)))
 async def test_months_of_backups_restore_at_random_moments(tmp_path: Path, seed: int) -> None:
     random, clock = Random(seed), FakeClock(BUILD_EPOCH_US + 100 * DAY_US)

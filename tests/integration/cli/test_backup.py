@@ -55,6 +55,7 @@ async def test_a_node_is_restored_from_a_backup_and_its_increment(tmp_path: Path
     assert (code, "is not empty" in output) == (2, True)
 
 
+@pytest.mark.slow
 async def test_an_interrupted_restore_says_how_to_continue(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -129,6 +130,7 @@ async def test_the_next_node_is_asked_when_one_is_unavailable(tmp_path: Path) ->
     assert code == 0, output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ending", [signal.SIGINT, signal.SIGTERM])
 async def test_a_signal_leaves_nothing(tmp_path: Path, ending: signal.Signals) -> None:
     async def stalls(request: web.BaseRequest) -> web.StreamResponse:
@@ -153,6 +155,7 @@ async def test_a_signal_leaves_nothing(tmp_path: Path, ending: signal.Signals) -
     assert list(tmp_path.iterdir()) == []
 
 
+@pytest.mark.slow
 async def test_a_file_that_cannot_grow_is_reported_and_removed(tmp_path: Path) -> None:
     async with running_node(tmp_path / "data") as node:
         assert (await node.append("s", "x" * 1_000_000)).status == 201

@@ -366,6 +366,7 @@ def happened(event: dict[str, Any]) -> str:
     return str(event.get("clock_time", event["timestamp"]))
 
 
+@pytest.mark.slow
 async def test_a_node_with_data_is_adopted(cluster: InProcessCluster, tmp_path: Path) -> None:
     """The node's data is copied unchanged to the cluster, its data directory is moved, and the node joins."""
     long = b"0.1234567890123456789"
@@ -436,6 +437,7 @@ async def test_adoption_compares_only_the_events_that_the_cluster_has_kept(
     assert alone.exists() == (first_kept == 4)
 
 
+@pytest.mark.slow
 async def test_streams_that_conflict_with_the_cluster_are_not_adopted(
     cluster: InProcessCluster, tmp_path: Path
 ) -> None:

@@ -106,6 +106,7 @@ def file(tmp_path: Path) -> Path:
     return tmp_path / "events.jsonl"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("name", ["a.jsonl", "a.jsonl.zst", "a.jsonl.lz4"])
 async def test_everything_survives_and_nothing_is_stored_twice(
     old: Board, new: Board, tmp_path: Path, name: str
@@ -228,6 +229,7 @@ async def cut(board: Board, snapshot: int | None) -> None:
     await board.store.streams.scavenge("s", before_version=3, require_snapshot=False)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot", [2, 3, 5])
 async def test_a_snapshot_keeps_the_aggregate_right(
     old: Board, new: Board, file: Path, snapshot: int
@@ -239,6 +241,7 @@ async def test_a_snapshot_keeps_the_aggregate_right(
         assert (await each.store.aggregate("s")).state == {"n": 21}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("snapshot", [None, 2])
 async def test_a_stream_whose_aggregate_would_be_wrong_is_refused(
     old: Board, new: Board, file: Path, snapshot: int | None
@@ -278,6 +281,7 @@ async def test_archives_must_come_oldest_first_and_may_overlap(
     assert await new.content() == await old.content()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("deleted", [("old",), ("new",), ("old", "new")])
 async def test_archives_continue_a_stream_that_began_again_after_a_deletion(
     old: Board, new: Board, tmp_path: Path, deleted: tuple[str, ...]
@@ -389,6 +393,7 @@ async def test_tables_have_columns_for_late_and_changing_fields(old: Board, tmp_
     }
 
 
+@pytest.mark.slow
 async def test_a_signature_finds_every_kind_of_change(old: Board, file: Path) -> None:
     await old.count_to("s", 1)
     key, other = file.with_name("key"), file.with_name("other")
@@ -434,6 +439,7 @@ async def test_a_failure_midway_breaks_off_the_response(
         await shared_node.call("GET", f"/v1/stores/{old.store.name}/export")
 
 
+@pytest.mark.slow
 async def test_a_printed_page_is_appended_in_batches(old: Board, new: Board, file: Path) -> None:
     await old.count_to("s", 3)
     file.write_text(await old.shoal("read", "s", "--json"))

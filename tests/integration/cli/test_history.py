@@ -43,6 +43,7 @@ async def roll_up():
     await shoal("scavenge", "grid", "--keep-versions", "1", "--no-snapshot", "--yes")
 
 
+@pytest.mark.slow
 async def test_only_unknown_rows_of_a_rolled_up_time_get_a_warning(imported, monkeypatch):
     await imported(range(100))
     await roll_up()
@@ -54,6 +55,7 @@ async def test_only_unknown_rows_of_a_rolled_up_time_get_a_warning(imported, mon
     assert "nothing was appended" in await imported(range(50), "--no-deduplicate", code=1)
 
 
+@pytest.mark.slow
 async def test_both_commands_warn_when_a_limit_would_remove_newer_readings_first(imported):
     limit = ("retention", "set", "grid", "--max-count", "1000")
     await imported(range(100, 200))
@@ -64,6 +66,7 @@ async def test_both_commands_warn_when_a_limit_would_remove_newer_readings_first
     assert "older readings" not in (await shoal(*limit[:3], "--max-age", "100y")).stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("every", ["1m", "1h", "1d"])
 async def test_a_series_in_parts_is_that_of_one_request(node, imported, monkeypatch, every):
     await imported(range(200))
@@ -79,6 +82,7 @@ async def test_a_series_in_parts_is_that_of_one_request(node, imported, monkeypa
     assert [row[-1] for row in rows[:2]] == ["local_time", f"2026-03-27 0{int(every != '1d')}:00:00"]
 
 
+@pytest.mark.slow
 async def test_a_series_has_any_number_of_intervals_and_names_what_is_wrong(imported):
     await imported([-400_000, 0, 1, 96])
     points = json.loads((await shoal("series", "grid", "kwh", "--every", "1m", "--json")).stdout)["points"]

@@ -85,6 +85,7 @@ async def test_a_healthy_node(node):
     ]
 
 
+@pytest.mark.slow
 async def test_deleted_and_removed_events_are_not_counted_before_or_after_a_restart(tmp_path):
     expected = {"name": "main", "streams": 3, "events": 3 + 1 + 2}
     async with running_node(tmp_path) as node:
@@ -100,6 +101,7 @@ async def test_deleted_and_removed_events_are_not_counted_before_or_after_a_rest
         assert (await report(node.url))["store"] == expected
 
 
+@pytest.mark.slow
 async def test_many_quiet_alarms_fit_on_one_screen(node):
     for number in range(30):
         await set_alarm(node, f"hot-{number}", HOT)
@@ -109,6 +111,7 @@ async def test_many_quiet_alarms_fit_on_one_screen(node):
     assert max(map(len, lines)) <= 80
 
 
+@pytest.mark.slow
 async def test_each_problem_is_named_once_with_a_remedy_and_as_plain_text(node):
     async with webhook() as hook:
         hook.status = 503
@@ -133,6 +136,7 @@ async def test_each_problem_is_named_once_with_a_remedy_and_as_plain_text(node):
     assert text.endswith("3 problems need attention.\n")
 
 
+@pytest.mark.slow
 async def test_parked_events_need_attention_until_they_are_settled(node):
     await node.append("orders", 1)
     async with connect(node.url) as store:
@@ -157,6 +161,7 @@ async def test_an_archive_that_blocks_retention_is_named_once(tmp_path):
     assert "usb" in problem["what"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", [("--max-count", "1"), ("--max-bytes", "1k")])
 async def test_a_subscription_that_holds_up_any_limit_is_named(node, limit):
     async with connect(node.url) as store:
@@ -217,6 +222,7 @@ async def test_a_limited_token_is_told_what_it_could_not_see(tmp_path):
     assert text.endswith("No problem was found in what could be checked.\n")
 
 
+@pytest.mark.slow
 async def test_other_stores_are_checked_only_with_the_option(node):
     await node.call("PUT", "/v1/stores/shop")
     await node.call("POST", "/v1/stores/shop/streams/cart", [{"event_type": "t", "data": 1}])
@@ -244,6 +250,7 @@ async def test_a_frozen_node_is_not_said_to_have_applied_a_question(command, mon
         assert "pass another member with --url" in result.stderr
 
 
+@pytest.mark.slow
 async def test_a_request_that_hangs_is_a_problem_but_a_slow_one_is_not(node, monkeypatch):
     async def hang(_self):
         await asyncio.sleep(0.6)

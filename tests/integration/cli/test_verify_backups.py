@@ -83,6 +83,7 @@ def rewrite(path: Path, bodies: list[Body], **foot: Any) -> None:
     path.write_bytes(b"".join([*parts, writer.foot(replace(old.foot, **foot))]))
 
 
+@pytest.mark.slow
 def test_a_chain_is_counted_as_it_would_be_restored(monday: Path, tuesday: Path) -> None:
     assert "the backup is intact: 2 stores, 8 streams, 20 events" in verify(monday, code=0).output
     for given in ((monday, tuesday), (tuesday,)):
@@ -143,6 +144,7 @@ def test_a_changed_event_and_a_wrong_footer_are_found_behind_a_correct_digest(mo
     assert "stream 'a', version 1: the event is not what was stored" in verify(monday, code=7).output
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("damage", "problem"),
     [
@@ -187,6 +189,7 @@ def mistakes(path: Path) -> Iterator[list[Body]]:
                 yield bodies
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "count", [3, pytest.param(None, marks=[pytest.mark.soak, pytest.mark.timeout(600)])], ids=["some", "all"]
 )
@@ -204,6 +207,7 @@ def test_verify_and_restore_agree_on_mistakes(monday: Path, tmp_path: Path, coun
         shutil.rmtree(tmp_path / "restored")
 
 
+@pytest.mark.slow
 async def test_no_event_is_written_to_disk(tmp_path: Path) -> None:
     async with opened(small(tmp_path / "board")) as node:
         for _ in range(4):

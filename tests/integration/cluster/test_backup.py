@@ -50,6 +50,7 @@ def assert_anonymous(chain: Sequence[BackupFile], members: Sequence[Member]) -> 
         assert not [secret for secret in secrets if secret in content]
 
 
+@pytest.mark.slow
 async def test_increments_from_different_members_restore_the_first_node_of_a_new_cluster(
     cluster: InProcessCluster, tmp_path: Path
 ) -> None:

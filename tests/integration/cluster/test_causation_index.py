@@ -15,6 +15,7 @@ SEGMENT_BYTES = 64 * 1024
 COUNT = 40
 
 
+@pytest.mark.slow
 async def test_the_index_covers_the_events_of_a_snapshot_and_later_ones(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -49,6 +49,7 @@ async def test_one_node_grows_to_three(cluster: InProcessCluster) -> None:
         assert (await member.http.call("GET", "/readyz")).status == 200
 
 
+@pytest.mark.slow
 async def test_a_member_refuses_to_start_in_single_mode(cluster: InProcessCluster) -> None:
     """A cluster member in single mode would accept requests, but could neither lead nor find a leader."""
     leader = await cluster.grow(2)
@@ -70,6 +71,7 @@ async def test_a_node_that_lags_for_long_reports_a_possible_cause(
         assert ("an old copy of its card" in str(monitor.why_unavailable())) is explained
 
 
+@pytest.mark.slow
 async def test_an_empty_node_logs_what_it_waits_for(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -216,12 +218,14 @@ async def test_a_wiped_node_is_added_in_place_of_its_old_incarnation(cluster: In
     assert [event["data"] for event in read.json["events"]] == [1]
 
 
+@pytest.mark.slow
 async def test_the_name_of_a_running_member_is_refused(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     again = await leader.http.call("POST", "/v1/cluster/join", {"node_id": "n2"})
     assert (again.status, again.code) == (409, "already-exists")
 
 
+@pytest.mark.slow
 async def test_a_learner_remains_a_learner_until_it_is_promoted(cluster: InProcessCluster) -> None:
     leader = await cluster.grow(1)
     await cluster.start("n2")
@@ -377,6 +381,7 @@ async def test_an_exception_in_the_periodic_task_stops_the_node(
     assert "in breaks" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_follower_reports_the_progress_of_every_member(cluster: InProcessCluster) -> None:
     await cluster.grow(2)
     view = (await cluster.up["n2"].http.call("GET", "/v1/cluster/progress")).json

@@ -57,6 +57,7 @@ async def test_the_last_of_three_recovers_and_others_are_added(cluster: InProces
         assert [event["data"] for event in read.json["events"]] == list(range(6))
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("body", "text"),
     [
@@ -75,6 +76,7 @@ async def test_recovery_is_refused_with_wrong_names_or_a_quorum(
     assert voters(leader) == 2
 
 
+@pytest.mark.slow
 async def test_a_node_that_the_others_removed_cannot_be_recovered(
     cluster: InProcessCluster,
 ) -> None:
@@ -92,6 +94,7 @@ async def test_a_node_that_the_others_removed_cannot_be_recovered(
     assert voters(leader) == 2
 
 
+@pytest.mark.slow
 async def test_telemetry_and_metrics_follow_the_quorum(cluster: InProcessCluster) -> None:
     received: list[tuple[str, ...]] = []
     names = [
@@ -118,6 +121,7 @@ async def test_telemetry_and_metrics_follow_the_quorum(cluster: InProcessCluster
         telemetry.detach("test")
 
 
+@pytest.mark.slow
 async def test_former_members_with_data_are_reported_as_a_split_brain(cluster: InProcessCluster) -> None:
     """One node is forcibly recovered as a single-node cluster. It reports a split brain if the old members return."""
     received: list[Any] = []
@@ -144,6 +148,7 @@ async def test_former_members_with_data_are_reported_as_a_split_brain(cluster: I
         telemetry.detach("test")
 
 
+@pytest.mark.slow
 async def test_removed_members_that_still_run_are_not_a_split_brain(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:

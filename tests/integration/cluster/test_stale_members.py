@@ -142,6 +142,7 @@ async def test_a_restart_is_not_mistaken_for_an_old_image(cluster: InProcessClus
     )
 
 
+@pytest.mark.slow
 async def test_records_of_former_members_do_not_displace_those_of_members(cluster: InProcessCluster) -> None:
     await cluster.grow()
     await cluster.stop("n2")

@@ -73,6 +73,7 @@ async def error_from(call, refusal: ShoalError, supports: str | None) -> ShoalEr
     return raised.value
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("capability", CALLS)
 async def test_the_text_of_an_error_matters_only_if_the_node_states_nothing(capability: str) -> None:
     call, kind, text = CALLS[capability]

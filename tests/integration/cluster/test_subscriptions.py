@@ -105,6 +105,7 @@ COMMANDS = [
 """The requests that change a subscription. Any node accepts them, and passes the first and the last to the leader."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "path", "body", "status"), quick_first(COMMANDS))
 async def test_a_follower_that_lags_misses_no_subscription(
     cluster: InProcessCluster, method: str, path: str, body: Any, status: int
@@ -119,6 +120,7 @@ async def test_a_follower_that_lags_misses_no_subscription(
     assert (await call).status == status, (await call).body
 
 
+@pytest.mark.slow
 async def test_a_leader_that_lags_behind_its_own_cluster_misses_no_subscription(
     cluster: InProcessCluster,
 ) -> None:
@@ -132,6 +134,7 @@ async def test_a_leader_that_lags_behind_its_own_cluster_misses_no_subscription(
     assert (await pull).json == {"events": []}
 
 
+@pytest.mark.slow
 async def test_a_missing_subscription_is_reported_as_not_found_on_every_node(
     cluster: InProcessCluster,
 ) -> None:
@@ -172,6 +175,7 @@ async def test_what_was_parked_through_another_node_is_replayed(cluster: InProce
     assert (await replay).json == {"replayed": 1}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("method", "path", "body", "status"), quick_first(COMMANDS))
 async def test_a_token_for_some_streams_changes_no_other_subscription_through_a_follower_that_lags(
     cluster: InProcessCluster, method: str, path: str, body: Any, status: int

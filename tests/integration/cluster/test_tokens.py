@@ -372,6 +372,7 @@ async def test_the_tokens_command_lists_pending_nodes_and_waits_for_all_of_them(
     assert (revoked.exit_code, "every node of the cluster refuses the token" in revoked.stderr) == (0, True)
 
 
+@pytest.mark.slow
 async def test_a_backup_of_a_cluster_has_no_tokens(cluster: InProcessCluster, tmp_path: Path) -> None:
     first = await cluster.grow(2)
     token, revoked = await add(place(first), "admin"), await add(place(first), "read")
@@ -391,6 +392,7 @@ async def test_a_backup_of_a_cluster_has_no_tokens(cluster: InProcessCluster, tm
         assert restored.shared_tokens == SharedTokens()
 
 
+@pytest.mark.slow
 async def test_a_member_restarted_in_single_mode_does_not_wait_and_still_requires_a_token(
     cluster: InProcessCluster,
 ) -> None:

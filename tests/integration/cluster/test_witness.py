@@ -71,6 +71,7 @@ async def test_entries_committed_by_one_node_and_the_witness_survive_the_loss_of
     assert not cluster.up["w"].node.node._engine.created
 
 
+@pytest.mark.slow
 async def test_the_witness_reports_its_role_and_serves_no_store(cluster: InProcessCluster) -> None:
     first = await site(cluster)
     await append(first, 1)

@@ -84,6 +84,7 @@ def test_nobody_publishes_without_the_password(broker):
     assert (broker.paths.run / "mosquitto.passwords").stat().st_mode & 0o077 == 0
 
 
+@pytest.mark.slow
 async def test_a_plug_is_charted_although_the_node_was_away_and_the_broker_restarted(broker, tmp_path):
     await asyncio.to_thread(broker.run)
     async with running_node(tmp_path) as node:
@@ -98,6 +99,7 @@ async def test_a_plug_is_charted_although_the_node_was_away_and_the_broker_resta
         assert (await poll(node, chart, lambda found: found["points"]))["points"][0]["last"] == 42
 
 
+@pytest.mark.slow
 async def test_the_input_uses_announced_names_and_stores_other_topics_too(broker, tmp_path):
     def send(topic, value):
         login = {"username": MQTT_USER, "password": BARN.mqtt_password}

@@ -38,6 +38,7 @@ async def echoing(padding: int = 0) -> AsyncIterator[str]:
         yield f"localhost:{server.port}"  # aiohttp ignores the cookies of an IP address.
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("url", "sent", "padding"),
     [

@@ -91,6 +91,7 @@ async def test_events_that_are_too_old_arrive_after_following_the_remedy(tmp_pat
     assert server.query("SELECT count(n) FROM message", database)[0]["count"] == 20
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fresh", [0, 100])
 @pytest.mark.parametrize(
     ("status", "message", "requests"),

@@ -104,6 +104,7 @@ async def test_points_that_came_in_by_line_protocol_keep_their_tags(server, data
     assert len(server.query("SELECT t FROM sample WHERE room = 'living room'", database)) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("occurred_us", [None, NOW_US - 10**9])
 async def test_one_large_append_keeps_every_point_however_it_is_cut(server, database, occurred_us):
     events = [event(995_000 + n, b'{"n": 1}', clock_raw=occurred_us) for n in range(10_000)]

@@ -46,6 +46,7 @@ async def problems(node: HttpNode, **headers: str) -> list[str]:
     return [text for text in reply.json["problems"] if text.startswith("points")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("level", "events_per_append"), [(2, 100), (4, 100), (4, 1), (4, 2)])
 async def test_a_value_that_returns_is_stored_and_a_repeated_request_is_not(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, level: int, events_per_append: int

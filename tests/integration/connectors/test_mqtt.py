@@ -127,6 +127,7 @@ async def site(request, tmp_path, broker):
 both_versions = pytest.mark.parametrize("site", [5, 4], indirect=True)
 
 
+@pytest.mark.slow
 @both_versions
 async def test_the_next_leader_gets_what_arrived_meanwhile_once_even_if_filters_overlap(site):
     async with site.running("a/+", "+/b") as connector:
@@ -140,6 +141,7 @@ async def test_the_next_leader_gets_what_arrived_meanwhile_once_even_if_filters_
         assert await site.values() == [1, 1, 2, 3]
 
 
+@pytest.mark.sampled
 @both_versions
 async def test_a_retained_message_is_stored_once(site):
     await site.publish("a", "ON", retain=True)
@@ -160,6 +162,7 @@ async def test_a_retained_message_is_stored_once(site):
         assert await site.values() == ["old", "passing"]
 
 
+@pytest.mark.slow
 @both_versions
 async def test_messages_whose_acknowledgements_were_lost_are_not_stored_again(site):
     async with site.running("a"):
@@ -173,6 +176,7 @@ async def test_messages_whose_acknowledgements_were_lost_are_not_stored_again(si
         assert (await connector.status()).skipped >= 2
 
 
+@pytest.mark.slow
 @both_versions
 async def test_of_the_repeats_from_packet_id_1_only_the_first_is_stored_again(site):
     async with site.running("a"):
@@ -185,6 +189,7 @@ async def test_of_the_repeats_from_packet_id_1_only_the_first_is_stored_again(si
         assert await site.values() == [*range(6), 0]
 
 
+@pytest.mark.slow
 async def test_the_input_subscribes_again_after_the_broker_was_killed(site):
     site.url = site.broker.url
     async with site.running("a"):
@@ -196,6 +201,7 @@ async def test_the_input_subscribes_again_after_the_broker_was_killed(site):
         assert await site.values() == [1, 1, 1, 1]
 
 
+@pytest.mark.slow
 async def test_a_half_open_connection_is_replaced(site, monkeypatch):
     async with site.running("a"):
         await site.cut_after_first_packet_id()
@@ -207,6 +213,7 @@ async def test_a_half_open_connection_is_replaced(site, monkeypatch):
         assert await site.values() == [1]
 
 
+@pytest.mark.slow
 async def test_nothing_is_acknowledged_and_little_is_read_while_the_disk_is_full(site, monkeypatch):
     read = []
     receive = link.Link.receive
@@ -243,6 +250,7 @@ async def test_a_write_with_an_unknown_outcome_is_stored_once(site, monkeypatch)
         assert await site.values() == [1]
 
 
+@pytest.mark.slow
 async def test_messages_that_cannot_be_stored_are_shown_and_the_others_continue(site):
     await site.store.streams.append("home/gone", ANY_VERSION, [NewEvent("e", {})])
     await site.store.streams.delete("home/gone", hard=True)
@@ -257,6 +265,7 @@ async def test_messages_that_cannot_be_stored_are_shown_and_the_others_continue(
     assert "deleted permanently" in reasons["gone"]
 
 
+@pytest.mark.slow
 @both_versions
 async def test_former_topics_are_unsubscribed_and_removal_ends_the_session(site):
     async with site.running("a"):
@@ -272,6 +281,7 @@ async def test_former_topics_are_unsubscribed_and_removal_ends_the_session(site)
         assert await site.values() == []
 
 
+@pytest.mark.slow
 async def test_another_client_with_the_same_id_is_reported(site):
     async with site.running("a") as connector:
         client_id = (await connector._recorder.session()).value.client_id
@@ -358,6 +368,7 @@ async def test_a_link_that_nobody_reads_is_not_watched(monkeypatch, end):
             assert not connection.awaits_pong
 
 
+@pytest.mark.slow
 async def test_tls_trusts_a_private_authority(site, monkeypatch):
     authority, key, folder = make_ca("test"), make_key(), site.broker.directory
     (folder / "ca.pem").write_bytes(authority.certificate)
@@ -389,6 +400,7 @@ async def send(site, url, streams, history=None):
         await target.close()
 
 
+@pytest.mark.slow
 @both_versions
 async def test_an_output_publishes_events_which_only_other_stores_take_in(site):
     streams = {"a+b#\n": 0, "x/" * 250: 1} | {f"s{n}": n for n in range(50)}
@@ -407,6 +419,7 @@ async def test_an_output_publishes_events_which_only_other_stores_take_in(site):
         await until(lambda: site.store.head == len(streams) + 3)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setting", ["max_packet_size 1000", "message_size_limit 1000"])
 async def test_an_output_refuses_only_the_event_that_is_too_large(site, setting):
     await asyncio.to_thread(site.broker.start, setting)
@@ -414,6 +427,7 @@ async def test_an_output_refuses_only_the_event_that_is_too_large(site, setting)
     assert [*refused] == [events[1].position]
 
 
+@pytest.mark.slow
 async def test_a_denied_publish_or_login_is_a_wrong_setup(site):
     (site.broker.directory / "acl").write_text("topic readwrite allowed/#\n")
     for setting, remedy in (
@@ -425,6 +439,7 @@ async def test_a_denied_publish_or_login_is_a_wrong_setup(site):
             await send(site, site.url, {"a": 1})
 
 
+@pytest.mark.slow
 async def test_a_store_skips_the_notifications_of_its_own_alarms(tmp_path, broker):
     async with running_node(tmp_path) as node:
         other = await node.fresh()

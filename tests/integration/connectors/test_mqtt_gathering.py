@@ -48,6 +48,7 @@ async def connected(store, definition):
         await asyncio.sleep(0.02)
 
 
+@pytest.mark.slow
 @both_versions
 async def test_messages_of_several_topics_wait_and_keep_their_order_and_times(site, received):
     async with site.running("t/+", gather_ms=MAX_GATHER_MS, time_field="at") as connector:
@@ -67,6 +68,7 @@ async def test_messages_of_several_topics_wait_and_keep_their_order_and_times(si
     assert dated.clock_us == 1_796_083_200_000_000
 
 
+@pytest.mark.slow
 async def test_a_clock_of_unknown_quality_leaves_the_times_open_to_corrections(site, received):
     async with site.running("a", gather_ms=MAX_GATHER_MS) as connector:
         connector._context.clock.set_wall(10**15, "unknown")
@@ -94,6 +96,7 @@ async def test_the_time_counts_from_the_first_message_and_a_batch_is_one_write(s
     assert max(batches) > 1
 
 
+@pytest.mark.slow
 @both_versions
 async def test_a_full_window_is_stored_at_once(site):
     async with site.running("a", gather_ms=MAX_GATHER_MS):
@@ -134,6 +137,7 @@ async def test_a_small_window_does_not_limit_the_rate(site, window):
     assert await stored(site.store) == [*range(100 * window)]
 
 
+@pytest.mark.slow
 async def test_an_input_that_cannot_store_acknowledges_nothing_and_reports_what_it_drops(
     site, received, monkeypatch, caplog
 ):
@@ -151,6 +155,7 @@ async def test_an_input_that_cannot_store_acknowledges_nothing_and_reports_what_
         assert await site.values() == [1, 2]
 
 
+@pytest.mark.slow
 async def test_only_retained_messages_change_the_record_of_topics(site):
     async def record():
         return (await connector._recorder._last_batch()).value.topics.last
@@ -169,6 +174,7 @@ async def test_only_retained_messages_change_the_record_of_topics(site):
             assert await site.values() == [1, 2, 3, 4]
 
 
+@pytest.mark.slow
 async def test_a_lost_connection_stores_what_waits(site, received):
     async with site.running("a", gather_ms=MAX_GATHER_MS):
         await site.publish("a", "1", qos=0)

@@ -60,6 +60,7 @@ def copy(stream_id="s", event_id="1", **fields):
     } | fields
 
 
+@pytest.mark.slow
 async def test_every_kind_of_event_arrives_unchanged_and_in_the_order_of_the_store(
     shared_node, server, central
 ):
@@ -137,6 +138,7 @@ async def test_the_target_refuses_single_events_and_stores_the_others(central):
     assert await events_of(central, "stream_id", "event_id") == [("taken", "1"), ("s", "1"), ("taken", "2")]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("prefixes", "streams"),
     [
@@ -165,6 +167,7 @@ async def test_an_event_that_only_looks_like_an_echo_is_stored(server, central):
     assert await events_of(server, "stream_id") == [("s",), ("data/s",)]
 
 
+@pytest.mark.slow
 async def test_a_restored_source_neither_stalls_nor_skips(central, tmp_path):
     async with running_node(tmp_path / "old") as source:
         await source.append("a", 1)
@@ -180,6 +183,7 @@ async def test_a_restored_source_neither_stalls_nor_skips(central, tmp_path):
     assert await events_of(central, "data") == [(1,), (2,), (3,), (4,), (5,)]
 
 
+@pytest.mark.slow
 async def test_a_target_that_was_replaced_gets_everything_again(server, central):
     await server.append("a", 1, 2)
     await set_output(server, url_of(central))
@@ -207,6 +211,7 @@ async def test_an_output_into_its_own_store_is_reported(server):
     assert "own store" in (await until_status(server, state="failing"))["last_error"]
 
 
+@pytest.mark.slow
 async def test_tls_and_tokens_are_checked_and_each_mistake_has_a_remedy(server, tmp_path):
     authority, key = make_ca("test"), make_key()
     ca, own = tmp_path / "ca.pem", tmp_path / "server.pem"
@@ -259,6 +264,7 @@ async def test_only_a_response_about_the_batch_refuses_it_and_a_web_page_is_not_
         await target.close()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("fields", "pointer"),
     [

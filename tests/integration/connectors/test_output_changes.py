@@ -12,6 +12,7 @@ pytestmark = pytest.mark.asyncio(loop_scope="module")
 SAME, OTHER = "shoal+http://new-key@127.0.0.1:1", "shoal+http://127.0.0.1:2"
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("first", "url", "second", "sent", "said"),
     [

@@ -48,6 +48,7 @@ async def test_an_output_that_starts_now_gets_exactly_the_later_matching_events(
     assert target.received == ["new", "newer"]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "failure", [Outage("down"), ConnectionRefusedError(111, ""), WrongSetup("wrong key")]
 )
@@ -182,6 +183,7 @@ async def test_new_credentials_keep_the_progress_and_a_new_pattern_starts_again(
     assert target.received == ["a", "b", "a"]
 
 
+@pytest.mark.slow
 async def test_an_idle_output_writes_nothing(shared_node, server, target):
     async def entries():
         return (await shared_node.call("GET", "/v1/info")).json["node"]["commit_index"]
@@ -195,6 +197,7 @@ async def test_an_idle_output_writes_nothing(shared_node, server, target):
     assert await entries() - before == 20
 
 
+@pytest.mark.slow
 async def test_a_lag_alarm_watches_an_output_by_its_name(server, target):
     target.failure = Outage("down")
     await set_output(server)

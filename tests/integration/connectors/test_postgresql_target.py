@@ -69,6 +69,7 @@ async def column(database, expression, table="shoal_events"):
     return [row[0] for row in await database.fetch(f"SELECT {expression} FROM {table} ORDER BY position")]
 
 
+@pytest.mark.slow
 async def test_each_kind_of_payload_and_time_is_stored_exactly(url, database):
     times = [NOW_US, -62_135_596_800_000_000, 253_402_300_799_999_999, -1, 0]
     events = [
@@ -123,6 +124,7 @@ async def test_bad_content_is_refused_and_the_connection_stays_open(url, databas
     assert await column(database, "position") == [3, 6]
 
 
+@pytest.mark.slow
 async def test_a_wrong_setup_names_its_remedy(server, url, database):
     async def check(remedy, wrong_url=url):
         with pytest.raises(WrongSetup, match=remedy) as raised:
@@ -249,6 +251,7 @@ async def test_a_connection_that_hangs_can_be_cancelled_and_closed(server, url, 
     assert await column(database, "position") == [1]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kills", [1, pytest.param(15, marks=pytest.mark.soak)])
 async def test_each_event_is_stored_once_although_the_server_is_killed(server, url, kills):
     chance, delivered = random.Random(kills), 0

@@ -36,6 +36,7 @@ async def latest(node: HttpNode, query: str = "", **options: Any) -> list[dict[s
     return (await node.call("GET", f"/v1/latest?{query}", **options)).json["streams"]
 
 
+@pytest.mark.slow
 async def test_an_override_shows_until_it_is_reset_and_is_in_backups(tmp_path: Path) -> None:
     change = {
         "title": "<b>Cellar</b> ☃",

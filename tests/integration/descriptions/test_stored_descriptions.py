@@ -25,6 +25,7 @@ async def title(store: LocalStore, stream: str) -> str | None:
     return (await store.descriptions.index()).described(stream).title
 
 
+@pytest.mark.slow
 async def test_only_what_changes_is_written_also_after_a_restart(tmp_path: Path) -> None:
     sources = {"list": [each for n in range(1_000) for each in named(f"s{n}")]}
     async with opened(small(tmp_path)) as node:

@@ -42,6 +42,7 @@ APPLETS = (
 ISOLATED = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "--mount-proc")
 
 
+@pytest.mark.root
 @pytest.mark.soak
 def test_a_board_follows_its_cable(tmp_path: Path) -> None:
     if not all(map(shutil.which, ("busybox", "ip", "unshare"))):

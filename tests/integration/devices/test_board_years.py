@@ -18,6 +18,7 @@ This covers journal segments, the space reserved for a full disk, and the ids of
 """
 
 
+@pytest.mark.slow
 def test_days_of_readings_and_their_summaries_add_up_to_what_was_measured(tmp_path: Path) -> None:
     months: list[Month] = []
     live(Plan(days=2, interval_s=300, month_days=1), tmp_path / "data", months.append)

@@ -317,6 +317,7 @@ async def test_mip_is_refused_if_the_client_is_installed_without_its_sources(nod
     assert (await node.call("GET", "/mip/package.json")).code == "not-found"
 
 
+@pytest.mark.slow
 @micropython.needs_micropython
 async def test_mip_installs_the_client(node, tmp_path):
     command = micropython.command(

@@ -94,6 +94,7 @@ async def test_a_late_command_changes_nothing_even_in_the_replay_after_a_crash(s
         assert (verified["problems"], verified["snapshots"]) == ([], 2)
 
 
+@pytest.mark.slow
 async def test_backups_have_the_marks_but_no_keys(shoald, pump, tmp_path):
     await pump.send(1)
     full = await back_up(shoald._node, tmp_path / "full")

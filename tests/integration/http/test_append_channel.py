@@ -148,6 +148,7 @@ async def transcript(url, name, calls):
     return said
 
 
+@pytest.mark.slow
 async def test_results_errors_and_events_are_those_of_requests(tmp_path, monkeypatch, requests):
     async with running_node(tmp_path, {"limits": LIMITS}) as node:
         for name in ("channel", "requests"):
@@ -159,6 +160,7 @@ async def test_results_errors_and_events_are_those_of_requests(tmp_path, monkeyp
     assert all(issubclass(each[0], ShoalError) for each in on_channel[len(VALID) :][: len(INVALID)])
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "invalid",
     [

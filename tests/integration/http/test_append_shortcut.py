@@ -132,6 +132,7 @@ async def transcript(node: HttpNode, direct: list[bytes], *, unusual: bool) -> l
     return seen + counters
 
 
+@pytest.mark.slow
 async def test_both_paths_give_the_same_responses_and_counters(tmp_path: Path, direct: list[bytes]) -> None:
     limits = {"limits.body_bytes": 16_384, "limits.event_bytes": 4_096, "limits.events_per_append": 3}
     async with running_node(tmp_path / "short", limits) as node:
@@ -170,6 +171,7 @@ async def test_an_append_to_an_unescaped_stream_id_is_acknowledged(
     assert (lines[0], json.loads(body)["stream_id"]) == (b"HTTP/1.1 201 Created", "küche")
 
 
+@pytest.mark.slow
 async def test_responses_keep_their_order_however_the_requests_arrive(tmp_path: Path) -> None:
     """Sends more requests than aiohttp's queue holds, so the connection stalls if queued requests are miscounted."""
     async with running_node(tmp_path) as node, connected(node.address) as client:

@@ -88,6 +88,7 @@ async def test_pages_of_other_sites_neither_read_nor_write(shared_node: HttpNode
     assert (await node.call("GET", "/v1/events")).json["head"] == 0
 
 
+@pytest.mark.slow
 async def test_no_route_is_open_to_a_page_of_another_site(shared_node: HttpNode) -> None:
     for route in ROUTES:
         for headers in ({"Sec-Fetch-Site": "cross-site"}, {"Host": "news.example"}):
@@ -127,6 +128,7 @@ async def test_allowed_hosts_are_served(tmp_path: Path) -> None:
         assert (await node.call("GET", "/v1/info", headers={"Host": "other.lan"})).status == 403
 
 
+@pytest.mark.slow
 async def test_an_allowed_origin_can_use_every_route_and_read_every_response(tmp_path: Path) -> None:
     page = CHROME | SCRIPT | {"Sec-Fetch-Site": "cross-site", "Origin": NAMED}
     async with running_node(tmp_path, {"http.allowed_origins": [f"{NAMED}:443"]}) as node:

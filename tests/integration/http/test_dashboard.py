@@ -21,6 +21,7 @@ def chart(title: str = "Cellar", **query: str) -> dict:
     return {"title": title, "unit": "°C", "query": {"field": "celsius", **(query or {"stream": title})}}
 
 
+@pytest.mark.slow
 async def test_charts_keep_their_order_through_a_restart_and_a_restore(tmp_path):
     charts = [chart("Tank"), chart("<b>Air</b> ☃", stream_pattern="air-*", type="measured"), chart("Attic")]
     async with running_node(tmp_path / "data") as node:

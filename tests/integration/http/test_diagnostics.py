@@ -49,6 +49,7 @@ async def test_a_new_node_describes_itself(tmp_path: Path, monkeypatch: pytest.M
     assert (reported["wear"]["bytes_per_day"] is None) == (reported["wear"]["written_bytes"] is None)
 
 
+@pytest.mark.slow
 async def test_the_reported_certificates_are_those_in_use(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -76,6 +77,7 @@ def test_a_certificate_that_cannot_be_described_is_reported(caplog: pytest.LogCa
     assert "https certificate is in use, but its details cannot be read" in caplog.text
 
 
+@pytest.mark.slow
 async def test_a_process_shows_its_log_and_loads_no_cryptography_without_certificates(tmp_path: Path) -> None:
     process = Shoald(tmp_path / "data")
     try:

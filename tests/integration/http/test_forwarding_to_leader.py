@@ -65,6 +65,7 @@ async def pushed(member: Member, headers: dict[str, str]) -> AsyncIterator[aioht
         yield response
 
 
+@pytest.mark.slow
 async def test_a_consumer_can_pull_and_ack_through_a_follower(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
     node = follower.http
@@ -79,6 +80,7 @@ async def test_a_consumer_can_pull_and_ack_through_a_follower(cluster: InProcess
     assert (await node.call("GET", "/v1/subscriptions/none")).code == "not-found"
 
 
+@pytest.mark.slow
 async def test_the_history_header_is_forwarded_in_both_directions(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
     node = follower.http
@@ -94,6 +96,7 @@ async def test_the_history_header_is_forwarded_in_both_directions(cluster: InPro
         assert response.code == "other-history"
 
 
+@pytest.mark.slow
 async def test_a_follower_forwards_a_request_with_an_absolute_url(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
     await follower.http.call("PUT", ONE, ALL)
@@ -136,6 +139,7 @@ async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: InProcessClus
     await until(lambda: forwarded_to(leader) == 0)
 
 
+@pytest.mark.slow
 async def test_a_push_through_a_follower_ends_when_its_token_is_revoked(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -192,6 +196,7 @@ async def test_a_forwarded_request_without_a_valid_access_header_is_refused(
     assert leader.node.why_unavailable() is None
 
 
+@pytest.mark.slow
 async def test_a_request_to_an_unreachable_leader_is_not_applied(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -202,6 +207,7 @@ async def test_a_request_to_an_unreachable_leader_is_not_applied(
     assert (refused.code, refused.json["outcome"]) == ("no-leader", "not-applied")
 
 
+@pytest.mark.slow
 async def test_a_request_whose_connection_to_the_leader_times_out_is_not_applied(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -255,6 +261,7 @@ async def test_a_leader_change_ends_requests_to_an_unresponsive_former_leader(
     await until(lambda: forwarded_to(leader) == 0)
 
 
+@pytest.mark.slow
 async def test_a_closing_follower_responds_to_the_requests_that_it_forwarded(
     cluster: InProcessCluster,
 ) -> None:
@@ -268,6 +275,7 @@ async def test_a_closing_follower_responds_to_the_requests_that_it_forwarded(
     await until(lambda: forwarded_to(leader) == 0)
 
 
+@pytest.mark.slow
 async def test_a_large_response_is_forwarded_whole_with_its_length(cluster: InProcessCluster) -> None:
     _, follower = await two(cluster)
     node = follower.http
@@ -300,6 +308,7 @@ async def renew_key(cluster: InProcessCluster, leader: Member, follower: Member)
     return former
 
 
+@pytest.mark.slow
 async def test_nothing_is_forwarded_to_a_server_that_is_not_the_leader(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

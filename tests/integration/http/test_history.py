@@ -43,6 +43,7 @@ async def served(tmp_path: Path) -> AsyncIterator[Served]:
         yield made
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("route", STORE_ROUTES, ids=lambda route: f"{route.method} {route.path}")
 async def test_every_response_names_the_history_and_every_route_refuses_another(
     served: Served, route: Any

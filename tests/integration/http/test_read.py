@@ -201,6 +201,7 @@ async def test_every_consistency_gives_the_same_result_on_one_node(
     assert payloads(await server.call("GET", f"/v1/streams/s?consistency={consistency}")) == [1]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "path"),
     [
@@ -379,6 +380,7 @@ async def test_a_bad_snapshot_is_refused(server: HttpNode, body: Any) -> None:
     assert (await server.call("GET", "/v1/streams/s/snapshots")).json == {"snapshots": []}
 
 
+@pytest.mark.slow
 async def test_a_stream_is_folded(server: HttpNode) -> None:
     """In the result, an operator such as `{"$sum": 5}` is replaced by its value, unless `finalize` is false."""
     await server.append("s", {"event_type": "t", "data": {"name": "a", "n": {"$sum": 2}}})

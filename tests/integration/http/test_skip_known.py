@@ -36,6 +36,7 @@ async def test_skip_known_is_accepted_in_the_query_or_body_and_skipped_events_ar
     assert (await server.call("GET", reply.headers["Location"])).json["event_id"] == "f"
 
 
+@pytest.mark.slow
 async def test_a_follower_forwards_skip_known_and_stores_the_same_events(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -48,6 +48,7 @@ async def test_a_live_read_is_refused_before_it_begins(server: HttpNode) -> None
     assert refused.status == 400
 
 
+@pytest.mark.slow
 async def test_a_token_does_not_learn_that_other_streams_have_events_of_1970(tmp_path: Path) -> None:
     async with running_node(tmp_path) as node:
         await node.append("own", 1)

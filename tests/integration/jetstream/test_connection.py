@@ -279,6 +279,7 @@ async def test_a_node_leaves_a_frozen_server_although_data_waits_to_be_sent(
             await asyncio.wait_for(connection.close(), 20)
 
 
+@pytest.mark.slow
 async def test_a_cancellation_that_arrives_with_the_response_is_not_lost() -> None:
     async with connected(shared_nats().urls) as connection:
         client = connection.client

@@ -122,6 +122,7 @@ async def test_a_purge_beyond_the_end_is_refused_and_one_below_entry_1_removes_n
         assert (await stream_state(log.connection)).first_seq == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("stride", [7, pytest.param(1, marks=pytest.mark.soak)])
 async def test_a_node_can_start_whichever_request_of_a_copy_was_the_last(
     log: Log, stride: int, monkeypatch: pytest.MonkeyPatch
@@ -156,6 +157,7 @@ async def test_a_node_can_start_whichever_request_of_a_copy_was_the_last(
         await assert_starts_like(log, "last", leader)
 
 
+@pytest.mark.slow
 async def test_a_former_leader_that_continues_its_copy_harms_none_of_its_successors(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -227,6 +229,7 @@ async def test_a_damaged_cache_is_reported_and_never_replaces_the_log(
         assert await recorded_copies(log.connection) == []
 
 
+@pytest.mark.slow
 async def test_a_damaged_copy_is_skipped_and_a_deleted_one_is_replaced(log: Log) -> None:
     async with log.node("a") as leader:
         previous, latest = await two_copies(log, leader)
@@ -272,6 +275,7 @@ async def test_appends_during_a_copy_are_not_part_of_it(log: Log) -> None:
         assert connection.execute("SELECT count(*) FROM event").get == 3
 
 
+@pytest.mark.slow
 async def test_the_leader_copies_when_the_log_has_grown_and_not_again(log: Log) -> None:
     async with log.node("a", copy_after_bytes=50_000) as leader:
         copies = log.copies(leader)

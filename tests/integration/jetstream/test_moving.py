@@ -77,6 +77,7 @@ async def test_a_store_moves_to_jetstream_and_back_with_a_new_history_each_time(
         assert len({first_history, second_history, board.store("main").history}) == 3
 
 
+@pytest.mark.slow
 async def test_two_restores_of_one_backup_have_different_histories(log: Log, tmp_path: Path) -> None:
     backup, _ = await board_backup(tmp_path)
     async with new_log(shared_nats().urls, tmp_path) as other:
@@ -86,6 +87,7 @@ async def test_two_restores_of_one_backup_have_different_histories(log: Log, tmp
     assert first.state.configuration != second.state.configuration
 
 
+@pytest.mark.slow
 async def test_a_log_that_is_in_use_is_left_untouched(log: Log, tmp_path: Path) -> None:
     backup, _ = await board_backup(tmp_path)
     async with log.node("a"):

@@ -30,6 +30,7 @@ from tests.support.servers.nats_credentials import Accounts, make_tls
 MANUAL = Path(__file__).parents[3] / "docs/reference/jetstream.md"
 
 
+@pytest.mark.slow
 async def test_the_documented_permissions_are_exact_and_the_password_is_never_shown(
     tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -83,6 +83,7 @@ async def test_an_append_through_any_node_is_read_on_every_node(three):
         assert [event["data"] for event in reply.json["events"]] == [0, 1, 2]
 
 
+@pytest.mark.slow
 @pytest.mark.filterwarnings("ignore:Sending a large body:ResourceWarning")
 async def test_appends_and_pulls_larger_than_a_nats_message_are_forwarded(follower):
     node, texts = await follower.fresh(), [Random(n).randbytes(200_000).hex() for n in range(6)]
@@ -149,6 +150,7 @@ async def test_an_input_stores_mqtt_messages(follower):
         await node.call("DELETE", "/v1/inputs/home")
 
 
+@pytest.mark.slow
 async def test_a_backup_restores_to_a_board(follower, tmp_path):
     await follower.append("kept", 1)
     await asyncio.to_thread(

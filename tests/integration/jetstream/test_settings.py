@@ -84,6 +84,7 @@ async def test_a_missing_log_is_not_created_unless_that_is_asked_for() -> None:
                 await call
 
 
+@pytest.mark.slow
 async def test_nodes_that_start_together_create_one_log_with_three_replicas(tmp_path: Path) -> None:
     with nats_servers(tmp_path, 3) as nats:
         monitors = [server.monitor_url for server in nats.servers]

@@ -59,6 +59,7 @@ async def request_and_disconnect(node: HttpNode, request: str, began: asyncio.Ev
     await writer.wait_closed()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("path", "query"),
     [
@@ -114,6 +115,7 @@ async def test_a_write_continues_when_its_client_disconnects(
         assert (await node.call("GET", "/v1/streams/s")).status == 404
 
 
+@pytest.mark.slow
 async def test_slow_reads_do_not_block_plain_reads_and_large_pages_wait_and_stay_whole(
     tmp_path: Path,
 ) -> None:

@@ -97,6 +97,7 @@ async def test_a_client_that_disconnects_in_the_middle_of_its_body_stores_nothin
         assert await nothing_stored(node)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "sent",
     [
@@ -208,6 +209,7 @@ class Watched(Connections):
         self.gone.set()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("live", [False, True])
 @pytest.mark.parametrize("before", [b"", b"GET /live HTTP/1.1\r\nHost: localhost\r\n\r\n"])
 async def test_an_unread_response_is_aborted_unless_it_is_a_live_tail(live: bool, before: bytes) -> None:

@@ -47,6 +47,7 @@ async def check(schema, send, item="a"):
         assert (await send(beyond)).status in {400, 413}, beyond
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("option", OPTION_RANGES)
 async def test_subscription_options(server, document, option):
     schemas = document["components"]["schemas"]

@@ -53,6 +53,7 @@ async def ask(
     return reader, writer
 
 
+@pytest.mark.slow
 async def test_a_reader_that_disconnects_releases_its_budget(tmp_path: Path) -> None:
     async with running_node(tmp_path, SMALL_PAGES) as node:
         await large_stream(node)
@@ -90,6 +91,7 @@ async def test_a_large_response_is_written_in_parts() -> None:
     server.close()
 
 
+@pytest.mark.slow
 async def test_a_list_of_snapshots_beyond_a_page_is_refused_with_their_versions(tmp_path: Path) -> None:
     async with running_node(tmp_path, SMALL_PAGES) as node:
         await node.append("s", 1, 2, 3)
@@ -152,6 +154,7 @@ async def test_a_large_body_does_not_block_the_event_loop(
         assert worst < (time.process_time() - began) / 2
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "body",
     [

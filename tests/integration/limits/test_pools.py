@@ -132,6 +132,7 @@ async def test_a_read_past_the_stores_timeout_is_interrupted_and_the_connection_
             await node.close()
 
 
+@pytest.mark.slow
 async def test_a_read_on_the_writers_connection_times_out_and_keeps_uncommitted_writes(tmp_path):
     async with opened(small(tmp_path, StoreConfig("main", timeout_ms=100))) as node:
         store = node.store("main")

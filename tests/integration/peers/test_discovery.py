@@ -383,6 +383,7 @@ async def test_a_failing_method_does_not_stop_the_others(caplog: pytest.LogCaptu
     assert caplog.text.count("discovery by broken failed and will be retried") == 1
 
 
+@pytest.mark.slow
 async def test_in_a_flood_the_event_loop_stays_responsive_and_memory_is_bounded() -> None:
     port = free_port()
     node = DiscoveryNode(cluster_config(port), "one")
@@ -490,6 +491,8 @@ def _why_no_interfaces() -> str:
     return subprocess.run(make, capture_output=True, check=False, text=True).stderr
 
 
+@pytest.mark.root
+@pytest.mark.slow
 @pytest.mark.skipif(bool(_why_no_interfaces()), reason=_why_no_interfaces())
 def test_beacons_are_received_on_more_interfaces_than_one_socket_may_join() -> None:
     """On each interface, the beacon must also reach the sender's own host, where another node may run."""

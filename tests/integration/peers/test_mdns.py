@@ -70,6 +70,7 @@ async def test_mdns_reopens_when_networks_change_and_reports_having_none() -> No
         assert await node.mdns.poll() == ""
 
 
+@pytest.mark.slow
 def test_zeroconf_is_not_loaded_when_mdns_is_off() -> None:
     code = "import sys, shoal.cluster.discovery.discovery; sys.exit('zeroconf' in sys.modules)"
     assert run([sys.executable, "-c", code], check=False).returncode == 0

@@ -63,6 +63,7 @@ async def test_messages_beyond_the_queue_limit_are_dropped(cluster: PeerNetwork)
     await until(lambda: two.received[-1] == ("one", "again"))
 
 
+@pytest.mark.slow
 async def test_a_large_message_arrives(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     large = random_bytes(20 * 1024 * 1024)

@@ -100,6 +100,7 @@ async def test_messages_of_a_member_are_received_after_its_hello(cluster: PeerNe
     caller.writer.close()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("greeting", "reason"),
     [
@@ -130,6 +131,7 @@ async def test_a_key_that_is_not_the_members_is_refused(cluster: PeerNetwork) ->
     assert received[-1][:2] == ["refused", "stranger"]
 
 
+@pytest.mark.slow
 async def test_an_untrusted_peer_is_logged_once_and_backs_off(
     cluster: PeerNetwork, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -147,6 +149,7 @@ async def test_an_untrusted_peer_is_logged_once_and_backs_off(
     assert not one.transport.connected("two")
 
 
+@pytest.mark.slow
 async def test_a_repeatedly_refused_peer_is_logged_once(
     cluster: PeerNetwork, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -292,6 +295,7 @@ BAD_FRAMES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("frame", BAD_FRAMES.values(), ids=BAD_FRAMES)
 async def test_a_bad_frame_ends_the_connection(cluster: PeerNetwork, frame: bytes) -> None:
     two, identity = await member(cluster)
@@ -303,6 +307,7 @@ async def test_a_bad_frame_ends_the_connection(cluster: PeerNetwork, frame: byte
     assert two.received == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("frame", list(BAD_FRAMES.values())[:6], ids=list(BAD_FRAMES)[:6])
 async def test_a_bad_frame_of_a_member_ends_its_connection(cluster: PeerNetwork, frame: bytes) -> None:
     two, identity = await member(cluster)
@@ -451,6 +456,7 @@ async def test_unauthenticated_connections_are_limited_and_a_member_connects_lat
     await one.until_connected("two")
 
 
+@pytest.mark.slow
 async def test_connections_per_host_and_second_are_limited_except_for_trusted_peers(
     cluster: PeerNetwork,
 ) -> None:

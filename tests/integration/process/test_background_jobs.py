@@ -81,6 +81,7 @@ async def test_a_supervised_task_is_a_finding_until_it_has_run_for_a_while(monke
     assert (seen, failures.findings(names=True)) == ([0, 1], [])
 
 
+@pytest.mark.slow
 async def test_every_file_of_a_member_is_declared(tmp_path, monkeypatch):
     monkeypatch.setattr(scrub, "START_S", 0)
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:

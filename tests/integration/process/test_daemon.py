@@ -211,6 +211,7 @@ def _why_no_namespace() -> str:
     return "" if shutil.which("unshare") else "unshare (util-linux) is not installed"
 
 
+@pytest.mark.root
 @pytest.mark.skipif(bool(_why_no_namespace()), reason=_why_no_namespace())
 async def test_in_a_container_a_second_signal_ends_it(tmp_path: Path) -> None:
     before = ("unshare", "--pid", "--fork", "--kill-child", "--mount-proc")

@@ -47,6 +47,7 @@ async def park(store: Any, stream: str) -> None:
     await store.subscriptions.nack(stream, [event.lease], action="park")
 
 
+@pytest.mark.slow
 async def test_all_reports_agree_and_problems_keeps_its_meaning(node):
     await set_alarm(node, "hot", HOT)
     await measure(node, "oven", 31)

@@ -56,6 +56,7 @@ async def outcome(script: str, directory: Path, url: str = "", first: str = "") 
     return printed.decode()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "end", ["store.close()", "os.kill(os.getpid(), signal.SIGKILL)"], ids=["closed", "killed"]
 )
@@ -77,6 +78,7 @@ with shoal.sync.open(data_dir=directory) as store:
     assert await outcome(script, tmp_path) == "opened, at version 0\n"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fork", ["os.fork", pytest.param("fork_from_c", marks=pytest.mark.slow)])
 async def test_a_child_gets_an_error_that_asks_it_to_open_its_own_store(tmp_path: Path, fork: str) -> None:
     script = f"""
@@ -173,6 +175,7 @@ for _ in range(2):
     assert first != second
 
 
+@pytest.mark.slow
 async def test_a_connection_ends_with_its_process_although_a_child_lives() -> None:
     """When a process exits, its connections must close, even if a child that it forked is still running.
 

@@ -123,6 +123,7 @@ async def test_a_dropped_tail_stops_reading(store):
     await until(lambda: not readers())
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("part", PARTS.values(), ids=PARTS)
 def test_a_blocking_store_is_closed_with_its_last_part(tmp_path, part):
     kept = part(shoal.sync.open(data_dir=tmp_path))
@@ -152,6 +153,7 @@ async def test_an_awaited_store_is_closed_with_its_last_part(tmp_path, part):
     await (await shoal.open(data_dir=tmp_path)).close()
 
 
+@pytest.mark.slow
 async def test_dropped_clients_leave_no_thread_and_no_connection(url):
     await shoal.connect(url).streams.append("s", ANY_VERSION, EVENT)
     before = set(threading.enumerate())

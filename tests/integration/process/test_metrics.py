@@ -208,6 +208,7 @@ def test_every_documented_metric_is_checked() -> None:
     assert names(GROWTH, GAUGES, WRITE_GROWTH, MEASURED, CONNECTORS, PROBLEMS) == DOCUMENTED.keys()
 
 
+@pytest.mark.slow
 async def test_the_store_counts_what_was_done(tmp_path: Path) -> None:
     async with running_node(tmp_path, {"storage.writer_queue_limit": 1}) as node:
         before = await scrape(node)

@@ -22,6 +22,7 @@ from shoal_host.group import main
 
 USER, GROUP = 12_345, 12_346
 
+pytestmark = pytest.mark.root
 for_root = pytest.mark.skipif(os.geteuid() != 0, reason="only root writes for another user")
 
 

@@ -77,6 +77,7 @@ def put(file: Path, text: str) -> None:
     file.write_text(text)
 
 
+@pytest.mark.root
 @needs_systemd
 def test_an_installation_has_a_user_tokens_and_enabled_units_whatever_the_umask(root: Path) -> None:
     umask = os.umask(0o077)

@@ -63,6 +63,7 @@ def here(tmp_path: Path) -> tuple[str, ...]:
     return "--data-dir", str(tmp_path / "data"), "--listen", "127.0.0.1:0"
 
 
+@pytest.mark.slow
 async def test_shoald_needs_only_a_directory_and_an_address_and_reports_readiness(tmp_path: Path) -> None:
     async with running(*here(tmp_path)) as (process, line):
         words = line.split()
@@ -124,6 +125,7 @@ async def test_shutdown_finishes_requests_in_flight(tmp_path: Path, number: int)
         assert response.status == 200
 
 
+@pytest.mark.slow
 async def test_an_idle_node_stays_below_60_mb(tmp_path: Path) -> None:
     async with running(*here(tmp_path)) as (process, line):
         url = line.split()[3]
@@ -167,6 +169,7 @@ BAD: list[tuple[tuple[str, ...], str]] = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("arguments", "word"), BAD)
 async def test_a_bad_configuration_is_reported_in_a_few_lines_that_name_the_key(
     tmp_path: Path, arguments: tuple[str, ...], word: str
@@ -178,6 +181,7 @@ async def test_a_bad_configuration_is_reported_in_a_few_lines_that_name_the_key(
     assert not (tmp_path / "data").exists()
 
 
+@pytest.mark.slow
 async def test_a_bad_file_names_its_key(tmp_path: Path) -> None:
     file = tmp_path / "shoal.toml"
     file.write_text("[http]\nmax_connections = 0\n")
@@ -186,6 +190,7 @@ async def test_a_bad_file_names_its_key(tmp_path: Path) -> None:
     assert "http.max_connections" in lines[0]
 
 
+@pytest.mark.slow
 async def test_an_unusable_data_directory_is_reported_in_one_line(tmp_path: Path) -> None:
     (tmp_path / "data").write_text("a file")
     code, lines = await failed(*here(tmp_path))
@@ -194,6 +199,7 @@ async def test_an_unusable_data_directory_is_reported_in_one_line(tmp_path: Path
     assert str(tmp_path / "data") in lines[0]
 
 
+@pytest.mark.slow
 async def test_listening_on_all_addresses_is_allowed_once_there_is_a_token(tmp_path: Path) -> None:
     token = await asyncio.to_thread(TokenFile(tmp_path / "data").add, "read")
     async with running("--data-dir", str(tmp_path / "data"), "--listen", "0.0.0.0:0") as (_, line):

@@ -30,6 +30,7 @@ WITHOUT_FEATURES = "tests.support.processes.without_features"
 SAMPLE = (appending, reading, snapshots, tailing, settling)
 
 
+@pytest.mark.slow
 async def test_shoald_passes_a_sample_of_the_contract_and_loads_no_feature(tmp_path: Path) -> None:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", WITHOUT_FEATURES, "--data-dir", str(tmp_path), "--listen", "127.0.0.1:0"),

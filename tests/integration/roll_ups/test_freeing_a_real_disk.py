@@ -78,6 +78,7 @@ def database_bytes(directory: Path) -> int:
     return sum(path.stat().st_size for path in directory.rglob("main-*.db*"))
 
 
+@pytest.mark.root
 @pytest.mark.slow
 @pytest.mark.parametrize("how", ["policy", "scavenge"])
 def test_a_removal_with_roll_ups_frees_a_full_disk(tmp_path: Path, how: str) -> None:

@@ -91,6 +91,7 @@ async def test_an_archive_gets_the_same_events(tmp_path):
         assert await rolled(store) == first_values(35)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("name", "limit"), [("STEP_ROWS", 2), ("ROWS_BYTES", 700), ("REMOVED_BYTES", 1)])
 async def test_sparse_and_late_events_need_several_steps(store, monkeypatch, name, limit):
     monkeypatch.setattr(rolling_up, name, limit)
@@ -226,6 +227,7 @@ async def test_a_damaged_roll_up_stops_its_stream_until_the_events_that_need_it_
     }
 
 
+@pytest.mark.slow
 async def test_ever_new_field_names_are_recorded_daily(monkeypatch, caplog):
     monkeypatch.setattr(roll_up_reports, "FIELDS_REMEMBERED", 1)
     store = MemoryStore("main", clock := FakeClock())

@@ -66,6 +66,7 @@ async def test_each_backup_of_a_chain_restores_its_own_rows_and_none_has_deleted
             await roll_up(node.store("main"), "a", [hour(5)])  # refused unless the policy has its interval
 
 
+@pytest.mark.slow
 async def test_an_increment_does_not_grow_with_the_rows_that_it_keeps(tmp_path: Path) -> None:
     async with opened(small(tmp_path / "live")) as node:
         await keep_roll_ups(store := node.store("main"))

@@ -110,6 +110,7 @@ def plug(random):
     return power, energy, watts_in, used_in
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_consumption_and_time_means_are_those_of_the_true_signal(board, seed):
     power, energy, watts_in, used_in = plug(Random(seed))
@@ -140,6 +141,7 @@ async def test_a_reading_on_a_boundary_closes_the_interval_before_if_that_has_a_
         await board.roll_up()
 
 
+@pytest.mark.slow
 async def test_readings_are_taken_out_until_that_is_undone_and_new_roll_ups_keep_the_others(board):
     await board.record({0: 20, 10: 85, 20: 30, 30: 22} | dict.fromkeys(range(31, 61), -127))
     assert (await board.series('stream=s&preview={"valid":[null,60]}'))["ignored"] == 1
@@ -156,6 +158,7 @@ async def test_readings_are_taken_out_until_that_is_undone_and_new_roll_ups_keep
         await board.roll_up()
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("change", [{"valid": [0, 60]}, {"ignore": [[at(65), at(75)]]}])
 async def test_an_interval_that_was_rolled_up_with_a_false_reading_is_left_out_whole(board, change):
     await board.record({0: 20, 60: 21, 70: 85, 80: 21})
@@ -164,6 +167,7 @@ async def test_an_interval_that_was_rolled_up_with_a_false_reading_is_left_out_w
     assert (await board.column("max"), (await board.series())["ignored"]) == ([20], 3)
 
 
+@pytest.mark.slow
 async def test_a_stream_continues_another_before_its_own_first_reading(board):
     await board.record({-3 * DAY: 99, 0: 100, 70: 103, 200: 999}, "old")
     await board.record({80: 5_000, 90: 5_002, 130: 5_006})

@@ -77,6 +77,7 @@ def test_outlines_ignore_only_the_digits_that_cannot_change_a_field(
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_the_field_indexes_equal_those_of_all_events(tmp_path: Path, seed: int, monkeypatch) -> None:
     monkeypatch.setattr(field_index, "STEP_EVENTS", 4)
@@ -102,6 +103,7 @@ async def test_the_field_indexes_equal_those_of_all_events(tmp_path: Path, seed:
                 assert found[name].fields.fields == wanted.fields
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("event_type", [None, "t"])
 async def test_later_streams_are_summarised_together_and_exactly(
     tmp_path: Path, event_type, monkeypatch

@@ -127,6 +127,7 @@ async def test_an_erasure_removes_the_cached_values(tmp_path: Path, monkeypatch:
         assert not [*tmp_path.rglob("summaries/*")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_the_latest_values_agree_with_reading_every_event(tmp_path: Path, seed: int) -> None:
     random = Random(seed)

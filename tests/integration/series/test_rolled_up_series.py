@@ -87,6 +87,7 @@ def between(query: SeriesQuery, since: int, until: int) -> SeriesQuery:
     return query._replace(since_us=START_US + since * MINUTE_US, until_us=START_US + until * MINUTE_US)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(3))
 async def test_an_increase_follows_the_times_of_readings_that_arrive_out_of_order(node, seed):
     random, store = Random(seed), node.store("main")
@@ -142,6 +143,7 @@ async def test_aligned_series_stay_the_same_through_removals(node, monkeypatch, 
             await commit(node)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("is_committed", [False, True])
 async def test_a_long_history_is_read_in_steps(node, monkeypatch, is_committed):
     monkeypatch.setattr(series_roll_ups, "STEP_ROWS", 2)
@@ -166,6 +168,7 @@ async def test_a_range_keeps_the_reading_at_its_very_end(node):
     assert found.roll_up_us is None
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("every", "since", "until", "counts"),
     [("15m", 0, 600, [2, 2, 1]), ("90m", 0, 600, [4, 1]), ("1h", 20, 600, [2, 1]), ("1m", 40, 50, [])],
@@ -225,6 +228,7 @@ async def test_roll_ups_are_hidden_from_other_tokens_and_go_with_their_stream(no
     assert not (await store.scans.series(HOURS, Scope())).points
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("late_roll_up_ms", [None, HOUR_MS // 4, 2 * HOUR_MS])
 async def test_a_late_reading_between_rolled_up_hours_counts_in_the_increase_of_their_day(
     node, late_roll_up_ms
@@ -239,6 +243,7 @@ async def test_a_late_reading_between_rolled_up_hours_counts_in_the_increase_of_
     assert [*(await store.scans.series(days, Scope())).increases.values()] == [50 + 30, 10]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step_rows", [1, 512])
 async def test_a_wrong_field_gets_suggestions_also_where_only_roll_ups_remain(
     tmp_path, monkeypatch, step_rows

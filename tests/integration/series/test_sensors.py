@@ -67,6 +67,7 @@ async def node(
         yield second
 
 
+@pytest.mark.slow
 async def test_a_pattern_gives_each_stream_its_own_series_with_the_same_intervals(node: HttpNode) -> None:
     found = await get(node, f"series?stream_pattern=air-*&field=c&points=2&from={at(0)}")
     points = {
@@ -84,6 +85,7 @@ async def test_a_pattern_without_a_range_covers_all_values(node: HttpNode) -> No
     assert (await get(node, "series?stream_pattern=none*&field=c"))["series"] == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("path", "items", "wanted"),
     [

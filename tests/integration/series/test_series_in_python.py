@@ -40,6 +40,7 @@ async def recorded(tmp_path: Path) -> Path:
     return tmp_path
 
 
+@pytest.mark.slow
 async def test_an_embedded_store_waits_for_the_summaries(recorded: Path) -> None:
     async with opened(small(recorded)) as node:
         since = START + timedelta(hours=5)
@@ -62,12 +63,14 @@ async def test_closing_ends_the_wait(recorded: Path, monkeypatch: pytest.MonkeyP
         await call
 
 
+@pytest.mark.slow
 async def test_a_remote_store_asks_again(recorded: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(remote, "SAMPLE_PAUSE_MS", 20)
     async with running_node(recorded) as node, shoal.connect(node.url, timeout_ms=60_000) as store:
         assert [each.count for each in (await store.series("meter", "kwh", every="1d")).points] == [600]
 
 
+@pytest.mark.slow
 async def test_a_remote_store_warns_of_a_sample_when_its_time_is_up(
     recorded: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -77,6 +80,7 @@ async def test_a_remote_store_warns_of_a_sample_when_its_time_is_up(
             assert (await store.series("meter", "kwh")).sampled
 
 
+@pytest.mark.slow
 def test_a_blocking_store_warns_if_the_summaries_are_full(
     recorded: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -139,6 +139,7 @@ async def test_summaries_of_damaged_databases_go_with_them(tmp_path: Path) -> No
         assert await exact(node) == BEFORE
 
 
+@pytest.mark.slow
 async def test_a_restored_node_summarises_its_own_events(tmp_path: Path) -> None:
     async with opened(small(tmp_path / "old")) as node:
         await record(node, range(100, 200))

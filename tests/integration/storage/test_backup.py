@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from shoal.model.machine.commands import Settle
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.backups import back_up, fill, restored
@@ -19,6 +21,7 @@ async def test_a_restored_node_has_all_data_and_accepts_appends(tmp_path):
         assert appended.position == 21
 
 
+@pytest.mark.slow
 async def test_increments_include_deletes_acknowledgements_and_created_and_dropped_stores(tmp_path):
     async with opened(small(tmp_path / "old")) as node:
         await fill(node)

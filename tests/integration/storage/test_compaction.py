@@ -83,6 +83,7 @@ async def until(node: Node, condition: Callable[[], bool]) -> None:
             assert not node.failed.done(), node.failed.exception()
 
 
+@pytest.mark.slow
 async def test_roll_ups_survive_and_the_next_increment_has_only_the_new_ones(tmp_path: Path) -> None:
     config = with_own_directory(tmp_path)
     async with filled(config) as node:
@@ -104,6 +105,7 @@ async def test_roll_ups_survive_and_the_next_increment_has_only_the_new_ones(tmp
             assert await stored(node.store("main")) == {"a": rows}
 
 
+@pytest.mark.slow
 async def test_old_files_get_smaller_while_events_are_appended_and_read(tmp_path: Path) -> None:
     config = with_own_directory(tmp_path)
     current = config.data_dir / "db" / "CURRENT"
@@ -137,6 +139,7 @@ async def test_old_files_get_smaller_while_events_are_appended_and_read(tmp_path
         assert kinds == {2}  # 2 is SQLite's incremental auto-vacuum mode.
 
 
+@pytest.mark.slow
 async def test_the_causation_index_keeps_the_events_from_before_and_during_compaction(tmp_path: Path) -> None:
     config = with_own_directory(tmp_path)
     async with filled(config) as node:
@@ -163,6 +166,7 @@ async def test_the_causation_index_keeps_the_events_from_before_and_during_compa
         assert (await node.verify()).problems == []
 
 
+@pytest.mark.slow
 async def test_deletes_commit_early_only_if_that_frees_disk_space(tmp_path: Path) -> None:
     """A delete triggers an early SQLite commit only if the file would shrink, because commits wear the flash.
 
@@ -180,6 +184,7 @@ async def test_deletes_commit_early_only_if_that_frees_disk_space(tmp_path: Path
         await until(node, lambda: not database.path.exists())
 
 
+@pytest.mark.slow
 async def test_a_store_created_during_compaction_is_not_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -208,6 +213,7 @@ async def test_a_store_created_during_compaction_is_not_lost(
         assert await everything(again) == live
 
 
+@pytest.mark.slow
 async def test_dropping_a_store_during_compaction_cancels_only_the_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -237,6 +243,7 @@ async def test_dropping_a_store_during_compaction_cancels_only_the_copy(
         assert await everything(again) == live
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "why", ["the disk has no room", "appends need the room", "the write load is too high", "it closes"]
 )
@@ -304,6 +311,7 @@ async def test_startup_removes_an_interrupted_copy(tmp_path: Path, monkeypatch: 
         assert await everything(again) == live
 
 
+@pytest.mark.slow
 async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -343,6 +351,7 @@ async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
         assert await everything(again) == live
 
 
+@pytest.mark.slow
 async def test_a_disk_error_in_the_last_step_of_compaction_loses_no_data(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -363,6 +372,7 @@ async def test_a_disk_error_in_the_last_step_of_compaction_loses_no_data(
         assert await everything(again) == live
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last_entries", [-1, 200])
 async def test_a_full_disk_while_a_copy_catches_up_cancels_only_the_copy(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, last_entries: int
@@ -390,6 +400,7 @@ async def test_a_full_disk_while_a_copy_catches_up_cancels_only_the_copy(
         assert await everything(again) == live
 
 
+@pytest.mark.slow
 async def test_an_import_from_another_node_waits_for_a_running_compaction(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -416,6 +427,7 @@ async def test_an_import_from_another_node_waits_for_a_running_compaction(
         assert (await asyncio.to_thread(node.make_importer)).cursor  # A second import can start.
 
 
+@pytest.mark.slow
 async def test_compaction_on_a_full_disk_releases_the_reserve(tmp_path: Path) -> None:
     config = small(tmp_path / "data", "main", "own", reserve_bytes=1 << 16)
     reserve = config.data_dir / "reserve"

@@ -117,6 +117,7 @@ def gone(path):
 DAMAGES = [first_page, middle_pages, truncated, odd_length, empty, gone]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("damage", DAMAGES)
 async def test_a_damaged_store_file_is_rebuilt_from_a_whole_journal(tmp_path, damage):
     live = await filled(tmp_path)
@@ -132,6 +133,7 @@ async def test_a_damaged_store_file_is_rebuilt_from_a_whole_journal(tmp_path, da
         assert node.notes == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("damage", DAMAGES)
 async def test_a_damaged_catalogue_is_rebuilt_from_a_whole_journal(tmp_path, damage):
     live = await filled(tmp_path)
@@ -140,6 +142,7 @@ async def test_a_damaged_catalogue_is_rebuilt_from_a_whole_journal(tmp_path, dam
         assert await everything(node) == live
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("damage", DAMAGES)
 async def test_a_damaged_database_with_a_truncated_journal_prevents_startup(tmp_path, damage):
     await filled(tmp_path, drop_journal=True)
@@ -276,6 +279,7 @@ async def test_verify_finds_a_changed_catalogue_and_startup_repairs_it(tmp_path)
         assert "rebuilt from the journal" in node.notes[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", quick_first([6_007, 2_003]))
 async def test_verify_finds_flipped_bits_of_the_file_itself(tmp_path, step):
     """Verification always terminates, and it accepts a file only if the stored data is unchanged."""
@@ -308,6 +312,7 @@ async def test_verify_names_a_damaged_journal(tmp_path):
     assert str(path) in problem.where
 
 
+@pytest.mark.slow
 async def test_a_database_that_was_moved_away_is_rebuilt_or_startup_is_refused(tmp_path):
     """Operators will move the database directory, because `shoal verify` recommends that for a damaged database."""
     live = await filled(tmp_path)

@@ -70,6 +70,7 @@ async def test_a_file_shrinks_after_a_hard_delete_without_further_writes(tmp_pat
         assert (await node.verify()).problems == []
 
 
+@pytest.mark.slow
 async def test_removal_pauses_for_appends_but_keeps_up_with_heavy_writes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -88,6 +89,7 @@ async def test_removal_pauses_for_appends_but_keeps_up_with_heavy_writes(
         await until(node, lambda: not store.reclaiming)
 
 
+@pytest.mark.slow
 async def test_deleting_many_small_streams_frees_space_too(tmp_path: Path) -> None:
     """A small stream's rows are removed as soon as the delete is applied, rather than later in the background."""
     async with opened(small(tmp_path)) as node:
@@ -102,6 +104,7 @@ async def test_deleting_many_small_streams_frees_space_too(tmp_path: Path) -> No
         await until(node, lambda: path.stat().st_size < before // 4)
 
 
+@pytest.mark.slow
 async def test_vacuum_resumes_after_a_node_was_killed(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -149,6 +152,7 @@ async def test_a_file_keeps_a_few_free_pages_for_future_events(tmp_path: Path) -
         assert database_of(node).connection.pragma("page_count") == pages
 
 
+@pytest.mark.slow
 async def test_write_ahead_logs_are_truncated_when_the_node_is_idle(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

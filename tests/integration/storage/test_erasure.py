@@ -43,6 +43,7 @@ async def erase(node: Node, stream: str = "person") -> None:
     assert node.info()["erasure"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", ["nothing", "soft delete", "scavenge"])
 async def test_no_file_keeps_the_data_and_everything_else_stays(tmp_path: Path, before: str) -> None:
     async with opened(small(tmp_path)) as node:
@@ -78,6 +79,7 @@ async def test_files_that_were_set_aside_are_removed_unless_a_row_needs_them(tmp
         assert holders(tmp_path, "needed") == ["./db/oversized/8-1"]
 
 
+@pytest.mark.slow
 async def test_a_clean_stop_erases_a_dropped_store_and_many_deletes_in_one_round(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -162,6 +162,7 @@ DAMAGE = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("damage", DAMAGE)
 async def test_a_damaged_cache_is_set_aside_and_filled_again(tmp_path, damage):
     log = []

@@ -113,6 +113,7 @@ def test_the_same_seed_writes_the_same_log(pool: ProcessPoolExecutor) -> None:
     assert first == second
 
 
+@pytest.mark.slow
 def test_bytes_left_by_a_torn_batch_do_no_harm_later(tmp_path: Path) -> None:
     """Bytes left by a write that a power cut interrupted do not corrupt later writes to that segment.
 

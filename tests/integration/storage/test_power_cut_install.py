@@ -74,6 +74,7 @@ def cut_everywhere(installed: Installed, target: Path, count: int) -> Counter[st
     return seen
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scenario", quick_first(SCENARIOS))
 def test_an_interrupted_install_leaves_the_old_state_or_the_new(path: Path, scenario: str) -> None:
     follows, again = SCENARIOS[scenario]

@@ -87,6 +87,7 @@ async def test_only_events_with_these_ids_are_indexed_and_no_lookup_scans(
         await check(node)
 
 
+@pytest.mark.slow
 async def test_deleted_and_scavenged_events_leave_the_index_also_in_a_restored_backup(tmp_path: Path) -> None:
     kept = [23, 26, 29]
     async with opened(small(tmp_path / "old")) as node:
@@ -105,6 +106,7 @@ async def test_deleted_and_scavenged_events_leave_the_index_also_in_a_restored_b
         await check(node, kept)
 
 
+@pytest.mark.slow
 async def test_older_events_are_indexed_in_steps_that_survive_a_crash(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(related_index, "STEP_POSITIONS", 7)
     monkeypatch.setattr("shoal.storage.engine.writer.STEP_PAUSE_S", 3_600)

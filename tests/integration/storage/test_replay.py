@@ -354,6 +354,7 @@ def _timeless(results: list[Any]) -> str:
     )
 
 
+@pytest.mark.slow
 def test_following_next_through_all_pages_gives_each_event_once(tmp_path):
     """Paging returns each event once, for any page size and direction.
 

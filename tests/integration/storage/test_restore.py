@@ -130,6 +130,7 @@ def test_a_resumed_restore_refuses_a_directory_with_foreign_files(saved: Saved, 
     assert file.read_text() == "mine"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("step", [4, pytest.param(1, marks=pytest.mark.soak)])
 @pytest.mark.parametrize("code", [errno.ENOSPC, errno.EIO])
 def test_after_any_failed_file_operation_the_same_command_completes_the_restore(
@@ -173,6 +174,7 @@ def test_a_disk_that_is_too_small_is_reported_before_it_fills_up(saved: Saved, t
         fill_directory(saved, small(tmp_path / "data"), Dependencies(files=files))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", [15, pytest.param(500, marks=pytest.mark.soak)])
 def test_a_restore_survives_a_power_cut_at_any_point(saved: Saved, scratch: Path, count: int) -> None:
     """After the power cut, either the restore is complete or running the same command again completes it."""

@@ -50,6 +50,7 @@ async def evaluations(node: Node, count: int = 3) -> None:
         await done.wait()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("limit", ["max_count", "max_bytes"])
 async def test_streams_stay_within_their_limit_also_after_a_restart(tmp_path: Path, limit: str) -> None:
     async with opened(small(tmp_path)) as node:

@@ -43,6 +43,7 @@ async def rows_in_file(node: Node) -> int:
     return await node.store("main")._context.read_applied(lambda connection: connection.execute(sql).get)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_readers_see_the_same_rows_in_memory_in_sqlite_and_after_a_crash(
     tmp_path: Path, seed: int
@@ -185,6 +186,7 @@ async def test_rows_that_could_not_be_stored_or_found_are_refused(tmp_path: Path
         assert len(await store.streams.read("a")) == 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("hard", [False, True])
 async def test_the_rows_of_a_deleted_stream_go_in_steps_that_a_restart_continues(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, hard: bool
@@ -206,6 +208,7 @@ async def test_the_rows_of_a_deleted_stream_go_in_steps_that_a_restart_continues
         assert await stored(node.store("main")) == {kept: [hour(3, b"new")]}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("before", ["nothing", "soft delete", "removal", "drop"])
 async def test_a_hard_delete_erases_the_rows_from_every_file(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, before: str

@@ -80,6 +80,7 @@ async def test_most_pages_are_joined_and_give_the_right_sums(store, monkeypatch)
     assert sum(page is not None for page in joined) >= 6
 
 
+@pytest.mark.slow
 async def test_every_option_gives_the_same_result_with_and_without_a_snapshot(store):
     await assert_same_for_all_options(store)
     await store.snapshots.save("s", 2, {"n": {"$sum": 5_000}})

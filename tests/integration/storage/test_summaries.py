@@ -98,6 +98,7 @@ async def test_a_series_is_sampled_until_its_summaries_are_built_and_a_restart_k
     assert chunks_read == []
 
 
+@pytest.mark.slow
 async def test_appends_small_series_and_refreshes_write_no_summaries(tmp_path):
     async with opened(small(tmp_path)) as node:
         await fill(node)
@@ -112,6 +113,7 @@ async def test_appends_small_series_and_refreshes_write_no_summaries(tmp_path):
         assert await on_disk(node) == before != {}
 
 
+@pytest.mark.slow
 async def test_only_the_requested_time_is_summarised(tmp_path, chunks_read):
     async with opened(small(tmp_path)) as node:
         for start in (0, 800, 1_600):
@@ -136,6 +138,7 @@ async def test_a_removal_rebuilds_only_the_chunks_that_lost_events(tmp_path, chu
         assert await exact(node, by_type) == (1_010, 1_199, 190)
 
 
+@pytest.mark.slow
 async def test_a_stream_sheds_removed_values_without_reading_events_again(tmp_path, chunks_read):
     async with opened(small(tmp_path)) as node:
         await fill(node)
@@ -178,6 +181,7 @@ async def test_few_large_events_become_exact(tmp_path, monkeypatch):
         assert await exact(node) == (0, 9, 10)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kept_bytes", [0, 100, 8_192])
 async def test_a_damaged_file_is_rebuilt_and_does_not_stop_the_node(tmp_path, caplog, kept_bytes):
     async with opened(small(tmp_path)) as node:
@@ -191,6 +195,7 @@ async def test_a_damaged_file_is_rebuilt_and_does_not_stop_the_node(tmp_path, ca
     assert "will be rebuilt" in caplog.text
 
 
+@pytest.mark.slow
 async def test_the_file_can_be_deleted_during_and_after_building(tmp_path):
     async with opened(small(tmp_path)) as node:
         await fill(node)
@@ -200,6 +205,7 @@ async def test_the_file_can_be_deleted_during_and_after_building(tmp_path):
             assert await exact(node) == EXPECTED
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("later", [range(0, -COUNT, -1), range(0, -50, -1)])
 async def test_summaries_do_not_outlive_the_events_when_older_files_are_copied_back(tmp_path, later):
     data, old = tmp_path / "data", tmp_path / "old"
@@ -215,6 +221,7 @@ async def test_summaries_do_not_outlive_the_events_when_older_files_are_copied_b
         assert await exact(node) == (min(later), 4, len(later) + 5)
 
 
+@pytest.mark.slow
 async def test_dropping_a_store_deletes_its_summaries(tmp_path):
     async with opened(small(tmp_path)) as node:
         await fill(node)
@@ -226,6 +233,7 @@ async def test_dropping_a_store_deletes_its_summaries(tmp_path):
         assert await exact(node) == (1, COUNT, COUNT)
 
 
+@pytest.mark.slow
 async def test_a_full_disk_gets_its_space_back_and_series_stay_exact(tmp_path):
     files = FailingFiles()
     async with opened(small(tmp_path), Dependencies(files=files)) as node:
@@ -249,6 +257,7 @@ async def test_series_stay_exact_if_the_file_cannot_be_created(tmp_path, caplog)
     assert "Not a directory" in caplog.text
 
 
+@pytest.mark.slow
 async def test_at_the_limit_only_idle_series_are_evicted(tmp_path, monkeypatch, caplog):
     # A series with extremes is never built before it is asked for.
     other, clock = ALL._replace(fields=Fields(("m",), ("m",))), FakeClock()

@@ -92,6 +92,7 @@ async def steps(node: Node, query: Callable[[apsw.Connection], object]) -> int:
     return await on_writer(node, counted)
 
 
+@pytest.mark.slow
 async def test_slow_cuts_of_one_stream_after_the_other_write_each_page_about_once(node: Node) -> None:
     size = await on_writer(node, lambda connection: connection.pragma("page_count"))
     await pages(node, apsw.SQLITE_DBSTATUS_CACHE_WRITE)
@@ -151,6 +152,7 @@ async def test_rows_do_not_wait_on_a_full_disk(node: Node) -> None:
     await until_rows(node, ALL - HALF)
 
 
+@pytest.mark.slow
 async def test_the_rows_of_a_hard_delete_do_not_wait(node: Node) -> None:
     await cut(node, STREAMS[0])
     await node.store("main").streams.delete(STREAMS[1], hard=True)
@@ -194,6 +196,7 @@ async def test_a_read_from_the_start_skips_the_rows_that_wait(
     ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("direction", ["forward", "backward"])
 @pytest.mark.parametrize(
     ("selection", "found"),

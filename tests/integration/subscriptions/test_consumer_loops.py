@@ -19,6 +19,7 @@ async def store(tmp_path):
         yield opened
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("ordered", "action", "expected"),
     [(True, "retry", [3, 1, 2]), (True, "park", [3]), (True, "skip", [2, 3]), (False, "retry", [2, 3, 1])],
@@ -43,6 +44,7 @@ async def test_extending_a_lease_sends_the_acks_of_earlier_events(store):
         assert await checkpoint(store) == 1
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("change", "error"), [("reset", LeaseExpired), ("delete", NotFound)])
 @pytest.mark.parametrize("call", ["ack_leases", "nack"])
 async def test_an_ack_that_a_reset_overtakes_has_only_lost_its_lease(store, monkeypatch, call, change, error):

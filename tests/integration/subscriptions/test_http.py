@@ -84,6 +84,7 @@ async def test_subscriptions_are_shown_and_listed(served: Served) -> None:
     assert (listed.status, listed.json) == (200, {"subscriptions": [SHOWN, other]})
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("method", "below", "body", "asked", "status", "expected"),
     [
@@ -328,6 +329,7 @@ async def test_strange_names_are_carried_percent_encoded(served: Served, name: s
     assert (await served.http.call("POST", f"{path}/pull", {})).status == 200
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     "raw", ["", ".", "..", "%2E", "%00", "a%00b", "%", "%zz", "%FF", "x" * 129, "%C3%BC" * 65]
 )

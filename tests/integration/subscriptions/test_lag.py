@@ -23,6 +23,7 @@ SELECTORS = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(3))
 async def test_the_lag_equals_a_count_of_all_events(tmp_path: Path, monkeypatch, seed: int) -> None:
     for name, value in {"BLOCK_EVENTS": 7, "PAYLOAD_ROWS": 10, "INDEXED_POSITIONS": 20}.items():

@@ -70,6 +70,7 @@ async def test_an_ack_from_before_a_restart_settles_unless_the_event_is_leased_a
         assert await subscriptions.ack_leases("sub", leases(again)) == 4
 
 
+@pytest.mark.slow
 async def test_an_event_that_always_crashes_the_node_is_parked_and_its_neighbours_are_not(tmp_path):
     directory = tmp_path / "0"
     poison, retries = 2, 3
@@ -129,6 +130,7 @@ async def test_concurrent_acks_share_a_log_entry(node, subscriptions):
 # -- live --------------------------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 async def test_switching_between_catch_up_and_live_delivery_causes_no_gap_or_duplicate(node, subscriptions):
     """Appends continue while the consumer catches up, falls behind the live events, and catches up again."""
     await append(node, 500, kind="a")
@@ -269,6 +271,7 @@ async def create_and_delete(subscriptions, numbers: range) -> None:
         await asyncio.gather(*(cycle(number) for number in range(start, start + 50)))
 
 
+@pytest.mark.slow
 async def test_deleted_subscriptions_leave_no_state_behind(node, subscriptions):
     await append(node, 5)
     await create_and_delete(subscriptions, range(50))
@@ -300,6 +303,7 @@ async def test_thousands_of_subscriptions_leave_no_memory_behind(node, subscript
     assert grown < 200_000, f"{grown} bytes more after 2,000 cycles"
 
 
+@pytest.mark.slow
 async def test_idle_subscriptions_release_their_dispatchers(tmp_path):
     clock = FakeClock()
     async with opened(small(tmp_path), Dependencies(clock=clock)) as node:

@@ -8,6 +8,7 @@ import shoal
 from shoal.types import ANY_VERSION, NewEvent
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("acked", [[0], [0, 1, 2], [2], [0, 1, 4], [4, 3]], ids=str)
 @pytest.mark.parametrize("interruption", ["leave", "nack", "restart"])
 async def test_exactly_the_unacknowledged_events_are_delivered_again(tmp_path, acked, interruption):

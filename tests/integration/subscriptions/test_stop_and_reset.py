@@ -83,6 +83,7 @@ def test_a_signal_handler_stops_a_blocking_run_after_the_current_event(tmp_path)
             assert list(consumer) == []
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("fails", [False, True], ids=["ack", "nack"])
 async def test_run_starts_over_once_it_learns_of_a_reset(store, monkeypatch, fails):
     monkeypatch.setattr(consumer_module, "ACK_AFTER_MS", 0)
@@ -102,6 +103,7 @@ async def test_run_starts_over_once_it_learns_of_a_reset(store, monkeypatch, fai
     assert seen == [*range(5), *range(20)]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("call", ["ack", "nack", "extend"])
 async def test_an_iteration_starts_over_once_it_learns_of_a_reset(store, call):
     async with ledger(store) as consumer:

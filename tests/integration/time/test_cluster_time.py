@@ -121,6 +121,7 @@ async def test_implausible_and_malformed_times_are_refused(tmp_path: Path) -> No
             assert (reply.status, reply.code, reply.json["pointer"]) == (400, "invalid-request", "/time")
 
 
+@pytest.mark.slow
 async def test_the_time_that_is_set_on_one_node_spreads_to_the_others(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -148,6 +149,7 @@ async def test_the_time_that_is_set_on_one_node_spreads_to_the_others(
             assert off_us((await member.http.call("GET", "/v1/streams/s/0")).json) < 10 * NEAR_US
 
 
+@pytest.mark.slow
 async def test_a_range_with_wrong_times_is_found_and_corrected_and_the_correction_is_undone(
     tmp_path: Path,
 ) -> None:
@@ -202,6 +204,7 @@ async def test_a_range_with_wrong_times_is_found_and_corrected_and_the_correctio
             await shoal(*mistake, code=2)
 
 
+@pytest.mark.slow
 async def test_a_correction_reports_what_it_changed_and_is_not_kept_if_that_is_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

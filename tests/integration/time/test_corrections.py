@@ -73,6 +73,7 @@ async def test_a_correction_applies_to_every_read_and_can_be_undone(tmp_path: Pa
         assert await days(node) == [0, 400, 400, 1]
 
 
+@pytest.mark.slow
 async def test_an_invalid_correction_is_refused(tmp_path: Path) -> None:
     async with Shoald(configured(tmp_path)) as shoald, aiohttp.ClientSession() as session:
         node = HttpNode(shoald.urls[0], session)
@@ -113,6 +114,7 @@ async def test_at_feature_level_1_a_correction_is_refused_before_it_is_proposed(
         assert await node.call("GET", "/v1/events")
 
 
+@pytest.mark.slow
 async def test_the_time_index_finds_events_by_their_corrected_times(tmp_path: Path) -> None:
     clock = FakeClock(START_US)
     async with (
@@ -133,6 +135,7 @@ async def test_the_time_index_finds_events_by_their_corrected_times(tmp_path: Pa
         assert len(await days(node, since=str(START_US), limit="10000")) == 3 * BLOCK - 10
 
 
+@pytest.mark.slow
 async def test_backups_and_increments_have_corrections_and_consumers_get_the_right_time(
     tmp_path: Path,
 ) -> None:

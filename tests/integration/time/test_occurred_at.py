@@ -36,6 +36,7 @@ async def in_hour(node: Node, number: int) -> int:
     return len(found)
 
 
+@pytest.mark.slow
 async def test_level_1_files_support_time_queries_and_occurred_at_requires_level_2(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -16,6 +16,7 @@ from shoal.accel.hash import fnv1a, partition_hash, stream_partition, xxh3_64
 SEEDS = (0, 1, 0x9E3779B1, 2**32 - 1, 2**63, 2**64 - 1)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("seed", SEEDS)
 def test_pure_xxh3_equals_the_native_one_at_every_length(seed: int) -> None:
     noise = random.Random(seed).randbytes(1_200)

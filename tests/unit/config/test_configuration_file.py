@@ -68,6 +68,7 @@ def test_paths_are_utf8_under_an_ascii_locale(tmp_path: Path, module: str) -> No
     assert "Traceback" not in message
 
 
+@pytest.mark.slow
 def test_an_embedding_program_is_told_how_to_use_utf8(tmp_path: Path) -> None:
     program = "import shoal\nshoal.open('main', data_dir='k\\u00fcche')"
     ended = subprocess.run(

@@ -284,6 +284,7 @@ async def test_a_lost_response_causes_no_duplicate() -> None:
         assert harness.stream.numbers() == list(range(21))
 
 
+@pytest.mark.slow
 @settings(max_examples=40, deadline=None)
 @given(outcomes=st.lists(st.sampled_from(["not-applied", "unknown", "applied"]), max_size=10))
 def test_each_reading_is_stored_once_and_in_order_for_any_sequence_of_failures(outcomes: list[Any]) -> None:

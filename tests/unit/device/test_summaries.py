@@ -130,6 +130,7 @@ async def test_a_minute_with_a_gap_reports_how_many_readings_it_has(store: Store
     assert only.data["measurements_dropped"] == {"$sum": 11}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("restart_every", [7, 60, 95])
 async def test_a_restarted_agent_summarises_each_minute_once_and_completely(
     store: Store, restart_every: int
@@ -224,6 +225,7 @@ async def test_a_store_that_refuses_ends_the_summaries_with_one_line(
     assert len(reports) == 1
 
 
+@pytest.mark.slow
 async def test_states_are_saved_and_both_streams_fold_to_the_same_totals(store: Store) -> None:
     count = 2 * READINGS_PER_SNAPSHOT + 61
     for start in range(0, count, 1_000):
@@ -239,6 +241,7 @@ async def test_states_are_saved_and_both_streams_fold_to_the_same_totals(store: 
         assert summary.state[name] == raw.state[name]
 
 
+@pytest.mark.slow
 async def test_scavenging_readings_early_does_not_affect_the_summaries(store: Store) -> None:
     summaries = summaries_of(store)
     await store.streams.append(STREAM, -2, [*map(reading, range(150))])

@@ -33,6 +33,7 @@ async def policies_after_a_start(data_dir: Path, given: str | None) -> list[str]
         return [policy.pattern for policy in await store.retention.list()]
 
 
+@pytest.mark.slow
 async def test_the_policy_is_set_and_no_admin_token_remains(tmp_path: Path, capsys) -> None:
     assert await policies_after_a_start(tmp_path, None) == ["board-n1", "board-n1-minutes"]
     tokens = await asyncio.to_thread(TokenFile(tmp_path).tokens)
@@ -40,6 +41,7 @@ async def test_the_policy_is_set_and_no_admin_token_remains(tmp_path: Path, caps
     assert "retention" not in capsys.readouterr().err
 
 
+@pytest.mark.slow
 async def test_a_narrow_token_of_the_user_is_not_exceeded_and_leads_to_a_warning(
     tmp_path: Path, capsys
 ) -> None:

@@ -97,6 +97,7 @@ async def test_a_node_that_exits_stays_down_and_is_reported(cluster, capsys) -> 
     assert "n1 is back" in await run_keys(cluster, "s1")
 
 
+@pytest.mark.slow
 async def test_all_nodes_are_stopped_if_one_cannot_start(tmp_path) -> None:
     ports = free_ports(2)
     places = [Place(f"n{n}", f"127.0.0.1:{port}", "", tmp_path / f"n{n}") for n, port in enumerate(ports, 1)]

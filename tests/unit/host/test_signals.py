@@ -28,6 +28,7 @@ except KeyboardInterrupt:
 """
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("number", "seconds", "expected"),
     [

@@ -159,6 +159,7 @@ def test_percent_encoding_is_undone_for_any_text(text: str) -> None:
     assert params.unquote(quote(text, safe=""), "x") == text
 
 
+@pytest.mark.slow
 @given(st.text(max_size=30))
 def test_any_query_is_read_or_refused(raw: str) -> None:
     try:

@@ -74,6 +74,7 @@ def test_one_module_uses_exactly_these_private_names() -> None:
     assert private_names_used("aiohttp") == {"shoal.system.aiohttp_private": set().union(*PRIVATE.values())}
 
 
+@pytest.mark.slow
 def test_one_module_imports_the_undocumented_modules() -> None:
     undocumented = re.compile(r"\b(?:from|import) aiohttp\.(?!(?:web|abc|connector)\b)")
     importers = [

@@ -2,6 +2,7 @@
 
 import inspect
 
+import pytest
 from paho.mqtt.client import Client
 
 from tests.support.private_names import private_names_used
@@ -15,6 +16,7 @@ PARAMETERS = {
 }
 
 
+@pytest.mark.slow
 def test_one_module_uses_exactly_these_private_names():
     assert private_names_used("paho") == {"shoal.outbound.mqtt": set(PARAMETERS)}
 

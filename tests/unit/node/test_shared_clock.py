@@ -132,6 +132,7 @@ def test_a_time_set_later_replaces_an_earlier_one_on_every_node() -> None:
     )
 
 
+@pytest.mark.slow
 def test_synchronised_time_replaces_a_manual_time_and_is_held_when_sync_is_lost() -> None:
     nodes = Nodes(a=(0, "unknown"), b=(0, "unknown"), c=(0, "unknown"))
     nodes.clocks["a"].set_time(START_US + DAY_US)

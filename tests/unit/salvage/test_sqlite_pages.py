@@ -100,6 +100,7 @@ def sample(tmp_path_factory: pytest.TempPathFactory) -> Sample:
     return Sample(tmp_path_factory.mktemp("sample") / "db")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("page_bytes", "auto_vacuum"), [(512, 2), (4096, 0), (4096, 2), (65536, 2)])
 def test_an_intact_file_has_the_rows_that_sqlite_reads(
     tmp_path: Path, page_bytes: int, auto_vacuum: int
@@ -120,6 +121,7 @@ def test_an_intact_file_has_the_rows_that_sqlite_reads(
             assert {stray.origin for stray in found.strays()} <= {Origin.FREE}
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("way", ["new", "compacted", "older", "migrated", "first release"])
 def test_the_tables_are_found_without_the_header_and_the_schema(tmp_path: Path, way: str) -> None:
     first = 99 if way in ("new", "compacted") else 2
@@ -143,6 +145,7 @@ def test_the_tables_are_found_without_the_header_and_the_schema(tmp_path: Path, 
             assert [type(item) for item in db.walk("deletion")] == [Gap]
 
 
+@pytest.mark.slow
 def test_no_changed_bit_of_the_header_or_of_a_root_number_costs_a_row(sample: Sample) -> None:
     root_number = sample.content.index(b"tableeventevent") + len(b"tableeventevent")
     for at in [*range(16, 21), 31, 35, 52, 55, 59, 63, 100, 104, root_number - 1, root_number]:
@@ -188,6 +191,7 @@ def test_a_broken_overflow_chain_leaves_the_first_values_of_its_row(sample: Samp
         assert [item.partial for item in db.walk("event") if isinstance(item, Gap)] == [row[:8]]
 
 
+@pytest.mark.slow
 def test_pages_that_lead_to_themselves_or_claim_gigabytes_cost_little(sample: Sample) -> None:
     content = changed(sample.content, sample.root + 8, (sample.root // PAGE + 1).to_bytes(4))
     for block in sample.state.blocks["event", "overflow"]:
@@ -256,6 +260,7 @@ def covers(gap: Gap, row: Any) -> bool:
     return (after is None or after < row[: len(after)]) and (before is None or row[: len(before)] <= before)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("auto_vacuum", [0, 2])
 def test_random_damage_costs_only_the_rows_that_it_hit(tmp_path: Path, auto_vacuum: int) -> None:
     sample = Sample(tmp_path / "db", auto_vacuum)

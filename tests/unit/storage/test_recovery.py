@@ -155,6 +155,7 @@ async def test_an_entry_no_release_can_read_is_refused_not_skipped(tmp_path):
     await refused(tmp_path, "codec version 255.*Install the release")
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("steps", range(1, 60, 3))
 async def test_a_start_that_fails_at_any_file_call_can_be_repeated(tmp_path, steps):
     """Whichever file operation fails during the first start, the second start must succeed."""

@@ -70,6 +70,7 @@ async def killed_with_segments(tmp_path):
     return killed
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("gone", ["first", "middle", "last", "all"])
 async def test_verification_and_startup_agree_about_a_missing_segment(tmp_path, gone):
     killed = await killed_with_segments(tmp_path)
@@ -149,6 +150,7 @@ async def test_a_store_dropped_during_verification_is_not_reported_as_damaged(tm
         assert (found.problems, found.stores) == ([], 1)
 
 
+@pytest.mark.slow
 async def test_a_verification_concurrent_with_appends_and_deletes_finds_nothing(tmp_path, monkeypatch):
     """Verification reads each batch of rows in a new SQLite snapshot. Changes between batches are not damage."""
     monkeypatch.setattr("shoal.storage.tables.verify_store.SLICE_ROWS", 7)

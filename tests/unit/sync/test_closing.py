@@ -77,6 +77,7 @@ def test_concurrent_closes_leave_the_store_closed(store, tmp_path):
     assert reopened(tmp_path) == 0
 
 
+@pytest.mark.slow
 def test_a_generator_collected_on_the_journal_thread_releases_store_and_tail(
     store, on_its_journal_thread, tmp_path
 ):

@@ -139,6 +139,7 @@ MUTATIONS = [
 ]
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("mutate", MUTATIONS)
 @given(seed=st.integers(0, 2**32))
 def test_damage_is_found(mutate, seed) -> None:

@@ -348,6 +348,7 @@ OPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=in_soak(300), suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(ops=OPS)
 def test_every_sector_found_is_one_that_was_there_since_the_last_sync(

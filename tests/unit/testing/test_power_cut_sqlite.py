@@ -79,6 +79,7 @@ def classify_many(scratch: Path, synchronous: str, count: int = 500) -> Counter[
     return Counter(classify(image) for image in images(disk.log, scratch / "image", count, seed=1))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", quick_first([500, 1500]))
 def test_sqlite_in_wal_mode_with_full_synchronous_loses_nothing(scratch: Path, count: int) -> None:
     assert set(classify_many(scratch, "full", count)) == {"ok"}
@@ -90,6 +91,7 @@ def test_sqlite_with_normal_synchronous_loses_commits_but_is_never_corrupt(scrat
     assert found["lost"] > 50
 
 
+@pytest.mark.slow
 def test_sqlite_that_never_syncs_is_caught_in_most_images(scratch: Path) -> None:
     found = classify_many(scratch, "off")
     assert found["corrupt"] > 50

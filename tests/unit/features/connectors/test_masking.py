@@ -47,6 +47,7 @@ ECHOES = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("echo", ECHOES)
 def test_every_form_is_masked(echo: str) -> None:
     for secret in SECRETS:

@@ -82,6 +82,7 @@ def test_broken_json_has_a_warning_and_a_word_has_none():
     assert mapped(b"ON").warning is mapped(b'{"value":1}').warning is None
 
 
+@pytest.mark.slow
 def test_any_payload_becomes_valid_data():
     chance = random.Random(1)
     pieces = [*(bytes([each]) for each in b'{}[]":,\\ 1-e.\xff\0'), b"NaN", b'"a"', b"\\ud800", b"9" * 400]

@@ -82,6 +82,7 @@ def test_etcd_is_found_once_it_is_installed(monkeypatch: pytest.MonkeyPatch, tmp
     assert etcd.binary() == str(tmp_path / "etcd")
 
 
+@pytest.mark.slow
 async def test_every_writer_has_one_append_in_flight() -> None:
     in_flight = [0, 0]
 

@@ -90,6 +90,7 @@ KEYS = (
 )
 
 
+@pytest.mark.slow
 @given(
     st.sampled_from([*KEYS, *(BOARD + key for key in ("address", "hosts", "tls_dir", "join_token_file"))]),
     st.recursive(st.text("a1.:-\0ü ", max_size=6) | st.integers() | st.booleans(), st.lists, max_leaves=3),

@@ -56,6 +56,7 @@ def test_each_field_of_any_event_is_a_column(shoal: Shell) -> None:
     assert (third["stream_id"], third["data"]) == ("other", 'hello, "you"')
 
 
+@pytest.mark.slow
 def test_all_events_are_written_unless_a_count_is_given(
     shoal: Shell, monkeypatch: pytest.MonkeyPatch
 ) -> None:

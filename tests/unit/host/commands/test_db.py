@@ -43,6 +43,7 @@ def test_a_statement_that_is_not_a_query_is_refused_and_creates_no_file(
     assert not other.exists()
 
 
+@pytest.mark.slow
 async def test_ctrl_c_ends_an_endless_query(data_dir: Path) -> None:
     command = (sys.executable, "-m", "shoal_host.cli", "db", "query", ENDLESS, "--data-dir", str(data_dir))
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:  # noqa: ASYNC220 - the loop only polls

@@ -52,6 +52,7 @@ def test_restore_from_a_pipe_says_what_to_do(tmp_path: Path) -> None:
     assert "save the backup to a file" in result.stderr
 
 
+@pytest.mark.slow
 def test_closed_standard_files_cause_no_traceback(tmp_path: Path) -> None:
     command = [sys.executable, "-m", "shoal_host.cli", "tokens", "create", "--role", "admin"]
     closing = ["sh", "-c", 'exec "$@" <&- >&-', "sh", *command, "--data-dir", str(tmp_path)]

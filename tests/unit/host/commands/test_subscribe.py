@@ -127,6 +127,7 @@ def test_a_standby_consumer_reports_why_it_receives_nothing(
     assert (result.exit_code, lines) == (0, reported)
 
 
+@pytest.mark.slow
 def test_the_warning_of_the_library_is_not_printed_as_well() -> None:
     script = (
         "import logging, shoal_host.commands.subscriptions.subscribe\n"

@@ -63,6 +63,7 @@ def test_printed_events_are_acked_and_the_next_call_continues(shoal: Shell) -> N
     assert shoal.json("subscription", "show", "sub")["checkpoint"] == 6
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("selection", "positions"),
     [
@@ -93,12 +94,14 @@ def test_watching_shows_what_is_selected_and_settles_nothing(
     assert (event["position"], event["attempt"]) == (positions[1], 1)
 
 
+@pytest.mark.slow
 def test_subscribe_warns_that_it_settles_the_events_it_prints(shoal: Shell) -> None:
     assert "shoal subscription watch sub\n" in shoal("subscribe", "sub", "a", "--count", "1").stderr
     assert shoal("subscribe", "sub", "--count", "1", "--json").stderr == ""
     assert "sub" in shoal("subscription", "watch", "none", code=4).stderr
 
 
+@pytest.mark.slow
 def test_no_ack_leaves_events_unacknowledged(shoal: Shell) -> None:
     for _ in range(2):
         assert [e["position"] for e in shoal.events("subscribe", "sub", "a", "--no-ack", "--count", "2")] == [
@@ -107,6 +110,7 @@ def test_no_ack_leaves_events_unacknowledged(shoal: Shell) -> None:
         ]
 
 
+@pytest.mark.slow
 def test_events_lost_to_a_broken_pipe_are_redelivered(shoal: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
     shown: list[int] = []
 
@@ -122,6 +126,7 @@ def test_events_lost_to_a_broken_pipe_are_redelivered(shoal: Shell, monkeypatch:
     assert [e["position"] for e in shoal.events("subscribe", "sub", "--count", "2")] == [3, 4]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("selection", "positions", "kind"),
     [
@@ -142,6 +147,7 @@ def test_each_kind_of_selection(shoal: Shell, selection: list[str], positions: l
     assert shoal.json("subscription", "show", "sub")["type"] == kind
 
 
+@pytest.mark.slow
 def test_a_subscription_for_any_of_several_tags_continues_without_any_tag(shoal: Shell) -> None:
     """An existing subscription that matches any of its tags can be resumed without passing --any-tag.
 
@@ -156,6 +162,7 @@ def test_a_subscription_for_any_of_several_tags_continues_without_any_tag(shoal:
     assert "any-tag" not in shoal("subscribe", "new", *tags, "--count", "1").stderr
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(
     ("start", "position"),
     [
@@ -170,6 +177,7 @@ def test_where_a_subscription_begins(shoal: Shell, start: list[str], position: i
     assert event["position"] == position
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("arguments", "message"),
     [
@@ -191,6 +199,7 @@ def test_bad_usage_creates_nothing_and_explains_the_correction(
     assert shoal.json("subscription", "list") == {"subscriptions": []}
 
 
+@pytest.mark.slow
 def test_a_selection_keeps_the_digits_of_its_numbers(shoal: Shell) -> None:
     selector = '{"n":{"$gte":0.1234567890123456789}}'
     shoal("subscribe", "sub", "--payload", selector, "--count", "1")
@@ -198,6 +207,7 @@ def test_a_selection_keeps_the_digits_of_its_numbers(shoal: Shell) -> None:
     assert f"event_payload\t{selector}\t" in shoal("subscription", "list").stdout
 
 
+@pytest.mark.slow
 def test_options_are_those_of_the_subscription_and_another_definition_is_a_conflict(shoal: Shell) -> None:
     options = ["--after", "2", "--ordered", "--strategy", "by_stream", "--max-in-flight", "7"]
     shoal("subscribe", "sub", "a", *options, "--ack-timeout-ms", "900", "--max-retries", "1", "--count", "1")
@@ -207,6 +217,7 @@ def test_options_are_those_of_the_subscription_and_another_definition_is_a_confl
     assert "a different selector" in shoal("subscribe", "sub", "b", code=3).stderr
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("option", "before"), [("--type", "rang"), ("--pattern", "*"), ("--tag", "odd")])
 def test_the_command_in_the_refusal_of_another_selector_changes_it(
     shoal: Shell, option: str, before: str
@@ -219,6 +230,7 @@ def test_the_command_in_the_refusal_of_another_selector_changes_it(
     assert "it's new" in shoal.json("subscription", "show", "my sub")["selector"]
 
 
+@pytest.mark.slow
 def test_a_selector_without_quotes_is_a_text(shoal: Shell) -> None:
     shoal("subscribe", "sub", "a", "--count", "1")
     for name in ("order-*", "7", "true"):
@@ -248,6 +260,7 @@ def test_subscriptions_are_listed_changed_reset_and_deleted(shoal: Shell) -> Non
     assert "OPTION=VALUE" in shoal("subscription", "set", "alarms", "ordered", code=2).stderr
 
 
+@pytest.mark.slow
 def test_streams_whose_names_differ_by_a_line_break_are_distinguishable(shoal: Shell) -> None:
     for name, stream_id in (("one", "x y"), ("two", "x\ny")):
         shoal("append", stream_id, "t", "1")
@@ -258,6 +271,7 @@ def test_streams_whose_names_differ_by_a_line_break_are_distinguishable(shoal: S
     ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("settings", "message"),
     [
@@ -285,6 +299,7 @@ async def _park(directory: Path) -> None:
             await store.subscriptions.nack("sub", [event.lease], "park", reason="too\nloud")
 
 
+@pytest.mark.slow
 def test_parked_events_are_listed_and_replayed(tmp_path: Path) -> None:
     shell = Shell(tmp_path)
     shell("append", "b", "rang", "1")

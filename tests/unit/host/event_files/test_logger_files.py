@@ -82,6 +82,7 @@ SHAPES: dict[str, tuple[str | bytes, tuple[str, ...]]] = {
 }
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_loggers_file_gives_the_events_of_a_clean_one(send: Importer, shape: str) -> None:
     raw, options = SHAPES[shape]
@@ -298,6 +299,7 @@ def test_the_id_of_a_row_never_changes(send: Importer) -> None:
     assert send.shoal.json("read", "s")["events"][0]["event_id"] == "219f2843-8f11-8de4-8b11-79ce4fc080ff"
 
 
+@pytest.mark.slow
 def test_a_damaged_table_is_read_or_refused() -> None:
     rng = random.Random(1)
     samples = [raw.encode() if isinstance(raw, str) else raw for raw, _ in SHAPES.values()]
@@ -406,6 +408,7 @@ def test_a_row_without_a_time_is_not_a_row_of_units(send: Importer, row: str) ->
     assert "line 2, column 'time'" in send(f"time,msg\n{row}\n2026-01-10T10:00Z,ok\n", *TIME, code=2)
 
 
+@pytest.mark.slow
 def test_a_table_of_words_and_numbers_is_read_whole_or_refused() -> None:
     rng = random.Random(2)
     whole = 0

@@ -39,6 +39,7 @@ def warns(tmp_path: Path) -> Warns:
     return send
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("rows", [3, 40])
 @pytest.mark.parametrize(
     ("before", "after"),
@@ -71,6 +72,7 @@ def test_files_may_overlap_only_with_a_time_column(warns: Warns, options) -> Non
     assert warns(range(29, 60), *options) == (not options)
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("options", [(), TIMED])
 @pytest.mark.parametrize("value", [wandering, lambda _: 0, lambda row: row % 2, lambda row: row % 12])
 def test_repeated_grown_older_and_later_files_bring_no_warning(warns: Warns, options, value) -> None:
@@ -93,6 +95,7 @@ def small_samples(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(append_checks, "LOOKUP_ROWS", 10)
 
 
+@pytest.mark.sampled
 @pytest.mark.usefixtures("small_samples")
 @pytest.mark.parametrize(("before", "after"), [((), NUMBERS), ((), TIMED), (TIMED, ())])
 def test_an_import_between_other_events_is_found(warns: Warns, before, after) -> None:

@@ -22,7 +22,10 @@ SHORT_S = 0.2
 """How long to wait for a datagram that must not arrive."""
 
 REASON = asyncio.run(namespaces.why_unavailable(delays=False))
-pytestmark = pytest.mark.skipif(bool(REASON), reason=f"namespaces are not available: {REASON}")
+pytestmark = [
+    pytest.mark.root,
+    pytest.mark.skipif(bool(REASON), reason=f"namespaces are not available: {REASON}"),
+]
 
 
 def ours(pid: int) -> list[str]:
@@ -109,6 +112,7 @@ def test_nothing_is_left_behind() -> None:
     asyncio.run(network.close())  # Closing twice is harmless.
 
 
+@pytest.mark.slow
 def test_leftovers_of_a_killed_lab_are_removed_but_a_running_lab_is_untouched() -> None:
     dead, running = Namespaces(1, dead_pid()), Namespaces(1)
     asyncio.run(dead.start())

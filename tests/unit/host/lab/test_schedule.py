@@ -21,6 +21,7 @@ from shoal_host.lab.schedule import (
 )
 
 
+@pytest.mark.slow
 @given(st.integers(0, 2**32), st.integers(1, 9), st.floats(30, 900), st.booleans())
 def test_every_kind_is_scheduled_and_nothing_overlaps(seed, nodes, seconds, jetstream) -> None:
     kinds = choose_kinds((), nodes, jetstream=jetstream)

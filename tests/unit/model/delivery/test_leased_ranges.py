@@ -165,6 +165,7 @@ class Leader:
         self.settlement = None
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seeds", [200, pytest.param(5_000, marks=pytest.mark.soak)])
 def test_ranges_change_nothing_that_a_consumer_or_the_log_can_see(seeds: int) -> None:
     range_acks = 0

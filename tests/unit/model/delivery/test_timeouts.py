@@ -293,6 +293,7 @@ def test_a_nack_repeated_after_a_lost_response_counts_once() -> None:
 # -- head-of-line blocking ---------------------------------------------------------------------------
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("strategy", ["single", "round_robin", "by_stream"])
 @pytest.mark.parametrize("ordered", [False, True])
 def test_one_event_that_waits_does_not_stop_the_others(strategy: str, ordered: bool) -> None:
@@ -335,6 +336,7 @@ def test_a_long_running_event_does_not_stop_the_others() -> None:
     assert bench.replica.state.checkpoint == 15_001
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("ordered", [False, True])
 def test_a_stream_that_waits_does_not_stop_the_others(ordered: bool) -> None:
     """A slow consumer's stream has more undelivered events than fit in memory, so they are reloaded later."""

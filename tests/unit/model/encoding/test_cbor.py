@@ -148,6 +148,7 @@ def test_a_depth_beyond_the_recursion_limit_is_refused() -> None:
         decode_cbor(b"\x81" * 100_000, Limits(depth=1_000_000))
 
 
+@pytest.mark.slow
 def test_too_many_containers_are_refused() -> None:
     size = MAX_CONTAINERS + 1
     with pytest.raises(InvalidRequest, match="more than"):

@@ -179,6 +179,7 @@ def test_a_document_in_pieces_is_judged_like_a_whole_one(
             assert refusal_of(validate_json, raw) == refusal_of(check_json, raw), raw[:80]
 
 
+@pytest.mark.slow
 def test_many_numbers_are_validated_in_little_memory() -> None:
     raw = b'[{"data":[%b0.5]}]' % (b"0.5," * 500_000)
     tracemalloc.start()

@@ -36,6 +36,7 @@ def test_digits_in_a_string_are_not_a_number() -> None:
     assert decode_payload(*encode_value(value, Limits())) == value
 
 
+@pytest.mark.slow
 def test_a_cyclic_value_is_refused_at_once() -> None:
     lists: list[object] = []
     lists += [lists, lists]

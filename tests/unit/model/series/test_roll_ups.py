@@ -75,6 +75,7 @@ def random_event(random: Random, position: int) -> Row:
     return event(position, time_us, whole, random.choice("AB"), cbor=cbor)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_any_steps_give_the_summaries_of_the_events(seed: int) -> None:
     random = Random(seed)
@@ -169,6 +170,7 @@ def test_the_report_has_a_limit() -> None:
     assert merged.left_out_count == 1000 - len(field_names(merged.rows[0], None))
 
 
+@pytest.mark.slow
 def test_ids_texts_arrays_and_changing_types_leave_room_for_a_reading_that_begins_later() -> None:
     noise = [
         event(at, at, {"wave": [at] * 70, f"id{at}x": 1, f"at{at}x": f"12:{at}", "volts": 3}, f"T{at % 150}")

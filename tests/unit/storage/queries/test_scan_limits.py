@@ -75,6 +75,7 @@ def last(series: Series) -> float:
     return series.points[max(series.points)].last.number
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize(("stream", "count"), [(None, 80), ("a", 40)])
 def test_rare_events_among_many_are_all_counted(file, stream, count):
     found = queries.series(file, VIEW, ALL._replace(event_type="summary", stream_id=stream))

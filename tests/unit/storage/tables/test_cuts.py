@@ -89,6 +89,7 @@ def test_a_replay_comes_to_the_same_rows(tmp_path: Path) -> None:
         assert problems(opened) == []
 
 
+@pytest.mark.slow
 def test_a_copy_omits_events_that_were_removed_after_they_were_sent(tmp_path: Path) -> None:
     with closing(filled_node(tmp_path / "source")) as source:
         source.apply(cut(source, 5))

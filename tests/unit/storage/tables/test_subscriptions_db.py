@@ -293,6 +293,7 @@ changes = st.one_of(
 )  # fmt: skip
 
 
+@pytest.mark.slow
 @given(st.lists(changes, max_size=25))
 def test_the_tables_match_a_model_of_plain_dicts(history):
     """After any sequence of changes, commits, rollbacks and flushes, the tables match the model."""

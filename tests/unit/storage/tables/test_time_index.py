@@ -90,6 +90,7 @@ timestamps = st.integers(-10, EVENTS + 10).map(lambda second: FIRST_US + second 
 )
 
 
+@pytest.mark.slow
 @given(
     which=st.sampled_from(Files._fields),
     span=st.tuples(timestamps, timestamps).map(lambda both: Span(*sorted(both))),
@@ -117,6 +118,7 @@ def test_a_read_by_time_finds_exactly_the_events_in_the_range(
     assert found == wanted
 
 
+@pytest.mark.slow
 @given(
     which=st.sampled_from(Files._fields),
     span=st.tuples(timestamps, timestamps).map(lambda both: Span(*sorted(both))),

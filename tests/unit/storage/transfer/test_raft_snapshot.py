@@ -114,6 +114,7 @@ def test_an_install_removes_the_previous_data(source, make_target, tmp_path):
     assert not (tmp_path / "target" / "db" / "g1").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("times", [1, 2, 3])
 def test_a_second_copy_replaces_the_first(source, make_target, times):
     target = make_target()
@@ -127,6 +128,7 @@ def test_a_second_copy_replaces_the_first(source, make_target, times):
     assert verify_node(target).problems == []
 
 
+@pytest.mark.slow
 def test_changes_between_the_phases_of_a_transfer_are_in_the_copy(source, make_target):
     """The receiver gets the appends, deletions and new stores that the sender applies during a transfer."""
 
@@ -162,6 +164,7 @@ def test_a_store_dropped_during_a_transfer_does_not_take_a_similarly_named_one_a
     assert make_target().rows() == source.rows()
 
 
+@pytest.mark.slow
 def test_the_writer_continues_while_the_rest_is_read(source, make_target):
     """A Raft snapshot contains nothing that was written after `Exporter.hold` was called."""
     exporter = Exporter(source.engine)
@@ -211,6 +214,7 @@ def sent_events(sent):
     return sum(len(chunk) for chunk in sent)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("crash", [False, True])
 def test_a_transfer_resumes_from_its_cursor(source, make_target, crash):
     for _ in range(20):

@@ -44,6 +44,7 @@ appended = st.tuples(st.sampled_from(STREAMS), st.sampled_from(TYPES), st.text(T
 steps = st.lists(st.lists(appended, max_size=9) | st.integers(0, 40), max_size=8)
 
 
+@pytest.mark.slow
 @given(steps, filters, st.integers(0, 40), st.integers(0, 40), st.integers(1, 9), st.booleans())
 def test_the_selected_rows_match_the_filter_after_any_appends_and_commits(
     history: list[list[tuple[str, str, str]] | int],

@@ -96,6 +96,7 @@ def test_a_pattern_is_evaluated_once_per_stream_while_listeners_join_and_leave(m
     assert (one.received, two.received) == ([1, 2, 3], [5])
 
 
+@pytest.mark.slow
 def test_the_pattern_cache_is_bounded(monkeypatch):
     monkeypatch.setattr(patterns_module, "MAX_CACHED", 20)
     index = WakeupIndex()
