@@ -61,7 +61,7 @@ class Appends:
                 return await self._resume(
                     _request(write, reuse_ids, skip_known=skip_known), began_ms, channel.node
                 )
-            left_ms = began_ms + transport.options.timeout_ms - now_ms
+            left_ms = began_ms + transport.options.call_ms() - now_ms
             progress = await channel.send(encoded, now_ms, min(transport.options.attempt_ms, left_ms))
             transport.history = transport.history or channel.history
             if isinstance(progress, Stored):
@@ -82,7 +82,7 @@ class Appends:
             self._slots.release()
 
     async def _wait_for_slot(self) -> None:
-        timeout_ms = self._transport.options.timeout_ms
+        timeout_ms = self._transport.options.call_ms()
         try:
             async with asyncio.timeout(timeout_ms / 1000):
                 await self._slots.acquire()
@@ -121,7 +121,7 @@ class Appends:
     ) -> Response:
         """Wait for an overdue outcome until the call's deadline, and return it as if a request had been sent."""
         transport, url = self._transport, channel.node.url
-        timeout_ms = transport.options.timeout_ms
+        timeout_ms = transport.options.call_ms()
         try:
             async with asyncio.timeout((began_ms + timeout_ms - self._now_ms()) / 1000):
                 outcome = await late

@@ -16,6 +16,7 @@ from types import SimpleNamespace
 from typing import TYPE_CHECKING, Any
 from weakref import WeakSet
 
+from shoal.base import timeouts
 from shoal.base.futures import cancel_and_wait, run_detached
 from shoal.base.portable.machine import IS_POSIX
 from shoal.base.processes import Home, own
@@ -61,6 +62,8 @@ class HttpExchange:
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
         self._home: Home | None = None
+        self.short = timeouts.SHORT
+        """The short limits that suit the link, judging by the latest connection."""
         own(self)
 
     def for_child(self) -> HttpExchange:
@@ -203,6 +206,8 @@ class HttpExchange:
                 if response.status != 200:
                     raise error_of(response.status, await response.read())
                 yield response
+        except aiohttp.ConnectionTimeoutError as error:
+            raise _unreachable(url, error, outgoing, sending) from error
         except TimeoutError as error:
             raise Timeout(f"{url} sent nothing for too long", url=url) from error
         except (aiohttp.ClientError, OSError) as error:
@@ -274,22 +279,30 @@ class HttpExchange:
                 ),
                 cookie_jar=aiohttp.DummyCookieJar(),
                 read_bufsize=2**18,
-                trace_configs=[_connection_trace()],
+                trace_configs=[self._connection_trace()],
             )
         return self._session
 
+    def _connection_trace(self) -> aiohttp.TraceConfig:
+        """Return an aiohttp trace config that sets `SendState.connected` and `short`."""
+        import aiohttp
 
-def _connection_trace() -> aiohttp.TraceConfig:
-    """Return an aiohttp trace config that sets `SendState.connected` when a request obtains a connection."""
-    import aiohttp
+        now_s = asyncio.get_running_loop().time
 
-    async def note(_session: aiohttp.ClientSession, context: SimpleNamespace, _given: object) -> None:
-        context.trace_request_ctx.connected = True
+        async def begin(_session: aiohttp.ClientSession, context: SimpleNamespace, _given: object) -> None:
+            context.began_s = now_s()
 
-    trace = aiohttp.TraceConfig()
-    trace.on_connection_create_end.append(note)
-    trace.on_connection_reuseconn.append(note)
-    return trace
+        async def measure(_session: aiohttp.ClientSession, context: SimpleNamespace, _given: object) -> None:
+            self.short = timeouts.short_limits(round((now_s() - context.began_s) * 1000))
+
+        async def note(_session: aiohttp.ClientSession, context: SimpleNamespace, _given: object) -> None:
+            context.trace_request_ctx.connected = True
+
+        trace = aiohttp.TraceConfig()
+        trace.on_connection_create_start.append(begin)
+        trace.on_connection_create_end.extend((measure, note))
+        trace.on_connection_reuseconn.append(note)
+        return trace
 
 
 def _outcome(outgoing: HttpRequest, sending: SendState) -> Outcome:
@@ -340,7 +353,9 @@ def _unreachable(url: str, error: Exception, outgoing: HttpRequest, sending: Sen
         number = errno.ECONNREFUSED
     why = os.strerror(number) if number > 0 and IS_POSIX else str(cause)
     other = ""
-    if isinstance(cause, ssl.SSLError):
+    if isinstance(cause, aiohttp.ConnectionTimeoutError):
+        why = "connecting timed out"
+    elif isinstance(cause, ssl.SSLError):
         other = ", and does it serve HTTPS"
     elif url.startswith("http:") and not isinstance(error, aiohttp.ClientConnectorError):
         other = ", and is this its HTTP port, rather than an HTTPS port or the peer port"

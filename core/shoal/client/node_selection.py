@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 
 from shoal.base.backoff import backoff
 
@@ -35,6 +35,14 @@ class NodePool:
 
     def __len__(self) -> int:
         return len(self._nodes)
+
+    def __iter__(self) -> Iterator[Endpoint]:
+        return iter(self._nodes)
+
+    @property
+    def has_no_alternative(self) -> bool:
+        """Whether there is only one node, or all have failed, so that giving up early on one gains nothing."""
+        return len(self._nodes) == 1 or all(node.failures for node in self._nodes)
 
     def pick(
         self,

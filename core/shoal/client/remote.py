@@ -14,6 +14,7 @@ from urllib.parse import quote
 
 import msgspec
 
+from shoal.base import timeouts
 from shoal.base.async_only import AsyncOnly
 from shoal.base.clock import Clock, SystemClock
 from shoal.base.ids import EventIds
@@ -187,7 +188,7 @@ class RemoteStore(AsyncOnly):
 async def _fetch_series(
     transport: HttpTransport, asked: SeriesRequest, consistency: Consistency | None
 ) -> Series:
-    """Request a series. While it is only a sample, ask again, as far as the time limit of a call allows."""
+    """Request a series. While it is only a sample, ask again, for as long as a call is retried."""
     query = await asked.query(UNLIMITED)
     times = time_params(asked.since, asked.until)
     params = {
@@ -201,9 +202,9 @@ async def _fetch_series(
         "time_mean": "true" if query.time_mean else None,
     }
     given = {name: value for name, value in params.items() if value is not None}
-    request = Request("GET", "/series", params=given, consistency=consistency)
+    request = Request("GET", "/series", params=given, consistency=consistency, default_ms=timeouts.SERIES_MS)
     options = transport.options
-    deadline_ms = options.clock.monotonic_ms() + options.timeout_ms
+    deadline_ms = options.clock.monotonic_ms() + options.retry_ms
     while True:
         began_ms = options.clock.monotonic_ms()
         found = await _series_body(transport, request)
@@ -252,9 +253,9 @@ def connect(
     token: str | None = None,
     tls: ssl.SSLContext | None = None,
     ca_file: str | Path | None = None,
-    timeout_ms: int = 5_000,
+    timeout_ms: int | None = None,
     attempt_ms: int = 750,
-    connect_timeout_ms: int = 1_000,
+    connect_timeout_ms: int | None = None,
     heartbeat_timeout_ms: int = 45_000,
     retry: RetryPolicy = RetryPolicy(),  # noqa: B008 - a frozen value
     clock: Clock | None = None,
@@ -277,9 +278,9 @@ def connect(
     - `ca_file`: the CA certificates that verify `https` nodes, such as the cluster's `ca.pem`. Alternatively, `tls`
       takes a complete TLS context. By default, the system's certificates are used.
     - `timeout_ms`: the time limit of a call, including retries. A write that may or may not have been applied raises
-      OutcomeUnknown.
+      OutcomeUnknown. By default, failures are retried for 5 s, and a response may take 30 s (a series: 3 minutes).
     - `attempt_ms`: if a node has not responded after this time, the request is also sent to another node.
-    - `connect_timeout_ms`: the time limit for opening a connection.
+    - `connect_timeout_ms`: the time limit for connecting. By default, 1 s, or 10 s if no other node is left to try.
     - `heartbeat_timeout_ms`: a live read (`tail`) reconnects if it receives nothing for this long.
     - `retry`: the policy for retrying failed requests.
     - `on_tail`: called with the error when a live read loses its connection, and with None when it has reconnected.

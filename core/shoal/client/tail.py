@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
 
+from shoal.base import timeouts
 from shoal.client import wire
 from shoal.client.node_selection import Endpoint
 from shoal.client.problems import error_of
@@ -40,6 +41,10 @@ class RemoteTail:
         self._position = 0
         self._caught_up = False
         self._lost = False
+        self._waited_for: set[Endpoint] = set()
+        """The nodes that have had the long limit for the first connection."""
+        self._connecting_ms = 0
+        """The time spent on first connections that timed out."""
 
     def run(self, after: int | None) -> AsyncIterator[Event | CaughtUp]:
         """Yield the events after position `after`, or only new events if `after` is None.
@@ -52,10 +57,13 @@ class RemoteTail:
         if after is None:
             after = await self._head() if self._since is None else 0
         self._position = require_int(after, "after")
-        options = self._transport.options
+        options, nodes = self._transport.options, self._transport.nodes
         connected, failures = False, 0
         while True:
-            node = self._transport.nodes.pick(options.clock.monotonic_ms())
+            began_ms = options.clock.monotonic_ms()
+            node = nodes.pick(began_ms, busy=() if connected else self._waited_for)
+            if not connected and nodes.has_no_alternative:
+                self._waited_for.add(node)
             try:
                 async with self._transport.listen(
                     node, self._path, self._params, str(self._position), self._history
@@ -75,13 +83,24 @@ class RemoteTail:
                                 yield batch
                 broken: ShoalError = Unreachable(f"{node.url} ended the stream")
             except ShoalError as error:
-                if not error.retryable or (not connected and failures + 1 >= options.retry.attempts):
+                if not error.retryable or (not connected and self._gives_up(error, failures + 1, began_ms)):
                     raise
                 broken = error
             failures += 1
             if connected:
                 self._notify(broken)
             await self._pause(node, failures)
+
+    def _gives_up(self, error: ShoalError, failures: int, began_ms: int) -> bool:
+        """Record a failure of the first connection, and return whether it is the last one."""
+        nodes, options = self._transport.nodes, self._transport.options
+        attempts = options.retry.attempts
+        if isinstance(error, Unreachable) and timeouts.is_late(error) and options.connect_timeout_ms is None:
+            self._connecting_ms += options.clock.monotonic_ms() - began_ms
+        if self._connecting_ms and not self._waited_for.issuperset(nodes):
+            return failures >= attempts * len(nodes)
+        # One long wait stands for several short ones.
+        return max(failures, self._connecting_ms // timeouts.SHORT.connect_ms) >= attempts
 
     def _notify(self, broken: ShoalError | None) -> None:
         """Call the `on_tail` callback when the connection is lost or restored, but not for each failed reconnect."""

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from shoal.base import timeouts
 from shoal.base.clock import Clock
 from shoal.client import wire
 from shoal.client.channel import Channel
@@ -40,15 +41,24 @@ def ignore_tail_change(_change: ShoalError | None) -> None:
 class Options(msgspec.Struct, frozen=True):
     """Options of a remote store, explained in `shoal.connect`. Times are in milliseconds."""
 
-    timeout_ms: int
+    timeout_ms: int | None
     attempt_ms: int
-    connect_timeout_ms: int
+    connect_timeout_ms: int | None
     heartbeat_timeout_ms: int
     retry: RetryPolicy
     clock: Clock
     sleep: Callable[[float], Awaitable[None]]
     random: Callable[[], float]
     on_tail: Callable[[ShoalError | None], None]
+
+    def call_ms(self, default_ms: int = timeouts.RESPONSE_MS) -> int:
+        """Return the time limit of a call."""
+        return default_ms if self.timeout_ms is None else self.timeout_ms
+
+    @property
+    def retry_ms(self) -> int:
+        """For how long a call that fails is repeated."""
+        return self.call_ms(timeouts.RETRY_MS)
 
 
 class Request(NamedTuple):
@@ -60,6 +70,7 @@ class Request(NamedTuple):
       node can then reject those that date from before a restore.
     - `of_leader` marks a read of what only the leader knows. Such a route does not accept `wait_for`.
     - `history`, if set, is sent instead of the history id that the client knows.
+    - `default_ms` is the time limit of the call, unless the client has an explicit one.
     """
 
     method: str
@@ -75,6 +86,7 @@ class Request(NamedTuple):
     history: str | None = None
     headers: Mapping[str, str] = {}
     of_leader: bool = False
+    default_ms: int = timeouts.RESPONSE_MS
 
 
 class Attempt(NamedTuple):
@@ -103,7 +115,7 @@ class HttpTransport:
         self._path = store_path
         self._exchange = exchange
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_CALLS)
-        self._watch = LivenessCheck(self._probe, options.attempt_ms)
+        self._watch = LivenessCheck(self.nodes, self._probe, options.attempt_ms)
         self._urls = urls
         self.require_home = exchange.require_home
         """Raises unless it is called in the process and on the event loop of the client's first call."""
@@ -134,7 +146,7 @@ class HttpTransport:
     def unhurried(self, request: Request) -> Request:
         """Return `request` with the call's whole timeout for an attempt, although it is sent only once."""
         timeout_ms = self.options.timeout_ms
-        if request.effect is not Effect.ONCE:
+        if timeout_ms is None or request.effect is not Effect.ONCE:
             return request
         return request._replace(wait_ms=timeout_ms - timeout_ms // len(self.nodes))
 
@@ -183,7 +195,7 @@ class HttpTransport:
         """Begin to open an append channel to `node`."""
         options, exchange = self.options, self._exchange
         path = self._path + append_frames.PATH
-        socket = exchange.websocket(node.url, path, options.timeout_ms, options.connect_timeout_ms)
+        socket = exchange.websocket(node.url, path, options.call_ms(), self._connect_ms())
         return Channel(
             socket, exchange.start, self.nodes, node, options.clock.monotonic_ms, on_trial=on_trial
         )
@@ -215,7 +227,7 @@ class HttpTransport:
         `first` is this call's first attempt, if one was already sent. If the wait times out but `first` has succeeded,
         return its response. Any other timeout raises an error.
         """
-        timeout_ms = self.options.timeout_ms
+        timeout_ms = self.options.call_ms()
         try:
             async with asyncio.timeout((began_ms + timeout_ms - self.options.clock.monotonic_ms()) / 1000):
                 await self._slots.acquire()
@@ -255,7 +267,7 @@ class HttpTransport:
             node.url,
             HttpRequest("GET", f"{self._path}{path}", params, history=self._history_of(history)),
             {"Accept": "text/event-stream", "Last-Event-ID": last_id},
-            options.connect_timeout_ms,
+            self._connect_ms(),
             options.heartbeat_timeout_ms,
         ) as response:
             self._record_response(node, response.headers)
@@ -263,12 +275,16 @@ class HttpTransport:
             async with self._watch.monitor(node, response):
                 yield response.content.iter_any()
 
+    def _connect_ms(self) -> int:
+        limits = timeouts.LONG if self.nodes.has_no_alternative else self._exchange.short
+        given_ms = self.options.connect_timeout_ms
+        return limits.connect_ms if given_ms is None else given_ms
+
     async def _probe(self, node: Endpoint) -> bool:
-        """Return whether the node responds. If it is the only node, return True without probing."""
-        limit_ms = self.options.attempt_ms
+        """Return whether the node responds."""
+        limit_ms = max(self.options.attempt_ms, timeouts.LONG.probe_ms)
         try:
-            if self.has_several_nodes:
-                await self._exchange.send(node.url, HttpRequest("GET", "/livez"), limit_ms, limit_ms)
+            await self._exchange.send(node.url, HttpRequest("GET", "/livez"), limit_ms, limit_ms)
         except (Timeout, Unreachable):
             return False
         except ShoalError:
@@ -276,16 +292,17 @@ class HttpTransport:
         return True
 
     async def _cluster(self, node: Endpoint) -> bytes:
-        limit_ms = self.options.attempt_ms
-        reply = await self._exchange.send(node.url, HttpRequest("GET", "/v1/cluster"), limit_ms, limit_ms)
+        limit_ms = self.options.attempt_ms + self._connect_ms()
+        reply = await self._exchange.send(
+            node.url, HttpRequest("GET", "/v1/cluster"), limit_ms, self._connect_ms()
+        )
         return reply.body
 
     async def _send(
         self, outgoing: HttpRequest, node: Endpoint, timeout_ms: int, sending: SendState
     ) -> Response:
-        connect_ms = self.options.connect_timeout_ms
         try:
-            reply = await self._exchange.send(node.url, outgoing, timeout_ms, connect_ms, sending)
+            reply = await self._exchange.send(node.url, outgoing, timeout_ms, self._connect_ms(), sending)
         except _NODE_FAILURES:
             raise
         except ShoalError:
@@ -355,7 +372,12 @@ class _Attempts:
             "leader",
             "linearizable",
         }
-        self._deadline_ms = began_ms + options.timeout_ms
+        self._deadline_ms = began_ms + options.call_ms(request.default_ms)
+        self._grace_ms = options.call_ms(request.default_ms) - options.retry_ms
+        """The last part of the time limit, which is only for nodes that may be slow."""
+        self._waited_for: set[Endpoint] = set()
+        """The nodes that have had the long limit for connecting."""
+        self._has_connected = False
         self._began_ms = began_ms
         self._attempt_count = 0
         self._failures = 0
@@ -401,9 +423,13 @@ class _Attempts:
         self._began_ms = now_ms = self._options.clock.monotonic_ms()
         busy = [each.node for each in self._open.values()]
         if node is None or node.avoid_until_ms > now_ms:
+            if self._nodes.has_no_alternative and len(self._waited_for.union(busy)) < len(self._nodes):
+                busy += self._waited_for
             node = self._nodes.pick(now_ms, self._tried, busy, leader_first=self._leader_first)
+        if self._nodes.has_no_alternative:
+            self._waited_for.add(node)
         timeout_ms = max(1, self._deadline_ms - now_ms)
-        if self._effect is Effect.ONCE:
+        if self._effect is Effect.ONCE and self._options.timeout_ms is not None:
             # This request must not be executed twice, so nodes are tried one at a time. Give each node only a share of
             # the timeout, so that a hanging node leaves time to try the others.
             timeout_ms = min(timeout_ms, max(1, self._options.timeout_ms // len(self._nodes)))
@@ -431,8 +457,16 @@ class _Attempts:
         )
         return min(done, key=lambda future: future.exception() is not None, default=None)
 
-    def _exhausted(self) -> bool:
-        return self._attempt_count >= self._options.retry.attempts * len(self._nodes)
+    def _exhausted(self, pause_ms: int = 0) -> bool:
+        """Return whether no further attempt may begin after a pause."""
+        may_be_slow = any(each.sending.connected for each in self._open.values()) or (
+            not self._has_connected and len(self._waited_for) < len(self._nodes)
+        )
+        until_ms = self._deadline_ms - (0 if may_be_slow else self._grace_ms)
+        return (
+            self._attempt_count >= self._options.retry.attempts * len(self._nodes)
+            or self._options.clock.monotonic_ms() + pause_ms >= until_ms
+        )
 
     def _mark_unresponsive(self) -> None:
         """Mark the nodes that have not responded to this call as failed, so that other calls avoid them."""
@@ -448,14 +482,16 @@ class _Attempts:
 
         Raises the call's final error if no further attempt is allowed.
         """
-        (node, _), error = self._open.pop(ended), ended.exception()
+        (node, sending), error = self._open.pop(ended), ended.exception()
         if not isinstance(error, ShoalError):
             raise error or AssertionError("a failed attempt has no exception")
         now_ms = self._options.clock.monotonic_ms()
-        self._extend(now_ms)
+        if sending.connected:
+            self._has_connected = True
+            self._extend(now_ms)
         self._record_failure(node, error, now_ms)
         pause_ms = self._pause_ms(error, now_ms)
-        exhausted = self._exhausted() or now_ms + pause_ms >= self._deadline_ms
+        exhausted = self._exhausted(pause_ms)
         if self._closed() or not may_repeat(error, self._effect) or (exhausted and not self._open):
             best = self._best_error(error)
             # Other attempts are about to be cancelled. If any of them has connected, it may have been applied, so the

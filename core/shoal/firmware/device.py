@@ -17,8 +17,6 @@ CHUNK_BYTES: Final = 256 * 1024
 """The largest chunk of an upload."""
 SALVAGE_BACKUPS: Final = 256
 """The largest number of backup files for one salvage."""
-SLOWEST_RESPONSE_S: Final = 300
-"""How long a request that writes to a slow card may take."""
 
 FileSystem = Literal["vfat", "exfat", "ext4"]
 

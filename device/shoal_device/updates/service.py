@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base import timeouts
 from shoal.client.http_messages import HttpRequest
 from shoal.client.http_request import HttpExchange, tls_context_for
 from shoal.errors import InvalidRequest, Unreachable
@@ -28,7 +29,6 @@ from shoal_device.updates.gate import Gate
 from shoal_device.updates.updater import Updater, open_steps
 from shoal_device.uploads import Uploads, require_space
 
-_TIMEOUT_MS: Final = 15_000
 _NO_CHECK_TIME: Final = 0x200000
 """OpenSSL's flag to ignore certificate validity dates.
 
@@ -116,7 +116,11 @@ async def request_local_store(environ: Mapping[str, str], request: HttpRequest) 
     exchange = HttpExchange(environ.get("SHOAL_TOKEN"), tls)
     try:
         return msgspec.json.decode(
-            (await exchange.send(environ["SHOAL_URL"], request, _TIMEOUT_MS, _TIMEOUT_MS)).body
+            (
+                await exchange.send(
+                    environ["SHOAL_URL"], request, timeouts.RESPONSE_MS, timeouts.LONG.connect_ms
+                )
+            ).body
         )
     finally:
         await exchange.close()

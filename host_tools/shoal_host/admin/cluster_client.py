@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -12,6 +12,8 @@ from urllib.parse import quote
 
 import msgspec
 
+from shoal.base import timeouts
+from shoal.base.futures import cancel_and_wait
 from shoal.client.http_messages import HttpRequest, Response
 from shoal.client.http_request import HttpExchange
 from shoal.client.members import all_tls, is_node_url, is_usable_url
@@ -19,15 +21,6 @@ from shoal.errors import ConfigError, InternalError, NoLeader, NotFound, ShoalEr
 from shoal_host.admin.device_client import DeviceClient, open_exchange
 from shoal_host.arguments.options import Target
 
-RESPONSE_TIMEOUT_MS: Final = 3_000
-"""The timeout for a request that finds out whether a node is there."""
-SLOW_TIMEOUT_MS: Final = 20_000
-"""The timeout for questions to a node that has responded. A busy board may need seconds to load the code for them."""
-CHANGE_TIMEOUT_MS: Final = 20_000
-"""The timeout for a membership change, which waits for a quorum and for a new node to be discovered."""
-CONNECT_TIMEOUT_MS: Final = 1_000
-IDLE_TIMEOUT_MS: Final = 60_000
-"""A streamed response fails if no data arrives for this long."""
 TURN_S: Final = 0.25
 """How long a request may keep the next one to the same node waiting for its connection."""
 RETRY_DELAY_S: Final = 0.5
@@ -60,11 +53,18 @@ class ClusterClient:
         """Return a client for the agent that runs on the board at `url`."""
         return DeviceClient(url, self._exchange)
 
-    async def get(self, url: str, path: str, *, probe: bool = False) -> Response:
+    def _first_limits(self) -> timeouts.Limits:
+        return timeouts.LONG if len(self.urls) == 1 else self._exchange.short
+
+    async def get(self, url: str, path: str, probe: timeouts.Limits | None = None) -> Response:
         """Send a GET request to one node. The first one, and every `probe`, gives up early. Raises ShoalError."""
-        send = partial(self._exchange.send, url, HttpRequest("GET", path))
+        return await self._ask(url, HttpRequest("GET", path), probe)
+
+    async def _ask(self, url: str, outgoing: HttpRequest, probe: timeouts.Limits | None = None) -> Response:
+        send = partial(self._exchange.send, url, outgoing)
         if url not in self._turns:
-            response = await send(RESPONSE_TIMEOUT_MS, CONNECT_TIMEOUT_MS)
+            limits = probe or self._exchange.short
+            response = await send(limits.probe_ms, limits.connect_ms)
             self._turns.setdefault(url, asyncio.Lock())
             return response
         # The node is there, but a small board or a port forwarder cannot take many new connections at once.
@@ -72,18 +72,16 @@ class ClusterClient:
             await self._turns[url].acquire()
             turn.callback(self._turns[url].release)
             turn.callback(asyncio.get_running_loop().call_later(TURN_S, turn.close).cancel)
-            timeout_ms = RESPONSE_TIMEOUT_MS if probe else SLOW_TIMEOUT_MS
-            return await send(timeout_ms, timeout_ms)
+            return await send(probe.probe_ms if probe else timeouts.RESPONSE_MS, timeouts.LONG.connect_ms)
 
     async def report_backup(self, url: str, every_ms: int | None) -> None:
         """Tell one node that a backup is stored. Raises ShoalError."""
-        outgoing = _post("/v1/backup/made", {"every_ms": every_ms})
-        await self._exchange.send(url, outgoing, RESPONSE_TIMEOUT_MS, CONNECT_TIMEOUT_MS)
+        await self._ask(url, _post("/v1/backup/made", {"every_ms": every_ms}))
 
-    async def view(self, url: str) -> View:
+    async def view(self, url: str, limits: timeouts.Limits = timeouts.LONG) -> View:
         """The cluster as one node sees it. Raises ShoalError."""
         try:
-            reply = await self.get(url, "/v1/cluster", probe=True)
+            reply = await self.get(url, "/v1/cluster", limits)
         except NotFound as error:
             raise NotFound(f"{url} does not support clusters: it runs an older release") from error
         return decode_response(reply.body, "members", url)
@@ -93,14 +91,21 @@ class ClusterClient:
         """Stream the response of the first available node in chunks. Raises the last node's ShoalError."""
         outgoing, headers = HttpRequest("GET", path, params), {"Accept": "*/*"}
         async with AsyncExitStack() as stack:
-            for url in self.urls:
-                stream = self._exchange.stream(url, outgoing, headers, CONNECT_TIMEOUT_MS, IDLE_TIMEOUT_MS)
+            waiting = [(url, self._first_limits()) for url in self.urls]
+            while True:
+                url, limits = waiting.pop(0)
+                stream = self._exchange.stream(
+                    url, outgoing, headers, limits.connect_ms, timeouts.TRANSFER_MS
+                )
                 try:
                     response = await stack.enter_async_context(stream)
                     break
-                except Unavailable:
-                    if url == self.urls[-1]:
+                except Unavailable as error:
+                    if isinstance(error, Unreachable) and timeouts.is_late(error) and limits != timeouts.LONG:
+                        waiting.append((url, timeouts.LONG))
+                    if not waiting:
                         raise
+            self._turns.setdefault(url, asyncio.Lock())
             yield response.content.iter_any()
 
     async def query_members(self) -> list[NodeResponse]:
@@ -108,10 +113,11 @@ class ClusterClient:
 
         A node that is catching up reports outdated members, so the members that those report are queried too.
         """
-        given = list(await asyncio.gather(*(self._query(url) for url in self.urls)))
+        given = await self._query_all(self.urls, self._first_limits(), [])
         found: list[NodeResponse] = []
         for _ in range(QUERY_ROUNDS):
-            found += await asyncio.gather(*(self._query(url) for url in self._unqueried([*given, *found])))
+            earlier = [*given, *found]
+            found += await self._query_all(self._unqueried(earlier), self._exchange.short, earlier)
         leaders = [view for view in reported_views([*given, *found]) if view["role"] == "leader"]
         current = {member["url"].rstrip("/") for view in leaders for member in view["members"]}
         # A former member is not expected to respond.
@@ -132,9 +138,36 @@ class ClusterClient:
         )
         return list(dict.fromkeys(urls))
 
-    async def _query(self, url: str) -> NodeResponse:
+    async def _query_all(
+        self, urls: Sequence[str], limits: timeouts.Limits, earlier: Sequence[NodeResponse]
+    ) -> list[NodeResponse]:
+        """Query nodes at once. Those that are late get the long limits, unless another node has lost them too."""
+        first = await asyncio.gather(*(self._query(url, limits) for url in urls))
+        informant = next((each.url for each in (*earlier, *first) if each.view), None)
+        again = {
+            each.url: asyncio.create_task(self._query(each.url, timeouts.LONG))
+            for each in first
+            if timeouts.is_late(each.error) and limits != timeouts.LONG
+        }
         try:
-            return NodeResponse(url, await self.view(url))
+            while waiting := {url: task for url, task in again.items() if not task.done()}:
+                if informant and not await self._is_any_alive(waiting, informant):
+                    break
+                await asyncio.wait(waiting.values(), timeout=RETRY_DELAY_S)
+            later = {url: task.result() for url, task in again.items() if task.done()}
+        finally:
+            await cancel_and_wait(*again.values())
+        return [later.get(each.url, each) for each in first]
+
+    async def _is_any_alive(self, urls: Collection[str], informant: str) -> bool:
+        view = (await self._query(informant, timeouts.LONG)).view
+        return view is not None and any(
+            each["alive"] and each["url"].rstrip("/") in urls for each in view["members"]
+        )
+
+    async def _query(self, url: str, limits: timeouts.Limits) -> NodeResponse:
+        try:
+            return NodeResponse(url, await self.view(url, limits))
         except ShoalError as error:
             return NodeResponse(url, error=error)
 
@@ -154,7 +187,10 @@ class ClusterClient:
             if error.outcome != "unknown":
                 raise
             for _ in range(MAX_ATTEMPTS):
-                found = reported_views(await self.query_members())
+                responses = await self.query_members()
+                found = reported_views(responses)
+                if not found and any(timeouts.is_late(each.error) for each in responses):
+                    break
                 leading = [view for view in found if view["role"] == "leader" and done(view)]
                 if leading:
                     return leading[0]
@@ -199,9 +235,11 @@ class ClusterClient:
         urls = list(self.urls)
         last: ShoalError | None = None
         unknown = False
+        unreached = 0  # how many attempts in a row got no connection
         for _ in range(MAX_ATTEMPTS):
+            limits = timeouts.LONG if unreached >= len(self.urls) else self._first_limits()
             try:
-                return await self._send_change(urls[0], outgoing)
+                return await self._send_change(urls[0], outgoing, limits)
             except ShoalError as error:
                 retryable = _is_retryable(error, alone=len(urls) == 1)
                 if unknown := outgoing.method != "GET" and (unknown or error.outcome == "unknown"):
@@ -209,7 +247,9 @@ class ClusterClient:
                 if not retryable or (unknown and not repeatable):
                     raise
                 last = error
-            urls = [*urls[1:], urls[0]]
+            unreached = unreached + 1 if isinstance(last, Unreachable) else 0
+            is_dead = timeouts.is_late(last) and limits == timeouts.LONG
+            urls = urls[1:] if is_dead else [*urls[1:], urls[0]]
             await asyncio.sleep(RETRY_DELAY_S)
         assert last is not None  # noqa: S101 - all tries have failed
         raise last
@@ -240,11 +280,11 @@ class ClusterClient:
     async def post(self, url: str, what: str, body: dict[str, Any]) -> View:
         """Send a POST request to one node. Raises ShoalError."""
         return decode_response(
-            await self._send_change(url, _post(f"/v1/cluster/{what}", body)), "node_id", url
+            await self._send_change(url, _post(f"/v1/cluster/{what}", body), timeouts.LONG), "node_id", url
         )
 
-    async def _send_change(self, url: str, outgoing: HttpRequest) -> bytes:
-        return (await self._exchange.send(url, outgoing, CHANGE_TIMEOUT_MS, CONNECT_TIMEOUT_MS)).body
+    async def _send_change(self, url: str, outgoing: HttpRequest, limits: timeouts.Limits) -> bytes:
+        return (await self._exchange.send(url, outgoing, timeouts.RESPONSE_MS, limits.connect_ms)).body
 
 
 def decode_response(body: bytes, field: str, server: str = "the server at --url") -> dict[str, Any]:

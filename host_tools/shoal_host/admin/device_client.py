@@ -12,12 +12,13 @@ from urllib.parse import quote, urlsplit
 
 import msgspec
 
+from shoal.base import timeouts
 from shoal.base.address import join_address
 from shoal.base.backoff import backoff
 from shoal.client.http_messages import HttpRequest
 from shoal.client.http_request import HttpExchange, tls_context_for
 from shoal.errors import BodyTooLarge, DiskFull, Unavailable, Unreachable
-from shoal.firmware.device import CHUNK_BYTES, SLOWEST_RESPONSE_S, DeviceStatus, LogText, Upload
+from shoal.firmware.device import CHUNK_BYTES, DeviceStatus, LogText, Upload
 from shoal.firmware.status import REPAIR_PORT
 from shoal.security.tokens import check_sendable
 from shoal_host.arguments.options import Target
@@ -26,8 +27,6 @@ from shoal_host.terminal.exits import USAGE, Failure
 T = TypeVar("T")
 
 _PREFIX: Final = "/v1/device"
-_CONNECT_MS: Final = 10_000
-_RESPONSE_MS: Final = 60_000
 _CHUNK_TRIES: Final = 8
 
 
@@ -62,7 +61,7 @@ class DeviceClient:
         outgoing = HttpRequest(
             method, _PREFIX + path, query, None if body is None else msgspec.json.encode(body)
         )
-        await self._exchange.send(self.url, outgoing, SLOWEST_RESPONSE_S * 1000 + _CONNECT_MS, _CONNECT_MS)
+        await self._exchange.send(self.url, outgoing, timeouts.BOARD_CHANGE_MS, timeouts.LONG.connect_ms)
 
     async def upload(self, collection: str, file: Path, progress: Callable[[int, int], None]) -> str:
         """Upload a file, resuming any earlier partial upload, and return the file's SHA-256.
@@ -94,17 +93,21 @@ class DeviceClient:
     async def _put(self, path: str, chunk: bytes, start: int, total: int) -> Upload:
         headers = {"Content-Range": f"bytes {start}-{start + len(chunk) - 1}/{total}"}
         outgoing = HttpRequest("PUT", _PREFIX + path, {}, chunk, "application/octet-stream", headers=headers)
+        # After the last chunk, the board reads the whole file to verify it.
+        timeout_ms = timeouts.BOARD_CHANGE_MS if start + len(chunk) == total else timeouts.TRANSFER_MS
         for attempt in range(1, _CHUNK_TRIES):
             try:
-                return await self._request(outgoing, Upload)
+                return await self._request(outgoing, Upload, timeout_ms)
             except DiskFull:
                 raise
             except Unavailable:
                 await asyncio.sleep(backoff(attempt, first=0.25, longest=16.0))
-        return await self._request(outgoing, Upload)
+        return await self._request(outgoing, Upload, timeout_ms)
 
-    async def _request(self, outgoing: HttpRequest, shape: type[T]) -> T:
-        reply = await self._exchange.send(self.url, outgoing, _RESPONSE_MS, _CONNECT_MS)
+    async def _request(
+        self, outgoing: HttpRequest, shape: type[T], timeout_ms: int = timeouts.TRANSFER_MS
+    ) -> T:
+        reply = await self._exchange.send(self.url, outgoing, timeout_ms, timeouts.LONG.connect_ms)
         try:
             return msgspec.json.decode(reply.body, type=shape)
         except msgspec.DecodeError as error:

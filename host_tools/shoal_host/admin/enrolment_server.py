@@ -12,6 +12,7 @@ from contextlib import AsyncExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final
 
+from shoal.base import timeouts
 from shoal.base.clock import SystemClock
 from shoal.base.portable.signals import forget_signal, on_signal
 from shoal.cluster.enrolment.signer import Enroller, Inviter
@@ -22,7 +23,6 @@ from shoal.system.listening import bind_address, close_listeners
 
 NODE_ID: Final = "enrolment-desk"
 """The node id in the temporary certificate that the enrolment server issues to itself."""
-_HANDSHAKE_S: Final = 5.0
 
 
 class _LogForwarder(logging.Handler):
@@ -63,7 +63,10 @@ async def enrolling(
         async with AsyncExitStack() as listening:
             for bound in await _bind(listen):
                 server = await asyncio.get_running_loop().create_server(
-                    enroller.protocol, sock=bound, ssl=identity.accept, ssl_handshake_timeout=_HANDSHAKE_S
+                    enroller.protocol,
+                    sock=bound,
+                    ssl=identity.accept,
+                    ssl_handshake_timeout=timeouts.LONG.connect_ms / 1000,
                 )
                 listening.push_async_callback(close_listeners, server)
             yield bound.getsockname()[:2]

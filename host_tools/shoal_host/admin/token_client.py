@@ -9,11 +9,12 @@ from urllib.parse import quote
 
 import msgspec
 
+from shoal.base import timeouts
 from shoal.client.http_messages import HttpRequest
 from shoal.errors import InternalError, NotFound, Unavailable
 from shoal.security.token_rules import CreatedToken, RevokedToken, ShownToken, TokenList
 from shoal.security.tokens import Role
-from shoal_host.admin.cluster_client import CHANGE_TIMEOUT_MS, ClusterClient, with_cluster
+from shoal_host.admin.cluster_client import ClusterClient, with_cluster
 from shoal_host.arguments.options import Target
 from shoal_host.terminal.output import note
 
@@ -43,7 +44,7 @@ def revoke_token(target: Target, token_id: str, patience_s: float) -> RevokedTok
 
 
 def _wait(patience_s: float) -> dict[str, str]:
-    return {"wait_ms": str(round(min(CHANGE_TIMEOUT_MS / 2, patience_s * 1000)))}
+    return {"wait_ms": str(round(min(timeouts.RESPONSE_MS / 3, patience_s * 1000)))}
 
 
 def _send(target: Target, request: HttpRequest, shape: type[T]) -> T:

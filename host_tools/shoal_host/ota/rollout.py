@@ -16,6 +16,7 @@ from typing import Any, Final
 import msgspec
 
 import shoal
+from shoal.base import timeouts
 from shoal.base.futures import cancel_and_wait
 from shoal.errors import ShoalError, Unavailable, WrongExpectedVersion
 from shoal.firmware.device import DeviceStatus
@@ -50,7 +51,7 @@ async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bo
         store=target.store,
         token=target.token,
         ca_file=target.ca_file,
-        timeout_ms=30_000,
+        timeout_ms=timeouts.RESPONSE_MS,
         attempt_ms=5_000,
     )
     async with store, open_cluster(target) as cluster:

@@ -12,13 +12,13 @@ import pytest
 from click.testing import CliRunner
 
 from shoal import __version__, connect
+from shoal.base import timeouts
 from shoal.base.findings import Finding
 from shoal.errors import NoLeader
 from shoal.http.board_health import Space, read_health
 from shoal.http.routes.admin import operations
 from shoal.http.single_node import SingleNode
 from shoal.node.node import Node
-from shoal_host.admin import cluster_client
 from shoal_host.group import SECTIONS, main
 from tests.integration.cli.test_cluster import shoal
 from tests.integration.cluster.test_witness import site
@@ -241,7 +241,7 @@ async def test_a_node_that_cannot_be_reached_is_told_apart(node):
 
 @pytest.mark.parametrize("command", [("status",), ("cluster", "status")])
 async def test_a_frozen_node_is_not_said_to_have_applied_a_question(command, monkeypatch):
-    monkeypatch.setattr(cluster_client, "RESPONSE_TIMEOUT_MS", 500)
+    monkeypatch.setattr(timeouts, "LONG", timeouts.Limits(500, 500))
     with socket.create_server(("127.0.0.1", 0)) as frozen:
         url = f"http://127.0.0.1:{frozen.getsockname()[1]}"
         result = await shoal(*command, "--url", url, code=5)
@@ -256,10 +256,10 @@ async def test_a_request_that_hangs_is_a_problem_but_a_slow_one_is_not(node, mon
         await asyncio.sleep(0.6)
         return 0, 0
 
-    monkeypatch.setattr(cluster_client, "RESPONSE_TIMEOUT_MS", 400)
+    monkeypatch.setattr(timeouts, "LONG", timeouts.Limits(400, 400))
     monkeypatch.setattr("shoal.store.streams.streams.LocalStreams.count_readable", hang)
     assert (await report(node.url))["store"]["events"] == 0
-    monkeypatch.setattr(cluster_client, "SLOW_TIMEOUT_MS", 400)
+    monkeypatch.setattr(timeouts, "RESPONSE_MS", 400)
     found = await report(node.url, code=1)
     assert found["store"]["events"] is None
     assert "the numbers of streams and events" in found["problems"][0]["what"]

@@ -18,12 +18,12 @@ from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from shoal.base import timeouts
 from shoal.base.address import split_address
 from shoal.base.transports import abort
 from shoal.cluster.enrolment.join_tokens import TEXT_CHARS_MAX, TokenText, read_token
 from shoal.cluster.enrolment.messages import (
     ENROLMENT_VERSION,
-    EXCHANGE_TIMEOUT_S,
     RETRYABLE,
     Denied,
     Enrolled,
@@ -91,7 +91,7 @@ async def enrol(
     node_id: str | None = None,
     *,
     renew: bool = False,
-    timeout_s: float = EXCHANGE_TIMEOUT_S,
+    timeout_s: float = timeouts.RESPONSE_MS / 1000,
 ) -> Subject:
     """Obtain this node's certificate, trying `addresses` in order, and store it in `directory`.
 
@@ -139,7 +139,7 @@ async def ask_inviter(
     try:
         pem = make_request(node_id, key_pem, tuple(dict.fromkeys(hosts))[:HOSTS_MAX])
         request = _Request(node_id, key_hash_of(key_pem), pem, stage=stage, former=former)
-        async with asyncio.timeout(EXCHANGE_TIMEOUT_S):
+        async with asyncio.timeout(timeouts.RESPONSE_MS / 1000):
             ca_pem, given = await _ask(address, text, request, public_key_of(https_key))
         _check_given(given.certificate, ca_pem, request)
         https_pem = _for_browsers(given, ca_pem, https_key, request) if stage == "asking" else b""
@@ -242,7 +242,8 @@ async def _ask(address: str, text: TokenText, request: _Request, https_key: byte
     Raises EnrolmentRefused, OSError, ValueError.
     """
     host, port = split_address(address)
-    reader, writer = await asyncio.open_connection(host, port, ssl=joining_context(), server_hostname="")
+    async with asyncio.timeout(timeouts.LONG.connect_ms / 1000):
+        reader, writer = await asyncio.open_connection(host, port, ssl=joining_context(), server_hostname="")
     try:
         tls = writer.get_extra_info("ssl_object")
         if tls.selected_alpn_protocol() != ENROLMENT:

@@ -4,26 +4,34 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from pathlib import Path
-from typing import Final
 
 import aiohttp
 import msgspec
 from aiohttp import web
 from yarl import URL
 
+from shoal.base import timeouts
 from shoal.base.findings import Finding
 from shoal.errors import Unavailable
 from shoal.features.board_agent.definitions import PREFIX
 from shoal.firmware.device import DeviceStatus
 from shoal.observe.released_texts import of_text
 
-_HEALTH_S: Final = 1
+
+async def _status(socket: Path) -> web.Response:
+    """Ask for the agent's status, and once more if the response is late. Raises Unavailable."""
+    try:
+        return await request_agent(socket, "GET", PREFIX, {}, b"", timeouts.SHORT.probe_ms)
+    except Unavailable as error:
+        if not timeouts.is_late(error):
+            raise
+    return await request_agent(socket, "GET", PREFIX, {}, b"", timeouts.LONG.probe_ms)
 
 
 async def board_findings(socket: Path) -> list[Finding]:
     """Return the problems that the board's agent reports. An agent that does not respond is itself a problem."""
     try:
-        response = await request_agent(socket, "GET", PREFIX, {}, b"", _HEALTH_S)
+        response = await _status(socket)
         system = msgspec.json.decode(response.text or "", type=DeviceStatus).system
     except (Unavailable, msgspec.DecodeError):
         what = "The board's agent does not report its status, so this list may be incomplete"
@@ -33,10 +41,10 @@ async def board_findings(socket: Path) -> list[Finding]:
 
 
 async def request_agent(
-    socket: Path, method: str, target: str, headers: Mapping[str, str], body: bytes, timeout_s: float
+    socket: Path, method: str, target: str, headers: Mapping[str, str], body: bytes, timeout_ms: int
 ) -> web.Response:
     """Send a request to the agent, and return a copy of its response. Raises Unavailable."""
-    connector, timeout = aiohttp.UnixConnector(str(socket)), aiohttp.ClientTimeout(timeout_s)
+    connector, timeout = aiohttp.UnixConnector(str(socket)), aiohttp.ClientTimeout(timeout_ms / 1000)
     try:
         async with (
             aiohttp.ClientSession(connector=connector, timeout=timeout) as session,

@@ -4,21 +4,21 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from pathlib import Path
 from typing import Final
 
 from aiohttp import web
 
+from shoal.base import timeouts
 from shoal.base.findings import Finding
 from shoal.errors import NotFound
 from shoal.features.board_agent import agent_proxy
 from shoal.features.board_agent.definitions import PREFIX, ROUTES
-from shoal.firmware.device import SLOWEST_RESPONSE_S
 from shoal.http.feature import Feature
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Call, Context
 from shoal.http.protocol.routing import request_target
 
-_READ_S: Final = 20
 _REMEMBERED_S: Final = 2
 
 
@@ -30,9 +30,9 @@ async def forward_to_agent(call: Call, _query: object) -> web.StreamResponse:
             f"this node has no agent: {PREFIX} exists only on boards that run shoal's firmware image"
         )
     headers = {name: value for name in ("Content-Type", *call.route.headers) if (value := call.header(name))}
-    timeout_s = _READ_S if method == "GET" else SLOWEST_RESPONSE_S
+    timeout_ms = timeouts.AGENT_READ_MS if method == "GET" else timeouts.AGENT_WRITE_MS
     return await agent_proxy.request_agent(
-        socket, method, request_target(call.request.raw_path), headers, await call.body(), timeout_s
+        socket, method, request_target(call.request.raw_path), headers, await call.body(), timeout_ms
     )
 
 
@@ -44,14 +44,24 @@ class BoardAgent(Feature):
 
     def __init__(self, context: Context) -> None:
         super().__init__(context)
-        self._asking = asyncio.Lock()
+        self._asking: asyncio.Task[None] | None = None
+        self._late_at_s = 0.0
         self._found: list[Finding] = []
         self._ask_at_s = 0.0
 
     async def findings(self, _access: Access) -> list[Finding]:
         socket, now_s = self.context.config.agent_socket, asyncio.get_running_loop().time
-        async with self._asking:
-            if socket is not None and now_s() >= self._ask_at_s:
-                self._found = await agent_proxy.board_findings(socket)
-                self._ask_at_s = now_s() + _REMEMBERED_S
+        if socket is None:
+            return []
+        if self._asking is None or (self._asking.done() and now_s() >= self._ask_at_s):
+            self._asking = asyncio.create_task(self._ask(socket), name="board findings")
+            self._late_at_s = now_s() + timeouts.AGENT_HEALTH_MS / 1000
+        # A late request continues, and a later report has its result.
+        done, _ = await asyncio.wait([self._asking], timeout=max(0, self._late_at_s - now_s()))
+        for each in done:
+            each.result()
         return self._found
+
+    async def _ask(self, socket: Path) -> None:
+        self._found = await agent_proxy.board_findings(socket)
+        self._ask_at_s = asyncio.get_running_loop().time() + _REMEMBERED_S

@@ -103,8 +103,8 @@ class Store(Protocol):
         - `time_mean` adds the mean in which each value counts until the next reading, and for 25 hours at most.
 
         The first request for a long series builds its summaries. An embedded store waits for them, and a remote store
-        waits for up to its `timeout_ms`. A result that is still only a sample has `sampled` set, and issues a
-        SampledSeriesWarning. Raises InvalidRequest.
+        asks again for 5 seconds, or for its `timeout_ms`. A result that is still only a sample has `sampled` set, and
+        issues a SampledSeriesWarning. Raises InvalidRequest.
         """
         # A body keeps the classes valid that implemented this interface before it had the method.
         message = f"{type(self).__name__} does not implement series"

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final, Literal, NamedTuple
 import click
 import msgspec
 
+from shoal.base import timeouts
 from shoal.base.findings import Finding
 from shoal.base.transports import abort
 from shoal.errors import ConfigError, NotFound, ShoalError
@@ -39,7 +40,7 @@ MAX_CLOCK_SKEW_S: Final = 5.0
 """Clocks that differ by more than this many seconds cause a warning."""
 LISTEN_MORE_S: Final = 1.0
 """The discovery check listens for one beacon interval plus this many seconds."""
-_PROBE_S: Final = 3.0
+_NATS_S: Final = 3.0
 
 
 class Check(NamedTuple):
@@ -87,9 +88,12 @@ async def _run_checks(config: str | None, target: Target) -> list[Check]:
     if settings is not None and settings.mode == "jetstream":
         rows += await _nats(settings)
     async with open_cluster(target) as client:
-        for url in client.urls:
-            rows += await _check_node(client, url)
         responses = await client.query_members()
+        for given in responses[: len(client.urls)]:
+            is_silent = timeouts.is_late(given.error)
+            rows += (
+                [_unreached(given.url, given.error)] if is_silent else await _check_node(client, given.url)
+            )
         for other in responses:
             if other.url not in client.urls and other.view is not None:
                 rows += await _check_member(client, other.url)
@@ -165,7 +169,7 @@ async def _nats(settings: Config) -> list[Check]:
         from shoal.jetstream.durability import check_servers
         from shoal.jetstream.streams import check_streams
 
-        connection = await connect(settings, "doctor", _PROBE_S)
+        connection = await connect(settings, "doctor", _NATS_S)
         try:
             await check_streams(connection)
             warnings = await check_servers(connection)
@@ -183,15 +187,17 @@ async def _nats(settings: Config) -> list[Check]:
 # -- each node ----------------------------------------------------------------------------------
 
 
+def _unreached(url: str, error: ShoalError | None) -> Check:
+    return Check(f"address {url}", "FAILS", str(error), "check the port, and that shoald is running there")
+
+
 async def _check_node(client: ClusterClient, url: str) -> list[Check]:
     """Check a node's address, token, disk, clock, readiness and native libraries."""
     try:
         await client.get(url, "/livez")
         rows: list[Check] = [Check(f"address {url}", "ok", "it responds")]
     except ShoalError as error:
-        return [
-            Check(f"address {url}", "FAILS", str(error), "check the port, and that shoald is running there")
-        ]
+        return [_unreached(url, error)]
     sent_s = time.time()
     try:
         reply = await client.get(url, "/v1/health")
@@ -355,7 +361,7 @@ async def _probe(identity: TlsIdentity, node_id: str, address: str) -> Check:
 
     step = f"TLS to {node_id or 'the seed'} at {address}"
     try:
-        async with asyncio.timeout(_PROBE_S):
+        async with asyncio.timeout(timeouts.LONG.connect_ms / 1000):
             host, port = split_address(address)
             _, writer = await asyncio.open_connection(host, port, ssl=identity.dial, server_hostname="")
         shown = writer.get_extra_info("ssl_object").getpeercert(binary_form=True)
