@@ -19,11 +19,13 @@ POLL_S: Final = 0.5
 
 
 async def polls(limit_s: float) -> AsyncIterator[None]:
-    """Yield immediately, and then every `POLL_S` seconds until `limit_s` seconds have passed."""
-    deadline_s = time.monotonic() + limit_s
+    """Yield at once, and then every `POLL_S` seconds. The last poll begins after `limit_s`, however slow each is."""
+    began_s = time.monotonic()
+    deadline_s = began_s + limit_s
     yield
-    while time.monotonic() < deadline_s:
+    while began_s < deadline_s:
         await asyncio.sleep(POLL_S)
+        began_s = time.monotonic()
         yield
 
 

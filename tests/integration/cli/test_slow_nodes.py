@@ -25,6 +25,7 @@ from shoal.firmware.status import SystemStatus
 from shoal_host.admin import cluster_client
 from shoal_host.arguments.options import Target
 from shoal_host.local.children import poll
+from shoal_host.ota.waiting import polls
 from tests.support.fakes.scripted_node import (
     ScriptedNode,
     event_stream,
@@ -242,3 +243,13 @@ async def test_only_a_second_late_response_of_the_agent_is_a_finding(misses, exp
     finally:
         await runner.cleanup()
     assert expected in finding.what
+
+
+async def test_a_poll_that_outlasts_the_limit_is_not_the_last(monkeypatch):
+    clock, began = SimpleNamespace(now_s=0), []
+    monkeypatch.setattr("shoal_host.ota.waiting.time", SimpleNamespace(monotonic=lambda: clock.now_s))
+    monkeypatch.setattr("shoal_host.ota.waiting.POLL_S", 0)
+    async for _ in polls(5):
+        began.append(clock.now_s)
+        clock.now_s += 8
+    assert began == [0, 8]
