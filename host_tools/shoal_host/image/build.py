@@ -5,8 +5,8 @@ from __future__ import annotations
 import json
 import os
 import shutil
+import time
 from collections.abc import Callable, Collection
-from functools import partial
 from importlib.resources import files
 from pathlib import Path
 from tempfile import TemporaryDirectory
@@ -24,17 +24,18 @@ from shoal_host.image.compilers import (
     HOST_PYTHON,
     compile_extension,
     compile_python,
-    unpack_host_python,
 )
-from shoal_host.image.downloads import install_wheels, unpack_debian
+from shoal_host.image.downloads import install_wheels
 from shoal_host.image.keys import KEYRING_FILE
 from shoal_host.image.overlay_record import record_overlay
 from shoal_host.image.pi_hardware import ALWAYS_ON
 from shoal_host.image.programs import require, run
+from shoal_host.image.renewal import Download, recent_packages
 from shoal_host.image.sbom import SBOM_FILE, make_sbom
 from shoal_host.image.sources import NATIVE_SOURCES, SOURCES, card_layout, recipe
 from shoal_host.image.system_files import add_directory, add_file, add_system_files
 from shoal_host.terminal.exits import USAGE, Failure
+from shoal_host.terminal.output import note
 
 _PACKAGES: Final = ("shoal", "shoal_device", "shoal_mp")
 # The cached base system is rebuilt when one of _BASE_MODULES changes. It is also rebuilt when a file in SOURCES
@@ -78,10 +79,12 @@ def build_image(
     step: Callable[[str], None],
     overlay: Path | None = None,
     refresh: bool = False,
+    say: Callable[[str], None] = note,
 ) -> None:
     """Write an image, and its SBOM beside it. `step` receives progress messages. Raises Failure, OSError.
 
-    The files in `overlay` are added to the root file system. With `refresh`, Debian's packages are downloaded again.
+    The files in `overlay` are added to the root file system. With `refresh`, Debian's packages are downloaded again
+    even if they are recent. `say` receives their date, and a warning if they could not be renewed.
     """
     require(
         "mmdebstrap",
@@ -102,11 +105,11 @@ def build_image(
     cache = cache.resolve()
     with locked(cache), TemporaryDirectory(dir=cache, prefix="build-") as temporary:
         work = Path(temporary)
-        step("getting Debian's packages (190 MB the first time)")
-        python = cached(cache, "python", recipe().suite, unpack_host_python, refresh=refresh) / HOST_PYTHON
-        base = _base_system(release.board, cache, python, step, refresh=refresh)
+        step("getting Debian's packages (190 MB, once a week)")
+        debian, python = recent_packages(cache, time.time(), say, refresh=refresh)
+        base = _base_system(release.board, cache, debian, python, step)
         step("adding shoal")
-        _make_root(base, release, overlay, python, work / "root")
+        _make_root(base, release, overlay, python.directory / HOST_PYTHON, work / "root")
         add_file(work / "root", KEYRING_FILE, keyring.encode())
         step("compressing the root file system")
         _make_squashfs(work / "root", work / "root-a", release.built_s)
@@ -119,12 +122,9 @@ def build_image(
 
 
 def _base_system(
-    board: str, cache: Path, python: Path, step: Callable[[str], None], *, refresh: bool
+    board: str, cache: Path, debian: Download, python: Download, step: Callable[[str], None]
 ) -> Path:
     wanted, requirements = recipe(), SOURCES / "requirements.txt"
-    debian = cached(
-        cache, "debian", (wanted.suite, wanted.packages), partial(unpack_debian, wanted), refresh=refresh
-    )
     step("getting Python's packages")
     wheels = cached(
         cache,
@@ -136,13 +136,12 @@ def _base_system(
     sources = sorted(path for path in SOURCES.iterdir() if path.is_file() and path.name not in _NOT_IN_BASE)
     sources += [Path(__file__).with_name(f"{name}.py") for name in _BASE_MODULES]
     sources += sorted(NATIVE_SOURCES.glob("*.[ch]"))
-    versions = sorted(listing.name for listing in (debian / "packages").iterdir())
-    inputs = (versions, [file.read_bytes() for file in sources])
+    inputs = (debian.time_s, python.time_s, [file.read_bytes() for file in sources])
 
     def make(output: Path) -> None:
-        make_base_system(wanted.boards[board], debian, wheels, output)
-        compile_extension(debian / "tree", output / "root" / SITE_PACKAGES)
-        compile_python(python, output / "root", output / "root/usr/lib")
+        make_base_system(wanted.boards[board], debian.directory, wheels, output)
+        compile_extension(debian.directory / "tree", output / "root" / SITE_PACKAGES)
+        compile_python(python.directory / HOST_PYTHON, output / "root", output / "root/usr/lib")
 
     return cached(cache, board, inputs, make)
 

@@ -26,17 +26,27 @@ def cached(
 ) -> Path:
     """Return the cache directory for `name` and `inputs`, calling `make` to fill it if necessary.
 
-    The output of an interrupted `make` is never reused. Only the `keep` most recently used entries for `name` are kept.
-    The caller must hold the cache's lock.
+    The output of an interrupted `make` is never reused, and the entry that it was to replace stays. Only the `keep`
+    most recently used entries for `name` are kept. The caller must hold the cache's lock.
     """
     directory = cache / f"{name}-{hashlib.sha256(repr(inputs).encode()).hexdigest()[:16]}"
+    previous = directory.with_name(f"previous-{directory.name}")
+    if previous.exists() and not directory.exists():  # a refresh was interrupted between its two renames
+        previous.rename(directory)
+    _remove(previous)
     if refresh or not directory.exists():
         unfinished = cache / "unfinished"
         _remove(unfinished)
         unfinished.mkdir()
-        make(unfinished)
-        _remove(directory)
+        try:
+            make(unfinished)
+        except Exception:
+            _remove(unfinished)  # It may have filled the disk.
+            raise
+        if directory.exists():
+            directory.rename(previous)
         unfinished.rename(directory)
+        _remove(previous)
     # Set the mtime explicitly, because the kernel's automatic timestamps are too coarse to order the entries.
     os.utime(directory, ns=(time.time_ns(),) * 2)
     for old in [entry for entry in entries(cache, name) if entry != directory][keep - 1 :]:

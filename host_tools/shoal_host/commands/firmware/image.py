@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import sys
 import time
 from pathlib import Path
 from typing import Final
@@ -79,7 +80,7 @@ def _version(_ctx: click.Context, _param: click.Parameter, value: str) -> str:
     help="A Raspberry Pi pin header interface to turn on; can be repeated. Pass it again when you build an update.",
 )
 @click.option(
-    "--refresh", is_flag=True, help="Download Debian's packages again, to get their security updates."
+    "--refresh", is_flag=True, help="Download Debian's packages again, even if they are less than a week old."
 )
 @_keys_option
 @json_option
@@ -97,7 +98,8 @@ def build(
     """Build the image of a card.
 
     It is made of Debian's packages and this installation of shoal, and building it does not need root.
-    Downloads are kept in ~/.cache/shoal. The same downloads, code, keys and options give the same image, byte for byte.
+    Downloads are kept in ~/.cache/shoal, and Debian's packages are renewed after a week.
+    The same downloads, code, keys and options give the same image, byte for byte.
     A list of all software in it (an SBOM) is written beside the image.
 
     The image accepts updates that are signed with --keys. No private key is needed to build it.
@@ -115,6 +117,8 @@ def build(
             "the emulated board has no pin header; choose a Raspberry Pi", param_hint="--enable"
         )
     warnings = [] if overlay is None else hidden_file_warnings(overlay)
+    # With --json, an error must be alone on stderr. On a terminal, the spinner occupies the line.
+    postponed: list[str] = []
     with warning_of(warnings, as_json=as_json), steps(quiet=as_json) as step:
         build_image(
             new_release(board, version, interfaces=enable, overlay=overlay),
@@ -124,8 +128,11 @@ def build(
             step=step,
             overlay=overlay,
             refresh=refresh,
+            say=postponed.append if as_json or sys.stderr.isatty() else note,
         )
         cache_delta_base(output)
+    for line in postponed:
+        note(line)
     _show(output, as_json=as_json)
     if not as_json:
         if keys is None:
