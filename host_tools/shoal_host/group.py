@@ -138,7 +138,7 @@ SECTIONS: Final = {
     },
     "Development": {
         "bench": "Measure how fast shoal is on this machine.",
-        "lab": "Test a real cluster under faults.",
+        "lab": "Test a cluster under faults, or your own boards.",
         "completion": "Complete commands with the Tab key.",
     },
 }

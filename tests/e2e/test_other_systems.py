@@ -77,6 +77,7 @@ def test_events_are_written_read_exported_and_backed_up(system: OtherSystem, nod
     assert system.shoal("read a").endswith('{"c":1,"room":"台所"}\n')
     for line in (
         "status",
+        f"lab --url {node} --yes --minutes 0.05",
         "series a c",
         "export a.jsonl",
         "import a.jsonl",

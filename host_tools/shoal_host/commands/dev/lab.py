@@ -1,19 +1,31 @@
-"""`shoal lab`: runs real nodes under faults and checks what the clients observed."""
+"""`shoal lab`: checks what clients observed of its own nodes under faults, or of an owner's boards in a power cut."""
 
 from __future__ import annotations
 
 import secrets
 import shutil
+import sys
 import tempfile
+import time
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Any
 
 import click
+from click.core import ParameterSource
 
 from shoal.base.portable.machine import require_linux
-from shoal_host.arguments.options import DIRECTORY, examples, json_option
-from shoal_host.terminal.exits import ERROR, exiting_with, one_line
-from shoal_host.terminal.output import note, print_json, print_table
+from shoal_host.arguments.options import (
+    DIRECTORY,
+    Target,
+    access_options,
+    check_urls,
+    chosen_token,
+    examples,
+    json_option,
+)
+from shoal_host.terminal.exits import ERROR, INTERRUPTED, UNAVAILABLE, USAGE, Failure, exiting_with, one_line
+from shoal_host.terminal.output import note, print_json, print_result, print_table
+from shoal_host.terminal.prompts import ask_yes_no
 from shoal_host.terminal.signals import run_until_signalled
 
 if TYPE_CHECKING:
@@ -27,6 +39,7 @@ if TYPE_CHECKING:
         "shoal lab --nodes 1 --faults kill,slow-disk --data-dir ./lab --json",
         "shoal lab --jetstream --minutes 5",
         "shoal lab --check ./lab/history.ndjson",
+        "shoal lab --url http://barn:4589 --minutes 3",
     )
 )
 @click.option("--nodes", type=click.IntRange(1, 9), default=3, show_default=True, help="Nodes to start.")
@@ -67,19 +80,26 @@ if TYPE_CHECKING:
     metavar="FILE",
     help="Only check the history file of an earlier run.",
 )
+@click.option(
+    "--url",
+    multiple=True,
+    metavar="URL",
+    callback=check_urls,
+    help="Test this running node and its cluster while you cut the power; can be repeated. SHOAL_URL is ignored.",
+)
+@access_options
+@click.option("--yes", is_flag=True, help="With --url, do not ask first.")
 @json_option
 def lab(
     *,
-    nodes: int,
-    jetstream: bool,
     minutes: float,
-    seed: int | None,
-    faults: str,
-    clients: int,
-    network: str,
-    data_dir: Path | None,
-    check: Path | None,
+    url: tuple[str, ...],
+    ca_file: Path | None,
+    token_file: Path | None,
+    token: str | None,
+    yes: bool,
     as_json: bool,
+    **of_own_nodes: Any,
 ) -> None:
     """Run real nodes under faults, and check that the store keeps its promises.
 
@@ -96,8 +116,73 @@ def lab(
     For each fault the report shows how often it was injected, which traffic it hit, and the longest time without an
     acknowledgement. That time ignores periods with two faults at once. The exit code is 1 if a check fails or a fault
     hit no traffic. The same --seed repeats the faults and clients, but not their exact timing.
+
+    With --url, the command starts no node and injects no fault. It appends to one new stream while you pull the plugs
+    of all your boards at once, and then compares each node's copy with what was acknowledged. Make a backup first.
+    The exit code is 1 for a loss, and 5 if there is no verdict because a node stays away or behind.
     """
-    require_linux("`shoal lab`")
+    if url:
+        _refuse(tuple(of_own_nodes), "cannot be used with --url, which starts no node and injects no fault")
+        target = Target(url, chosen_token(token, token_file), "main", ca_file)
+        _test_boards(target, minutes * 60, yes=yes, as_json=as_json)
+    else:
+        _refuse(("ca_file", "token_file", "token"), "needs --url: this command ignores SHOAL_URL")
+        _test_own_nodes(minutes=minutes, as_json=as_json, **of_own_nodes)
+
+
+def _refuse(names: tuple[str, ...], why: str) -> None:
+    for name in names:
+        if click.get_current_context().get_parameter_source(name) is ParameterSource.COMMANDLINE:
+            raise click.UsageError(f"--{name.replace('_', '-')} {why}")
+
+
+def _test_boards(target: Target, seconds: float, *, yes: bool, as_json: bool) -> None:
+    from shoal_host.admin.cluster_client import ClusterClient, with_cluster
+    from shoal_host.admin.device_client import open_exchange
+    from shoal_host.plug_test.nodes import HttpNodes, choose_nodes
+    from shoal_host.plug_test.report import describe
+    from shoal_host.plug_test.runner import PlugTest
+
+    if not (yes or sys.stdin.isatty()):
+        raise click.UsageError("there is no terminal to ask on: make a backup, and then pass --yes")
+    urls = choose_nodes(len(target.urls), with_cluster(target, ClusterClient.query_members))
+    stream = f"lab-{secrets.token_hex(4)}"
+    _log(f"This test appends to the new stream {stream} on {', '.join(urls)}, while you cut the power.")
+    _log(f"A bad card can lose all its data, so back up first: shoal backup FILE --url {target.urls[0]}")
+    if not (yes or ask_yes_no("Do you have a backup, and want to begin?")):
+        raise Failure("nothing was appended", USAGE)  # Exit code 1 would mean a loss.
+    test = PlugTest(stream, urls, time.monotonic, _log)
+
+    async def run() -> None:
+        async with open_exchange(target.token, target.ca_file) as exchange:
+            await test.run(HttpNodes(exchange), seconds)
+
+    codes = {"lost": ERROR, "none": UNAVAILABLE}
+    try:
+        run_until_signalled(run())
+    except KeyboardInterrupt:
+        if not test.has_begun:
+            raise
+        codes["none"] = INTERRUPTED
+    report = test.report()
+    with exiting_with(codes.get(report.verdict, 0)):
+        print_result(report, *describe(report), as_json=as_json)
+
+
+def _test_own_nodes(
+    *,
+    nodes: int,
+    jetstream: bool,
+    minutes: float,
+    seed: int | None,
+    faults: str,
+    clients: int,
+    network: str,
+    data_dir: Path | None,
+    check: Path | None,
+    as_json: bool,
+) -> None:
+    require_linux("`shoal lab` without --url")
     from shoal_host.lab.recorder import read_lines
     from shoal_host.lab.report import evaluate
     from shoal_host.lab.runner import Plan, run
