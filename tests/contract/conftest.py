@@ -106,7 +106,7 @@ def jetstream(shoald: Shoald, name: str) -> Store:
 
 FACTORIES = (
     embedded,
-    memory,
+    pytest.param(memory, marks=pytest.mark.slow),
     http,
     pytest.param(small_pages, marks=pytest.mark.slow),
     pytest.param(jetstream, marks=pytest.mark.soak),

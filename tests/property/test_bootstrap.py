@@ -6,6 +6,7 @@ from collections.abc import Callable
 from itertools import combinations
 from typing import Any
 
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
@@ -157,7 +158,7 @@ class BootstrapMachine(RuleBasedStateMachine):
                 assert (each, members) in self.promised, "begun without a durable promise"
 
 
-TestBootstrap = BootstrapMachine.TestCase
+TestBootstrap = pytest.mark.slow(BootstrapMachine.TestCase)
 TestBootstrap.settings = settings(
     max_examples=in_soak(400), stateful_step_count=40, suppress_health_check=[HealthCheck.too_slow]
 )

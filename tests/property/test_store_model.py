@@ -431,7 +431,7 @@ class HttpStoreMachine(StoreMachine):
         self.store = sync.Store(lambda: served(Path(self.folder.name)))
 
 
-TestEmbeddedStore = StoreMachine.TestCase
+TestEmbeddedStore = pytest.mark.slow(StoreMachine.TestCase)
 TestEmbeddedStore.settings = settings(settings.default, max_examples=in_soak(60), stateful_step_count=30)
 TestHttpStore = pytest.mark.soak(HttpStoreMachine.TestCase)
 TestHttpStore.settings = settings(settings.default, max_examples=in_soak(20), stateful_step_count=30)

@@ -239,7 +239,7 @@ def test_the_unit_matches_the_configuration_and_signals_of_shoald() -> None:
 def test_systemd_understands_the_unit_and_finds_it_confined(tmp_path: Path) -> None:
     unit = tmp_path / UNIT.name
     program = Path(sys.executable).with_name("shoald")
-    unit.write_text(UNIT.read_text().replace("/opt/shoal/bin/shoald", str(program)))
+    unit.write_text(UNIT.read_text().replace("/opt/shoal/bin/shoald", f'"{program}"'))
     for check in (("verify", "--man=no"), ("security", "--offline=yes", f"--threshold={EXPOSURE_MOST}")):
         ran = subprocess.run(
             ("systemd-analyze", *check, str(unit)), capture_output=True, check=False, text=True

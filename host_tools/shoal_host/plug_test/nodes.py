@@ -10,6 +10,7 @@ from typing import Final, TypeVar
 
 import msgspec
 
+from shoal.base.timeouts import LONG
 from shoal.client import wire
 from shoal.client.http_messages import HttpRequest
 from shoal.client.http_request import HttpExchange
@@ -19,8 +20,6 @@ from shoal_host.admin.diagnosis import best_view
 from shoal_host.plug_test.ledger import Stored
 from shoal_host.terminal.exits import UNAVAILABLE, USAGE, Failure
 
-_TIMEOUT_MS: Final = 15_000
-"""This is longer than a slow card needs. A board without power refuses nothing, so only this limit ends a request."""
 _EVENT_TYPE: Final = "lab_tried"
 
 T = TypeVar("T")
@@ -55,9 +54,8 @@ def choose_nodes(given: int, responses: Sequence[NodeResponse]) -> dict[str, str
     The first `given` responses come from the addresses that the owner has named.
     """
     for each in responses[:given]:
-        if isinstance(
-            each.error, Unavailable
-        ):  # The usual advice, to ask another member, would be wrong here.
+        # The usual advice, to ask another member, would be wrong here.
+        if isinstance(each.error, Unavailable):
             raise Failure(f"there can be no verdict unless every node responds: {each.error}", UNAVAILABLE)
         if each.error is not None:
             raise each.error
@@ -106,4 +104,6 @@ class HttpNodes:
         return (await self._send(url, HttpRequest("GET", "/v1/info"), _Info)).node
 
     async def _send(self, url: str, request: HttpRequest, shape: type[T]) -> T:
-        return wire.decode((await self._exchange.send(url, request, _TIMEOUT_MS, _TIMEOUT_MS)).body, shape)
+        # A board without power refuses nothing, so only these limits end a request.
+        response = await self._exchange.send(url, request, LONG.probe_ms, LONG.connect_ms)
+        return wire.decode(response.body, shape)

@@ -69,6 +69,8 @@ def tokens_in(text: str) -> list[str]:
 
 
 def contents(root: Path) -> dict[Path, bytes | None]:
+    for shadow in root.glob("etc/*shadow*"):
+        shadow.chmod(0o600)  # systemd-sysusers lets only root read them
     return {path: path.read_bytes() if path.is_file() else None for path in root.rglob("*")}
 
 
