@@ -35,6 +35,7 @@ from shoal.storage.recovery import new_identity
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.storage.transfer.chunk_format import TransferState
 from shoal.storage.transfer.file_copy import file_names, remove_identity
+from shoal.system.scratch import scratch_directory
 
 
 async def restore_log(
@@ -102,7 +103,9 @@ async def _store(
         progress(size)
 
     async with copy_thread(dependencies) as worker:
-        temporary = await run_job(worker, partial(TemporaryDirectory, prefix="shoal-restore-"))
+        temporary = await run_job(
+            worker, lambda: TemporaryDirectory(prefix="shoal-restore-", dir=scratch_directory())
+        )
         try:
             places, objects = DataLayout(Path(temporary.name)), Objects(connection, worker)
             state = await run_job(

@@ -17,8 +17,6 @@ from shoal.storage.tables.event_row import EventRow
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.system.ownership import prepare_file
 
-# Every index exists from the start, because building one later would sort in a temporary directory, which is in
-# memory on a board.
 _SCRATCH: Final = """
     PRAGMA journal_mode=OFF; PRAGMA synchronous=OFF; PRAGMA cache_size=-32768; PRAGMA locking_mode=EXCLUSIVE;
     BEGIN;
@@ -152,6 +150,8 @@ class Evidence:
     def __init__(self, path: Path, vfs: str | None) -> None:
         prepare_file(path)
         self.connection = apsw.Connection(str(path), vfs=vfs)
+        # SQLite would sort in the temporary directory, which may be in memory. This applies to the whole process.
+        self.connection.pragma("temp_store_directory", str(path.parent))
         self.execute: Callable[..., Any] = self.connection.execute
         self.gaps: defaultdict[str, list[Gap]] = defaultdict(list)
         self.unlinked_pages: set[int] = set()

@@ -6,7 +6,7 @@ import asyncio
 import time
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import BinaryIO, Final, TypeVar
 
 from shoal.errors import DiskFull, Unavailable
 from shoal.firmware.device import SalvageStatus
@@ -49,7 +49,7 @@ class BoardJob:
             self._show("waiting for the board to respond", 0, 0)
             await asyncio.sleep(POLL_S)
 
-    async def upload(self, file: Path, name: str) -> str:
+    async def upload(self, file: Path | BinaryIO, name: str) -> str:
         """Upload a backup, and return its SHA-256."""
         return await self.ask(
             lambda client: client.upload(

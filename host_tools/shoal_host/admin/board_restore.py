@@ -3,33 +3,18 @@
 from __future__ import annotations
 
 import secrets
-import shutil
-from collections.abc import Sequence
-from pathlib import Path
+from typing import BinaryIO
 
 import msgspec
 
 from shoal.errors import NotFound, Unreachable
 from shoal.firmware.device import Restored, SalvageStatus, StartRestore
 from shoal.firmware.status import REPAIR_PORT
-from shoal.storage.transfer.pieces import open_joined
 from shoal_host.admin.board_job import BoardJob, Show
 from shoal_host.admin.device_client import DeviceClient
 from shoal_host.terminal.exits import UNAVAILABLE, Failure
 
 AGAIN = "a restore that has begun continues on the board, and it is safe to run the same command again"
-
-
-def join_files(files: Sequence[Path], joined: Path) -> tuple[int, ...]:
-    """Write the files one after another, and return their sizes. A day has too many files to upload each alone."""
-    sizes = []
-    with joined.open("wb") as target:
-        for file in files:
-            start = target.tell()
-            with open_joined(file) as source:
-                shutil.copyfileobj(source, target)
-            sizes.append(target.tell() - start)
-    return tuple(sizes)
 
 
 async def check_board(client: DeviceClient, sizes: tuple[int, ...], show: Show) -> str:
@@ -41,8 +26,10 @@ async def check_board(client: DeviceClient, sizes: tuple[int, ...], show: Show) 
     return (await job.ask(DeviceClient.status)).system.name
 
 
-async def restore_board(client: DeviceClient, joined: Path, sizes: tuple[int, ...], show: Show) -> Restored:
-    """Restore the result of `join_files`, and wait for the node. Raises Failure and ShoalError."""
+async def restore_board(
+    client: DeviceClient, joined: BinaryIO, sizes: tuple[int, ...], show: Show
+) -> Restored:
+    """Restore the files of `sizes` in `joined`, and wait for the node. Raises Failure and ShoalError."""
     job = await _job(client, show)
     request = StartRestore(secrets.token_hex(8), sizes, await job.upload(joined, "the backup"))
     await job.ask(lambda each: each.change("POST", "/restore", request))

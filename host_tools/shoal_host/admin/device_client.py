@@ -5,9 +5,9 @@ from __future__ import annotations
 import asyncio
 import hashlib
 from collections.abc import AsyncIterator, Awaitable, Callable
-from contextlib import asynccontextmanager
+from contextlib import AbstractContextManager, asynccontextmanager, nullcontext
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import BinaryIO, Final, TypeVar
 from urllib.parse import quote, urlsplit
 
 import msgspec
@@ -63,7 +63,9 @@ class DeviceClient:
         )
         await self._exchange.send(self.url, outgoing, timeouts.BOARD_CHANGE_MS, timeouts.LONG.connect_ms)
 
-    async def upload(self, collection: str, file: Path, progress: Callable[[int, int], None]) -> str:
+    async def upload(
+        self, collection: str, file: Path | BinaryIO, progress: Callable[[int, int], None]
+    ) -> str:
         """Upload a file, resuming any earlier partial upload, and return the file's SHA-256.
 
         `progress` is called with the number of bytes that the board has received so far, and the file's size.
@@ -114,16 +116,21 @@ class DeviceClient:
             raise Failure(f"{self.url} did not respond like a shoal board: {error}") from error
 
 
-def _describe(file: Path) -> tuple[str, int]:
-    with file.open("rb") as source:
-        sha256 = hashlib.file_digest(source, "sha256").hexdigest()
+def _opened(file: Path | BinaryIO) -> AbstractContextManager[BinaryIO]:
+    return file.open("rb") if isinstance(file, Path) else nullcontext(file)
+
+
+def _describe(file: Path | BinaryIO) -> tuple[str, int]:
+    with _opened(file) as source:
+        source.seek(0)
+        sha256 = hashlib.file_digest(source, "sha256").hexdigest()  # type: ignore[arg-type]  # it has `readinto`
         if source.tell() == 0:
             raise Failure(f"{file} is empty", USAGE)
         return sha256, source.tell()
 
 
-def _read(file: Path, start: int, size: int) -> bytes:
-    with file.open("rb") as source:
+def _read(file: Path | BinaryIO, start: int, size: int) -> bytes:
+    with _opened(file) as source:
         source.seek(start)
         return source.read(size)
 

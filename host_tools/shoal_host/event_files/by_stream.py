@@ -9,6 +9,7 @@ from contextlib import closing
 from itertools import groupby
 from operator import itemgetter
 
+from shoal.system.scratch import scratch_error
 from shoal_host.event_files.repeated_hour import TimedRow
 
 
@@ -25,6 +26,4 @@ def by_stream(rows: Iterable[TimedRow]) -> Iterator[tuple[str, Iterator[TimedRow
             for stream_id, group in groupby(ordered, itemgetter(0)):
                 yield stream_id, (pickle.loads(row) for _, row in group)  # noqa: S301 - written just above
     except sqlite3.OperationalError as error:
-        raise OSError(
-            f"the rows cannot be sorted in a temporary file ({error}): set TMPDIR to a folder with free space"
-        ) from error
+        raise scratch_error(error) from error

@@ -3,7 +3,10 @@
 from __future__ import annotations
 
 import re
+import zlib
 from collections.abc import Callable, Iterable, Iterator, Mapping
+from contextlib import suppress
+from pathlib import Path
 from tempfile import SpooledTemporaryFile
 from typing import Any, Final
 
@@ -14,7 +17,9 @@ from shoal.base.decimals import exact_value
 from shoal.base.tagged import Overwrite, Sum, read_tag
 from shoal.errors import InvalidRequest
 from shoal.model.event_json import event_fields
+from shoal.system.scratch import scratch_directory, scratch_error
 from shoal.types import Event
+from shoal_host.terminal.atomic_file import unwritable
 
 OWN_COLUMNS: Final = ("time", "stream_id", "version", "event_type")
 LOST_COLUMN: Final = "$lost"
@@ -35,18 +40,25 @@ _encode: Final = msgspec.json.Encoder(decimal_format="number").encode
 
 
 class EventTable:
-    """Buffers events and writes them as CSV at the end, because any event may add a column to the header."""
+    """Buffers events and writes them as CSV at the end, because any event may add a column to the header.
 
-    def __init__(self) -> None:
+    The buffer lies beside `output`, if that is known. It is compressed, because each row repeats its columns' names.
+    """
+
+    def __init__(self, output: Path | None = None) -> None:
         self.columns = dict.fromkeys(OWN_COLUMNS)
-        self._rows = SpooledTemporaryFile(max_size=MEMORY_BYTES)  # noqa: SIM115 # it is closed with the table
+        self._output = output
+        directory = scratch_directory() if output is None else output.parent
+        self._rows = SpooledTemporaryFile(MEMORY_BYTES, dir=str(directory))  # noqa: SIM115 # closed with the table
 
     def close(self) -> None:
         """Release the temporary file."""
-        self._rows.close()
+        with suppress(OSError):  # closing repeats a write whose failure `take` has reported
+            self._rows.close()
 
     def take(self, events: Iterable[Event]) -> None:
-        """Add `events` to the table. Raises InvalidRequest if they have too many different fields."""
+        """Add a page of events. Raises InvalidRequest if they have too many different fields, Failure and OSError."""
+        lines = []
         for event in events:
             row = _row(event)
             self.columns.update(dict.fromkeys(row))
@@ -55,13 +67,22 @@ class EventTable:
                     f"the events have more than {COLUMNS:,} different fields, which is too many for a table: "
                     "use --json, or export to .jsonl"
                 )
-            self._rows.write(_encode(row) + b"\n")
+            lines.append(_encode(row))
+        block = zlib.compress(b"\n".join(lines), 1)
+        try:
+            self._rows.write(len(block).to_bytes(8) + block)
+            self._rows.flush()
+        except OSError as error:
+            if self._output is None:
+                raise scratch_error(error.strerror) from error
+            raise unwritable(self._output, error) from error
 
     def rows(self) -> Iterator[tuple[dict[str, Any], int]]:
         """Yield the cells of each row by column, and the row's size in bytes."""
         self._rows.seek(0)
-        for line in self._rows:
-            yield exact_value(line, None), len(line)
+        while size := int.from_bytes(self._rows.read(8)):
+            for line in zlib.decompress(self._rows.read(size)).splitlines():
+                yield exact_value(line, None), len(line)
 
     def write(
         self, write: Callable[[str], object], advance: Callable[[int], object] = int, *, bom: bool

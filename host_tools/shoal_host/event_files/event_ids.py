@@ -15,6 +15,7 @@ from shoal.errors import StreamNotFound
 from shoal.model.encoding.content_digest import content_digest
 from shoal.model.time.timestamps import Span, parse_timestamp
 from shoal.store.api import Streams
+from shoal.system.scratch import scratch_error
 from shoal.types import JSON, Event, NewEvent, timestamp
 from shoal_host.event_files.records import Record
 
@@ -86,17 +87,23 @@ class RowIds:
         for event in filter(_is_chained, stored):
             self._note(event)
 
+    def _execute(self, sql: str, values: tuple[object, ...]) -> sqlite3.Cursor:
+        try:
+            return self._db.execute(sql, values)
+        except sqlite3.OperationalError as error:
+            raise scratch_error(error) from error
+
     def _id(self, event: NewEvent, time_us: int) -> str:
         metadata = msgspec.json.encode(event.metadata)
         digest = content_digest(
             event.event_type, event.data, None, metadata, None, event.tags, time_us, exact=True
         )
         counted = "INSERT INTO counts VALUES (?, 1) ON CONFLICT DO UPDATE SET rows = rows + 1"
-        self._db.execute(counted, (digest,))
-        (before,) = self._db.execute("SELECT rows - 1 FROM counts WHERE digest = ?", (digest,)).fetchone()
+        self._execute(counted, (digest,))
+        (before,) = self._execute("SELECT rows - 1 FROM counts WHERE digest = ?", (digest,)).fetchone()
         if self._has_chained:
             nth = "SELECT id FROM chained WHERE digest = ? ORDER BY version LIMIT 1 OFFSET ?"
-            if stored := self._db.execute(nth, (digest, before)).fetchone():
+            if stored := self._execute(nth, (digest, before)).fetchone():
                 return str(stored[0])
         raw = bytearray(blake2b(digest + b"%d" % before, digest_size=16, key=self._key).digest())
         raw[6], raw[8] = raw[6] & 0x0F | 0x80, raw[8] & 0x3F | 0x80  # a UUID of version 8, as in RFC 9562
@@ -125,7 +132,7 @@ class RowIds:
     def _note(self, event: Event) -> None:
         content = (event.data_raw, None, event.metadata_raw, event.metadata_type, event.tags, event.clock_us)
         digest = content_digest(event.event_type, *content, exact=True)
-        self._db.execute(
+        self._execute(
             "INSERT OR IGNORE INTO chained VALUES (?, ?, ?)", (digest, event.version, event.event_id)
         )
         self._has_chained = True

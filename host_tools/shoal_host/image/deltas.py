@@ -13,6 +13,7 @@ import msgspec
 from shoal.firmware.bundle import SLOT_CLASSES, Bundle
 from shoal.firmware.delta import HEADER, MAGIC, PATCH, SEGMENT_BYTES, WINDOW_BYTES, Header
 from shoal.system.durable import locked
+from shoal.system.scratch import scratch_directory
 from shoal_host.image.bundles import checked_bundle, slot_extents
 from shoal_host.image.cache import cached, default_cache, entries
 from shoal_host.image.card_image import read_extent, read_manifest, sha256_of
@@ -54,7 +55,8 @@ def make_delta(bundle: Path, running_version: str, output: Path) -> bool:
         output.write_bytes(_encode(bundle, described, boot, root))
     except (OSError, msgspec.DecodeError) as error:
         raise Failure(
-            f"cannot build a delta update ({error}): check the disk, or remove the firmware cache {_versions()}"
+            f"cannot build a delta update ({error}): check the space in {scratch_directory()}, or remove the "
+            f"firmware cache {_versions()}"
         ) from error
     return True
 
@@ -112,7 +114,7 @@ def _window_offset(base: bytes, segment: bytes, position: int) -> int:
 
 
 def _make_patch(window: bytes, segment: bytes) -> bytes:
-    with TemporaryDirectory() as temporary:
+    with TemporaryDirectory(dir=scratch_directory()) as temporary:
         work = Path(temporary)
         (work / "window").write_bytes(window)
         (work / "segment").write_bytes(segment)

@@ -11,6 +11,7 @@ from shoal.errors import ShoalError
 from shoal.firmware.bundle import read_bundle
 from shoal.firmware.device import Install, Upload
 from shoal.firmware.update import Firmware
+from shoal.system.scratch import scratch_directory
 from shoal_host.admin.device_client import DeviceClient
 from shoal_host.image.card_image import sha256_of
 from shoal_host.image.deltas import make_delta
@@ -69,7 +70,7 @@ class Sender:
         return (await self._client.get(f"/bundles/{bundle.sha256}", Upload)).complete
 
     async def _send_delta(self, bundle: BundleFile, running_version: str) -> None:
-        directory = await asyncio.to_thread(TemporaryDirectory)
+        directory = await asyncio.to_thread(lambda: TemporaryDirectory(dir=scratch_directory()))
         try:
             delta = Path(directory.name, "delta")
             if await asyncio.to_thread(make_delta, bundle.path, running_version, delta):

@@ -70,7 +70,13 @@ def print_event(event: Event) -> None:
 
 def print_verbatim(text: str) -> None:
     """Print `text` without adding a line end. Control characters are escaped only if stdout is a terminal."""
-    click.echo(escape_lines(text.replace("\r\n", "\n")) if sys.stdout.isatty() else text.encode(), nl=False)
+    try:
+        click.echo(
+            escape_lines(text.replace("\r\n", "\n")) if sys.stdout.isatty() else text.encode(), nl=False
+        )
+    except OSError as error:
+        error.add_note("check the disk that the output is redirected to")
+        raise
 
 
 def print_table(columns: Sequence[str], rows: Iterable[Sequence[object]]) -> None:

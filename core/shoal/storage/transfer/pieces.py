@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import io
 import os
-from itertools import count, takewhile
+from bisect import bisect_right
+from itertools import accumulate, count, takewhile
 from pathlib import Path
 from typing import Any, BinaryIO
 
@@ -24,15 +25,16 @@ def joined_size(path: Path) -> int:
     return sum(each.stat().st_size for each in pieces_of(path))
 
 
-def open_joined(path: Path) -> BinaryIO:
-    """Open all pieces for reading, as one file."""
-    pieces = pieces_of(path)
-    return path.open("rb") if len(pieces) == 1 else io.BufferedReader(_Joined(pieces))
+def open_joined(*paths: Path) -> BinaryIO:
+    """Open all pieces of all `paths` for reading, as one file."""
+    pieces = [piece for path in paths for piece in pieces_of(path)]
+    return pieces[0].open("rb") if len(pieces) == 1 else io.BufferedReader(_Joined(pieces))
 
 
 class _Joined(io.RawIOBase):
     def __init__(self, pieces: list[Path]) -> None:
-        self._sizes = {each: each.stat().st_size for each in pieces}
+        self._pieces = pieces
+        self._starts = [0, *accumulate(each.stat().st_size for each in pieces)]
         self._at = 0
 
     def readable(self) -> bool:
@@ -42,17 +44,15 @@ class _Joined(io.RawIOBase):
         return True
 
     def seek(self, offset: int, whence: int = os.SEEK_SET) -> int:
-        self._at = offset + (0, self._at, sum(self._sizes.values()))[whence]
+        self._at = offset + (0, self._at, self._starts[-1])[whence]
         return self._at
 
     def readinto(self, buffer: Any) -> int:
-        offset = self._at
-        for path, size in self._sizes.items():
-            if offset < size:
-                with path.open("rb") as file:
-                    file.seek(offset)
-                    read = file.readinto(buffer)
-                self._at += read
-                return read
-            offset -= size
-        return 0
+        number = bisect_right(self._starts, self._at) - 1
+        if number == len(self._pieces):
+            return 0
+        with self._pieces[number].open("rb") as file:
+            file.seek(self._at - self._starts[number])
+            read = file.readinto(buffer)
+        self._at += read
+        return read

@@ -18,6 +18,7 @@ from shoal.model.backup_rounds import Changes, Cursor
 from shoal.observe.released_texts import in_health
 from shoal.storage.backups.directory import LOCK, BackupDirectory
 from shoal.storage.backups.keeper import Keeper
+from shoal.storage.disk.files import NO_SPACE
 from shoal.storage.disk.workers import ThreadWorker, run_job
 from shoal.storage.transfer.archive_files import MARKER
 from shoal.storage.transfer.pieces import joined_size
@@ -130,6 +131,8 @@ async def keep(
                     )
                 failure = ""
             except (ShoalError, OSError) as error:
+                if isinstance(error, OSError) and error.errno in NO_SPACE:
+                    error.filename = str(path)  # a failed write does not say which disk is full
                 # A wrong token or directory shows at the start, while somebody is still watching.
                 if not every_ms or not (has_worked or isinstance(error, Unavailable)):
                     await run_job(worker, directory.release)

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Any, Final
 import click
 
 from shoal.errors import DatabaseCorrupt, NotFound
+from shoal.system.scratch import scratch_error
 from shoal_host.arguments.options import data_dir_option, examples, former_option, json_option
 from shoal_host.local.data_dir import database_file, in_use
 from shoal_host.terminal.exits import one_line
@@ -182,6 +183,8 @@ def _explained(error: sqlite3.DatabaseError, path: Path) -> Exception:
         return DatabaseCorrupt(
             f"{path}: {text}; start shoald, which repairs the file from the journal if possible"
         )
+    if "disk is full" in text:  # a query writes only the files that it sorts in
+        return scratch_error(text)
     if "readonly" in text or "read-only" in text:
         return click.UsageError(
             "`shoal db` is read-only: use `shoal append` or `shoal delete` to change a store"

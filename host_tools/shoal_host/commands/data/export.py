@@ -97,7 +97,7 @@ def export(
     selection = EventFilter(types=types, stream_pattern=pattern, since=since, until=until)
     # The export is moved to FILE only after the signature is written, so FILE never exists unsigned.
     with new_file(file) as content:
-        events, notes = _write(target, selection, suffix, content, doubles, bom=bom)
+        events, notes = _write(target, selection, file, content, doubles, bom=bom)
         size = content.tell()
         if key is not None:
             with new_file(signature) as signed:
@@ -141,16 +141,17 @@ def _check_table_options(suffix: str, doubles: tuple[str, ...], *, bom: bool) ->
 def _write(
     target: Target,
     selection: EventFilter,
-    suffix: str,
+    path: Path,
     file: BinaryIO,
     doubles: tuple[str, ...],
     *,
     bom: bool,
 ) -> tuple[int, list[str]]:
-    """Write the selected events in the format of `suffix`. Return their number, and notes for the user."""
+    """Write the selected events to `file`, the draft of `path`. Return their number, and notes for the user."""
+    suffix = _suffix(path)
     if suffix in SUFFIXES:
         return run_until_signalled(_write_lines(target, selection, SUFFIXES[suffix], file))
-    with closing(EventTable()) as table:
+    with closing(EventTable(path)) as table:
         events, left_out = run_until_signalled(_fill_table(target, selection, table))
         with ProgressBar("writing the table", total=events) as work:
             if suffix == ".csv":

@@ -133,7 +133,7 @@ def restore(
     and --cluster-id that are in the new node's certificate, and start shoald with --mode cluster.
 
     With --nats, the backup fills the empty log that --cluster-id names. Start the nodes only afterwards, with empty
-    data directories. The databases are built in the temporary directory (TMPDIR) first, which needs space for them.
+    data directories. The databases are built in TMPDIR (by default /var/tmp) first, which needs space for them.
 
     With --json it prints one document: {"data_dir", "node_id", "cluster_id", "set_again"}. With --nats, the first two
     are null. With --url or --service, "former_data" takes the place of "data_dir".

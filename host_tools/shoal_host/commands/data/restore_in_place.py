@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from tempfile import TemporaryDirectory
 
 from shoal.firmware.device import Restored
 from shoal.storage.backups.selection import open_files
 from shoal.storage.transfer.backup_file import require_chain
-from shoal_host.admin.board_restore import AGAIN, check_board, join_files, restore_board
+from shoal.storage.transfer.pieces import joined_size, open_joined
+from shoal_host.admin.board_restore import AGAIN, check_board, restore_board
 from shoal_host.admin.device_client import with_device
 from shoal_host.admin.salvage_output import explaining_failure, showing_progress
 from shoal_host.arguments.options import Target
@@ -21,15 +21,15 @@ from shoal_host.terminal.prompts import ask_yes_no
 def onto_card(files: Sequence[Path], target: Target, *, yes: bool, quiet: bool) -> Restored:
     """Restore `files` onto the board at `target`."""
     _check(files)
-    with TemporaryDirectory() as directory, explaining_failure(after_ctrl_c=AGAIN):
-        joined = Path(directory, "backup")
+    sizes = tuple(map(joined_size, files))
+    # A day has too many files to upload each alone.
+    with open_joined(*files) as joined, explaining_failure(after_ctrl_c=AGAIN):
         with showing_progress(quiet=quiet) as show:
-            show("preparing the upload", 0, 0)
-            sizes = join_files(files, joined)
             name = with_device(target, lambda client: check_board(client, sizes, show))
         if not yes:
             _confirm(f"the board {name} at {target.urls[0]}")
         with showing_progress(quiet=quiet) as show:
+            show("preparing the upload", 0, 0)
             return with_device(target, lambda client: restore_board(client, joined, sizes, show))
 
 

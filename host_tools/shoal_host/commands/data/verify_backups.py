@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 from pathlib import Path
-from tempfile import TemporaryDirectory, gettempdir
+from tempfile import TemporaryDirectory
 from typing import Final
 
 import apsw
@@ -22,6 +22,7 @@ from shoal.storage.transfer.backup_file import BackupFile, LaterFormat, require_
 from shoal.storage.transfer.chunk_format import ChunkReader, Manifest
 from shoal.storage.transfer.importer import is_supported
 from shoal.storage.transfer.verify_backups import verify_backups
+from shoal.system.scratch import scratch_directory
 from shoal.types import timestamp
 from shoal_host.event_files.kinds import BACKUP, kind_of
 from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, exiting_with, one_line
@@ -171,14 +172,14 @@ def _verified(backups: Sequence[BackupFile]) -> Verification:
         raise
     total = 2 * sum(backup.path.stat().st_size for backup in backups)
     with (
-        TemporaryDirectory(prefix="shoal-verify-") as scratch,
+        TemporaryDirectory(prefix="shoal-verify-", dir=scratch_directory()) as scratch,
         ProgressBar("verifying the backup", in_bytes=True, total=total) as work,
     ):
         try:
             return verify_backups(backups, Path(scratch), RealFiles(), work.advance)
         except (DiskFull, apsw.IOError) as error:
             raise Failure(
-                f"{gettempdir()} cannot hold the backup's streams and snapshots: free some space, or set TMPDIR "
+                f"{scratch_directory()} cannot hold the backup's streams and snapshots: free some space, or set TMPDIR "
                 "to another directory",
                 UNAVAILABLE,
             ) from error

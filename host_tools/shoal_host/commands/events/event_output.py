@@ -2,10 +2,12 @@
 
 from __future__ import annotations
 
+import os
 import sys
 from collections.abc import AsyncIterator, Callable
 from contextlib import suppress
 from dataclasses import replace
+from pathlib import Path
 from typing import Any, Final, Self
 
 import click
@@ -37,6 +39,12 @@ def csv_options(command: Callable[..., Any]) -> Callable[..., Any]:
     )
 
 
+def _redirected_to() -> Path | None:
+    """Return the file that stdout goes to, if the system tells, and if another file may be created beside it."""
+    path = Path(os.path.realpath("/proc/self/fd/1"))
+    return path if os.access(path.parent, os.W_OK | os.X_OK) and path.is_file() else None
+
+
 class EventOutput:
     """Prints events one per line as they arrive, or collects them for one JSON document or CSV table."""
 
@@ -49,7 +57,7 @@ class EventOutput:
         self._count_given = count is not None
         self._as_json, self._as_csv, self._bom = as_json, as_csv, bom
         self._events: list[Event] = []
-        self._table = EventTable()
+        self._table = EventTable(_redirected_to())
         self._found = False
 
     def __enter__(self) -> Self:

@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import click
 
 from shoal.firmware.device import DeviceStatus, Install
+from shoal.system.scratch import scratch_directory
 from shoal_host.admin.app_archive import pack, require_program
 from shoal_host.admin.device_client import DeviceClient, with_device
 from shoal_host.admin.device_output import describe_service, print_log
@@ -77,8 +79,14 @@ def push(*, directory: Path, watch_s: int, target: Target, as_json: bool) -> Non
 
 async def _upload(client: DeviceClient, directory: Path) -> str:
     python = (await client.status()).python
-    with TemporaryDirectory() as scratch, ProgressBar("uploading", in_bytes=True) as work:
-        archive = await asyncio.to_thread(pack, directory, python, Path(scratch))
+    place = await asyncio.to_thread(scratch_directory)
+    with TemporaryDirectory(dir=place) as scratch, ProgressBar("uploading", in_bytes=True) as work:
+        try:
+            archive = await asyncio.to_thread(pack, directory, python, Path(scratch))
+        except OSError as error:
+            if error.errno == errno.ENOSPC:
+                error.filename = str(place)
+            raise
         return await client.upload("/apps", archive, lambda done, _total: work.advance(done - work.done))
 
 
