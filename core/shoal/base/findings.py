@@ -10,6 +10,8 @@ import msgspec
 from shoal.base.text import counted
 
 Level = Literal["info", "warning", "critical"]
+STALLED_MS = 30_000
+"""A long job is a problem once it has made no progress for this long."""
 
 
 class Finding(msgspec.Struct, frozen=True):

@@ -1,7 +1,7 @@
 """Copies the databases to a node that is too far behind to catch up from the log. This is Raft's snapshot.
 
 The sender has at most `WINDOW_CHUNKS` chunks in flight, and sends at most `RATE_BYTES_S`. An interrupted transfer
-resumes where it stopped, even after a restart. When the copy is complete, the receiving node closes its storage,
+resumes where it stopped, even after a restart. When the copy is complete and verified, the receiver closes its storage,
 installs the copy (`shoal.storage.transfer.install`), and reopens.
 """
 
@@ -16,8 +16,10 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base.findings import STALLED_MS
 from shoal.base.futures import cancel_and_wait
-from shoal.errors import DiskFull, ShoalError, TransferRefused
+from shoal.cluster.member_progress import MemberProgress
+from shoal.errors import DiskFull, ShoalError, ShuttingDown, TransferRefused
 from shoal.node.node import Node
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.transfer.exporter import Exporter
@@ -26,7 +28,7 @@ from shoal.storage.transfer.importer import Importer, ManifestOnly, witness_rece
 WINDOW_CHUNKS: Final = 16
 RATE_BYTES_S: Final = 16 * 1024 * 1024
 SILENCE_S: Final = 10.0
-"""A transfer is aborted if the other node is silent for this long."""
+"""The receiver asks again if the sender is silent for this long."""
 RETRY_S: Final = 2.0
 SENDING_MAX: Final = 2
 
@@ -51,7 +53,7 @@ class CopyChunk(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
 
 
 class CopyTaken(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
-    """Acknowledges the first `count` chunks."""
+    """Acknowledges the first `count` chunks. Either node repeats it while it works on a long step."""
 
     transfer: int
     count: int
@@ -80,6 +82,10 @@ class _Sending:
         self.index: int | None = None
         """An entry that the copy includes, once its state is fixed."""
         self.moved = asyncio.Event()
+        self.has_worked = False
+
+    def step(self) -> None:
+        self.has_worked = True
 
 
 class CatchUp:
@@ -92,8 +98,13 @@ class CatchUp:
         self._loop = asyncio.get_running_loop()
         self._sending: dict[str, tuple[_Sending, asyncio.Task[None]]] = {}
         self._receiving: asyncio.Task[None] | None = None
-        self._chunks: asyncio.Queue[CopyChunk | CopyEnded] = asyncio.Queue()
-        self._transfer = 0
+        self._chunks: asyncio.Queue[CopyChunk | CopyTaken | CopyEnded] = asyncio.Queue()
+        self._transfer = self._taken = 0
+        self._has_worked = self._closing = False
+        self.source = ""
+        """The node that this node is getting a copy from, if any."""
+        self.progress: dict[str, MemberProgress] = {}
+        """The members that are catching up. The monitor adds those that need no copy, and removes all."""
         self._worker: Worker | None = None
         self._importer: Importer | None = None
         self._repairs, self._repair_at_s = 0, 0.0
@@ -103,6 +114,7 @@ class CatchUp:
     def fetch(self, source: str) -> None:
         """Start fetching the databases from the node `source`, unless a fetch is already in progress."""
         if self._receiving is None:
+            self.source = source
             self._receiving = self._loop.create_task(self._receive(source))
 
     def repair_from(self, sources: Sequence[str]) -> None:
@@ -137,35 +149,46 @@ class CatchUp:
             self._arrived()
             # Leave `_receiving` set, so that no second transfer starts before the node switches databases.
             return
-        self._receiving = None
+        self._receiving, self.source = None, ""
 
     async def _receive_copy(self, source: str) -> Importer | ManifestOnly:
         importer = self._importer
         if importer is None:
             importer = self._importer = await run_job(self._thread(), self._node.make_importer)
+            importer.on_step = self._step
         self._transfer = transfer = self._node.random.getrandbits(48)
         self._chunks = asyncio.Queue()
         cursor = await run_job(self._thread(), lambda: importer.cursor)
         if not self._send(source, AskCopy(transfer, cursor)):
             raise ConnectionError("the node cannot be reached")
-        number = 0
+        self._taken = 0
         while not importer.complete:
             async with asyncio.timeout(SILENCE_S):
                 message = await self._chunks.get()
             if isinstance(message, CopyEnded):
                 raise TransferRefused(message.why)
-            if message.number != number:
+            if isinstance(message, CopyTaken):
+                continue
+            if message.number != self._taken:
                 raise ConnectionError("a chunk was lost")
-            if number == 0:
+            if self._taken == 0:
                 manifest = witness_receiver(
                     message.data, self._node.config.cluster_id, self._node.consensus.own
                 )
                 if manifest is not None:
                     return manifest
             await run_job(self._thread(), partial(importer.feed, message.data))
-            number += 1
-            self._send(source, CopyTaken(transfer, number))
+            self._taken += 1
+            self._send(source, CopyTaken(transfer, self._taken))
+        # This reads every event. If it waited until the node has closed, the node would seem dead for that long.
+        await run_job(self._thread(), importer.verify)
         return importer
+
+    def _step(self) -> bool:
+        if self._closing and self._importer is not None:
+            raise ShuttingDown("the node is closing")
+        self._has_worked = True
+        return False
 
     # -- sending ---------------------------------------------------------------------------------
 
@@ -173,15 +196,20 @@ class CatchUp:
         """Handle a database transfer message from another node."""
         if isinstance(message, AskCopy):
             self._begin_sending(sender, message)
+        elif message.transfer == self._transfer and sender == self.source:
+            self._chunks.put_nowait(message)
         elif isinstance(message, CopyTaken):
+            self._advance(sender)
             sending, _ = self._sending.get(sender, (None, None))
             if sending is not None and sending.ask.transfer == message.transfer:
                 sending.taken = message.count
                 sending.moved.set()
                 if sending.index is not None:
                     self._node.jobs.erasure.copy_is_sent(sending.index)
-        elif message.transfer == self._transfer and self._receiving is not None:
-            self._chunks.put_nowait(message)
+
+    def _advance(self, node_id: str, share: float = 0.0) -> None:
+        if progress := self.progress.get(node_id):
+            progress.advance(self._node.dependencies.clock.monotonic_ms(), share)
 
     def _begin_sending(self, node_id: str, ask: AskCopy) -> None:
         _, before = self._sending.pop(node_id, (None, None))
@@ -219,6 +247,9 @@ class CatchUp:
                 del self._sending[sending.node_id]
 
     async def _send_copy(self, sending: _Sending, exporter: Exporter) -> None:
+        now_ms, exporter.on_step = self._node.dependencies.clock.monotonic_ms(), sending.step
+        progress = self.progress.setdefault(sending.node_id, MemberProgress(now_ms))
+        progress.begin_copy(self._node.engine.applied_index, now_ms)
         members = self._node.consensus.configuration.members
         witness = any(m.witness and m.node_id == sending.node_id for m in members)
         if witness:
@@ -229,27 +260,41 @@ class CatchUp:
             raise TransferRefused("its own databases are damaged")
         await run_job(self._thread(), partial(exporter.begin, sending.ask.cursor or None))
         if witness:
-            await self._send_all(sending, islice(exporter.events(), 1))
+            await self._send_all(sending, exporter, islice(exporter.events(), 1))
             self._send(sending.node_id, CopyEnded(sending.ask.transfer, "a witness does not store databases"))
             return
-        await self._send_all(sending, exporter.events())
+        await self._send_all(sending, exporter, exporter.events())
         sending.index = self._node.engine.applied_index
         self._node.jobs.erasure.copy_is_sent(sending.index)
         await self._node.hold(exporter.hold)
-        await self._send_all(sending, exporter.rest())
+        await self._send_all(sending, exporter, exporter.rest())
+        progress.step = "check"
 
-    async def _send_all(self, sending: _Sending, chunks: Iterator[bytes]) -> None:
+    async def _send_all(self, sending: _Sending, exporter: Exporter, chunks: Iterator[bytes]) -> None:
         while (data := await run_job(self._thread(), partial(next, chunks, None))) is not None:
             while sending.sent - sending.taken >= WINDOW_CHUNKS:
                 sending.moved.clear()
-                async with asyncio.timeout(SILENCE_S):
+                async with asyncio.timeout(STALLED_MS / 1000):
                     await sending.moved.wait()
             if not self._send(sending.node_id, CopyChunk(sending.ask.transfer, sending.sent, data)):
                 raise ConnectionError("the connection broke")
             sending.sent += 1
+            if sending.taken:
+                self._advance(sending.node_id, exporter.share)
             await asyncio.sleep(pause_s(len(data)))
 
     # -- both ------------------------------------------------------------------------------------
+
+    def tick(self) -> None:
+        """Tell the other node of each transfer if this one has worked on it. Called once a second."""
+        if self._has_worked and self.source:
+            self._has_worked = False
+            self._send(self.source, CopyTaken(self._transfer, self._taken))
+        for sending, _ in self._sending.values():
+            if sending.has_worked:
+                sending.has_worked = False
+                self._send(sending.node_id, CopyTaken(sending.ask.transfer, sending.taken))
+                self._advance(sending.node_id)
 
     def _thread(self) -> Worker:
         if self._worker is None:
@@ -258,6 +303,7 @@ class CatchUp:
 
     async def close(self) -> None:
         """Cancel all Raft snapshot transfers. Received data is kept, so that a transfer can resume later."""
+        self._closing = True
         tasks = [task for _, task in self._sending.values()]
         if self._receiving is not None:
             tasks.append(self._receiving)

@@ -124,6 +124,7 @@ class ClusterNode(Others):
             bootstrap=self._bootstrap,
             stale_members=self.stale_members,
             duplicates=duplicates,
+            copies=self._copies,
         )
         self.members.waiting_member = self.stale_members.waiting_member
         self.keys = KeyWatch(identity_files(tls_dir), partial(load_identity, tls_dir), self.transport.reload)
@@ -352,6 +353,7 @@ class ClusterNode(Others):
             await asyncio.sleep(TICK_S)
             self._measure()
             self._on_change()  # the members or their addresses may have changed
+            self._copies.tick()
             self.monitor.tick()
             self.stale_members.tick()
             if self.members.configuration.members:

@@ -11,7 +11,9 @@ from typing import Any, Final
 
 from shoal import telemetry
 from shoal.cluster.bootstrap_driver import BootstrapDriver
+from shoal.cluster.catch_up import CatchUp
 from shoal.cluster.identity_conflicts import DuplicateIdentities
+from shoal.cluster.member_progress import MemberProgress
 from shoal.cluster.members import CAUGHT_UP_ENTRIES, Membership
 from shoal.cluster.stale_members import StaleMemberDetector
 from shoal.errors import NoLeader, NoQuorum, Unavailable
@@ -49,6 +51,7 @@ class ClusterMonitor:
         bootstrap: BootstrapDriver,
         stale_members: StaleMemberDetector,
         duplicates: DuplicateIdentities,
+        copies: CatchUp,
     ) -> None:
         self._node = node
         self._driver = node.driver
@@ -57,6 +60,7 @@ class ClusterMonitor:
         self._bootstrap = bootstrap
         self._stale_members = stale_members
         self._duplicates = duplicates
+        self._copies = copies
         self._clock = clock = node.dependencies.clock
         self._alive: set[str] = set()
         self._quorum: bool | None = None
@@ -110,6 +114,7 @@ class ClusterMonitor:
         self._track_removals()
         self._report_split_brain()
         self._measure_lag()
+        self._track_progress()
         if self._driver.leader is not None:
             self._refused_by.clear()
         if self.removed != self._logged_removed:
@@ -211,6 +216,17 @@ class ClusterMonitor:
             self._current_ms = at_ms
             self._target = (self._driver.core.known_commit, now_ms)
 
+    def _track_progress(self) -> None:
+        """On the leader, follow each learner and each receiver of a copy until it has caught up."""
+        core, now_ms = self._driver.core, self._clock.monotonic_ms()
+        before, self._copies.progress = self._copies.progress, {}
+        for node_id, (matched, _) in core.followers().items():
+            if node_id in before or node_id not in voters(core.configuration):
+                progress = before.get(node_id) or MemberProgress(now_ms)
+                progress.replicated(matched, core.log.commit, now_ms)
+                if progress.step != "log" or core.log.commit - matched > CAUGHT_UP_ENTRIES:
+                    self._copies.progress[node_id] = progress
+
     @property
     def lag_ms(self) -> int:
         """How long this node has been behind the commit index; 0 if it was up to date in the last second."""
@@ -253,7 +269,9 @@ class ClusterMonitor:
     def _why_lagging(self) -> Unavailable | None:
         if (lag_ms := self.lag_ms) > LAG_MS_MAX:
             late = f"this node is catching up with the leader and is {lag_ms / 1000:.0f} s behind"
-            return Unavailable(late + (_STUCK if lag_ms > LONG_MS else ""), lag_ms=lag_ms)
+            return Unavailable(
+                late + (_STUCK if lag_ms > LONG_MS and not self._copies.source else ""), lag_ms=lag_ms
+            )
         if not self.has_caught_up():
             return Unavailable("this node is catching up with the leader")
         if not (self._node.stores or self._driver.is_witness):
@@ -269,6 +287,8 @@ class ClusterMonitor:
 
     def _why_not_joined(self) -> str:
         """Describe what this node needs in order to join a cluster, and any configured addresses that are wrong."""
+        if leader := self._driver.leader:
+            return f"this node is receiving the cluster's data: `shoal status` on {leader} shows the progress"
         advice = sorted(filter(None, self._transport.wrong_port_advice.values()))
         return ". ".join([self._bootstrap.status or self._waits(), *advice])
 
@@ -396,6 +416,7 @@ class ClusterMonitor:
         core = self._driver.core
         is_own = member.node_id == self._members.own_id
         levels = self._node.others().feature_levels()
+        progress = self._copies.progress.get(member.node_id)
         match_index: int | None = None
         if core.role == "leader":
             match_index = core.log.last_index if is_own else core.followers().get(member.node_id, (0, 0))[0]
@@ -408,7 +429,7 @@ class ClusterMonitor:
             "alive": self._transport.responds(member.node_id),
             "addresses": list(member.addresses),
             "latest_level": LATEST_LEVEL if is_own else levels.get(member.node_id, 0),
-        }
+        } | ({"progress": progress.view(self._clock.monotonic_ms())} if progress else {})
 
 
 def _role_of(member: Member, leader: str | None) -> str:

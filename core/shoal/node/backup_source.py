@@ -37,7 +37,7 @@ class NodeSource:
     def parts(self, since: str | None) -> AsyncGenerator[bytes, None]:
         """Yield a backup file. A disk that hangs meanwhile does not keep others from making theirs."""
         self._require_stores()
-        return Backups(self._node).parts(since)
+        return Backups(self._node, is_own=True).parts(since)
 
     async def changes(self, cursor: Cursor) -> Changes:
         """Return what follows `cursor`. Raises Unavailable."""

@@ -33,9 +33,10 @@ IN_MEMORY_BYTES: Final = 1024 * 1024
 
 
 class Backups:
-    """Makes backups of one node, one at a time."""
+    """Makes backups of one node, one at a time. `is_own` says that they are for the node's own `backup_dir`."""
 
-    def __init__(self, node: Node) -> None:
+    def __init__(self, node: Node, *, is_own: bool = False) -> None:
+        self._is_own = is_own
         self._node = node
         self._busy = False
 
@@ -54,9 +55,13 @@ class Backups:
         exporter = self._node.make_exporter(anonymous=True)
         opened.callback(exporter.close)
         try:
-            async with aclosing(self._generate(worker, opened, exporter, before)) as parts:
-                async for part in parts:
-                    yield part
+            with self._node.jobs.backups.running(is_own=self._is_own, is_full=before is None) as run:
+                exporter.on_step = run.advance
+                async with aclosing(self._generate(worker, opened, exporter, before)) as parts:
+                    async for part in parts:
+                        yield part
+                        run.share = exporter.share
+                        run.advance()
         except DatabaseCorrupt:
             if exporter.damage is None:
                 raise

@@ -12,7 +12,14 @@ View = Mapping[str, Any]
 
 KINDS = {
     *("no-cluster", "no-quorum", "no-leader", "no-margin", "identity-conflict", "disk-full"),
-    *("member-down", "member-removed", "member-learning", "member-behind", "non-member"),
+    *(
+        "member-down",
+        "member-removed",
+        "member-learning",
+        "member-behind",
+        "member-catching-up",
+        "non-member",
+    ),
 }
 """The kinds of `of_own_view`."""
 MAX_LAG_ENTRIES = 1_000
@@ -21,6 +28,30 @@ _BOOTSTRAP_ADVICE = (
     "nodes find each other on one network through a shared secret (--secret-file), or through --seed with the "
     "peer address of another node"
 )
+_STEPS = {
+    "copy": "receiving a copy of the databases: {percent}%",
+    "check": "checking its copy of the databases",
+    "log": "receiving the cluster's events: {percent}%",
+}
+
+
+def of_progress(member: View) -> Finding | None:
+    """Say how far a member has caught up, if the leader reports that."""
+    if not (progress := member.get("progress")) or is_down(member):
+        return None
+    name, doing = member["id"], _STEPS.get(progress["step"], "catching up").format_map(progress)
+    if progress["stalled"]:
+        remedy = f"see the log of {name}, and check its disk and network"
+        return Finding(
+            "member-behind", "warning", f"{name} makes no progress in {doing}", remedy, name, progress
+        )
+    return Finding("member-catching-up", "info", f"{name} is {doing}", "", name, progress)
+
+
+def is_down(member: View) -> bool:
+    """Return whether a member is unreachable, except for the moment in which it switches to a checked copy."""
+    progress = member.get("progress")
+    return not (member["alive"] or (progress and progress["step"] == "check" and not progress["stalled"]))
 
 
 def of_own_view(view: View) -> Iterator[Finding]:
@@ -33,7 +64,7 @@ def of_own_view(view: View) -> Iterator[Finding]:
         )
         return
     yield from of_quorum(view)
-    for name in (each["id"] for each in view["members"] if not each["alive"]):
+    for name in (each["id"] for each in view["members"] if is_down(each)):
         remedy = "check that the board has power and a network, and that shoald is running"
         yield Finding("member-down", "warning", f"{name} does not respond", remedy, name)
     yield from of_members(view)
@@ -55,7 +86,9 @@ def of_quorum(view: View, responding: Container[str] = ()) -> Iterator[Finding]:
     """Say if writes are impossible or at risk. `responding` has the nodes that are known to run."""
     quorum = view["quorum"]
     voting = [m for m in view["members"] if m["role"] != "learner"]
-    if not view["members"]:
+    if not view["members"] and view["leader"]:  # the list of members arrives with the events
+        yield Finding("member-catching-up", "info", view["status"], "", view["node_id"])
+    elif not view["members"]:
         yield Finding(
             "no-cluster", "critical", view["status"] or "no cluster has formed yet", _BOOTSTRAP_ADVICE
         )
@@ -98,6 +131,9 @@ def of_members(view: View) -> Iterator[Finding]:
     """Yield the members that are not up to date, and the nodes that are no members."""
     members = {member["id"]: member for member in view["members"]}
     for name, member in members.items():
+        if progress := of_progress(member):
+            yield progress
+            continue
         if member["role"] == "learner" and member["alive"]:
             remedy = (
                 "wait: it votes when it has caught up. If it was added with --role learner, run shoal cluster promote "

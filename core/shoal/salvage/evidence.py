@@ -166,6 +166,7 @@ class Evidence:
 
     def close(self) -> None:
         """Close the database, whose content is of no further use."""
+        self.connection.pragma("temp_store_directory", "")
         self.connection.close()
 
     def one(self, sql: str, *arguments: Any) -> Any:

@@ -159,9 +159,9 @@ def _nats(view: View) -> Iterator[Finding]:
 
 def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
     responding = {each["node_id"]: each for each in reported_views(responses)}
-    for member in view["members"]:
+    for member in filter(cluster_findings.is_down, view["members"]):
         name = member["id"]
-        if not member["alive"] and name not in responding:
+        if name not in responding:
             gone = f"; if it is permanently lost: shoal cluster remove {name}" if view["leader"] else ""
             if on_jetstream(view):
                 gone = "; a node that was thrown away leaves the list by itself"
@@ -171,7 +171,7 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
                 f"{name} is down: neither {view['node_id']} nor this machine can reach it",
                 f"check that the board has power and that shoald is running{gone}",
             )
-        elif not member["alive"] and not _was_wiped(view, name):
+        elif not _was_wiped(view, name):
             status = responding[name]["status"]
             where = " ".join(member["addresses"]) or "its peer address"
             yield Finding(
@@ -180,10 +180,11 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
                 f"{view['node_id']} cannot reach {name}, although this machine can",
                 f"{name} reports: {status}" if status else f"check the network between them, at {where}",
             )
-    down = {member["url"].rstrip("/") for member in view["members"] if not member["alive"]}
+    # A member that is catching up may not know the token yet.
+    explained = {m["url"].rstrip("/") for m in view["members"] if not m["alive"] or m.get("progress")}
     listed = {member["url"].rstrip("/") for member in view["members"]}
     for each in responses:
-        if each.error is None or each.url in down:
+        if each.error is None or each.url in explained:
             continue
         is_silent = each.error.facts.get("connection") in ("refused", "failed")
         if is_silent and view["leader"] and each.url not in listed:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from typing import Any, Literal, NamedTuple
 
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound, Unavailable
+from shoal.observe.cluster_findings import is_down, of_progress
 from shoal_host.admin.cluster_client import View
 
 
@@ -56,11 +57,10 @@ def next_step(view: View, name: str, key_hash: str, old: str | None, *, added: b
     member = member_of(view, name)
     if member is None or (old == name and not added):
         return Next("wait", f"waiting for {name} to connect to the members' peer ports (usually TCP 4590)")
+    if member["role"] == "learner" and not is_down(member):
+        return Next("wait", str(of_progress(member) or f"{name} is receiving the cluster's events"))
     if not member["alive"]:
         return Next("wait", f"waiting for {name} to respond at {' or '.join(member['addresses'])}")
-    if member["role"] == "learner":
-        left = f": {member['lag']} log entries are left" if member["lag"] else ""
-        return Next("wait", f"{name} is receiving the cluster's events{left}")
     if old != name and member_of(view, old) is not None:
         return Next("remove", f"removing {old} from the cluster")
     alive, margin = view["quorum"]["alive"], max(0, view["quorum"]["margin"])

@@ -245,10 +245,12 @@ class _Inviter:
             await self._client.change("join", {}, lambda _: True)
 
     async def _admit(self, deadline: float) -> None:
-        """Return when the node votes. A node that is catching up may take longer than `deadline`."""
+        """Return when the node votes. Once it was added, it may take longer than `deadline`, and may restart."""
         while not self._welcome.votes:
             member = member_of(self._view, self._request.name)
-            if time.monotonic() > deadline and not (self._added and member and member["alive"]):
+            if self._added and member and member["alive"]:
+                deadline = max(deadline, time.monotonic() + START_S)
+            elif time.monotonic() > deadline:
                 raise Failure(
                     f"the invitation expired before {self._request.name} had joined: run this command again",
                     UNAVAILABLE,

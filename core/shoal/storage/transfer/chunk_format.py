@@ -33,6 +33,8 @@ from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import TOKENS
 
 CHUNK_BYTES = 64 * 1024
+STEP_INSTRUCTIONS = 2_000
+"""So many of SQLite's instructions make a step. Steps show that a transfer advances while no chunk is sent."""
 FORMAT = 1
 CATALOG_STORE = ""
 MAGIC = b"SRSC"

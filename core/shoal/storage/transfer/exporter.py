@@ -6,7 +6,7 @@ Events are immutable, so they are sent first, in many short reads. All other tab
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from hashlib import sha256
 from pathlib import Path
@@ -33,6 +33,7 @@ from shoal.storage.transfer.chunk_format import (
     FORMAT,
     IDENTITY_KEYS,
     MEMBERS_KEYS,
+    STEP_INSTRUCTIONS,
     ChunkWriter,
     End,
     Events,
@@ -78,6 +79,9 @@ class Exporter:
         self._state: TransferState | None = None
         self._held_files: dict[tuple[str, int], Path] = {}
         self._first_roll_ups: dict[tuple[str, int], int] = {}
+        self._events = self._events_left = 0
+        self.on_step: Callable[[], None] = lambda: None
+        """Called on the reading thread while SQLite works. Set it before `begin`."""
         self.rechained_index = 0
         """After `begin`, the entry before which copies of events may have other hashes, because of a salvage."""
         self.damage: Damage | None = None
@@ -119,12 +123,19 @@ class Exporter:
         """Yield the manifest, then the committed events. Each chunk is read in its own transaction."""
         manifest = self.manifest
         yield self._writer.write(manifest)
+        for store in manifest.stores:
+            connection = self._connection(self._file(store))
+            with self._noting_damage(store.name, connection, None):
+                events = int(connection.execute("SELECT total(events) FROM type").get)
+                self._events_left += min(events, int(read_meta(connection).get("position", 0)) - store.after)
+            self._events += events
         sent = CAUGHT_UP_EVENTS + 1
         while sent > CAUGHT_UP_EVENTS:
             sent = 0
             for store in manifest.stores:
                 for count, chunk in self._events_of(store):
                     sent += count
+                    self._events_left -= count
                     yield chunk
 
     def hold(self) -> None:
@@ -164,6 +175,11 @@ class Exporter:
         yield from self._tables(self._held_files[_CATALOG], CATALOG_STORE, ends)
         self.close()
         yield self._writer.write(End(whole_digest(state, ends)))
+
+    @property
+    def share(self) -> float:
+        """About how much of the events the receiver has. It stays below 1, because the other tables follow."""
+        return max(0.0, min(0.99, 1 - self._events_left / self._events)) if self._events else 0.0
 
     @property
     def index(self) -> int:
@@ -315,6 +331,7 @@ class Exporter:
             found = self._connections[path] = open_connection(
                 path, cache_bytes=CACHE_BYTES, vfs=self._engine.settings.vfs, read_only=True
             )
+            found.set_progress_handler(self.on_step, STEP_INSTRUCTIONS)  # type: ignore[arg-type]  # None continues
         return found
 
 

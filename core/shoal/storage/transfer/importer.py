@@ -6,7 +6,7 @@ After a crash the transfer resumes: the events already received are kept, and al
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 import apsw
@@ -25,6 +25,7 @@ from shoal.storage.tables.verify_store import Verification
 from shoal.storage.transfer.chunk_format import (
     CATALOG_STORE,
     FORMAT,
+    STEP_INSTRUCTIONS,
     Body,
     ChunkReader,
     End,
@@ -75,6 +76,9 @@ class Importer:
         self._ends: list[TableEnd] = []
         self._complete = False
         self._uncommitted_bytes = 0
+        self._verified: TransferState | None = None
+        self.on_step: Callable[[], bool] | None = None
+        """Called while SQLite works on what follows the events. It returns False, or raises to end that work."""
 
     @property
     def cursor(self) -> bytes:
@@ -190,6 +194,8 @@ class Importer:
         for key in keys:
             incoming.open_store(key, self._store_schema).clear()
         incoming.catalog.clear()
+        for database in incoming.databases():
+            database.connection.set_progress_handler(self.on_step, STEP_INSTRUCTIONS)
         self._state, self._ends, self._complete = state, [], False
 
     def _end_table(self, end: TableEnd) -> None:
@@ -247,11 +253,20 @@ class Importer:
         complete(self._files, self._layout, journal, install)
         return state.index, state.term
 
+    def verify(self) -> None:
+        """Do the long part of `finish` while the old databases are still open. Fails like `feed`."""
+        state = self._require_complete()
+        self._complete = False
+        with self._converting_errors():
+            self._verify(state)
+        self._complete, self._verified = True, state
+
     def seal(self) -> TransferState:
         """Verify, sync and close the received databases, and return their state. Raises TransferRefused, DiskFull."""
         state = self._require_complete()
         with self._converting_errors():
-            self._verify(state)
+            if self._verified is not state:
+                self._verify(state)
             self._incoming.make_durable()
         self.close()
         return state

@@ -92,7 +92,8 @@ def status(*, target: Target, as_json: bool) -> None:
             print_table(_COLUMNS, member_rows(view, found))
             click.echo(one_line(_summary(view)))
             for finding in findings:
-                click.echo(one_line(f"{severity(finding)}: {finding.what}. To do: {finding.remedy}"))
+                to_do = f". To do: {finding.remedy}" if finding.remedy else ""
+                click.echo(one_line(f"{severity(finding)}: {finding.what}{to_do}"))
 
 
 def _node_fields(response: NodeResponse) -> dict[str, Any]:

@@ -23,11 +23,14 @@ def screen(report: dict[str, Any], width: int) -> list[str]:
     """Return the lines for the document that --json prints. Problems are never left out, but notes may be."""
     node = report["node"]
     role = "" if node["role"] != "witness" else " (a witness)"
+    running = [each["what"] for each in report["notes"] if each["kind"] == "backup-running"]
+    notes = [each for each in report["notes"] if each["kind"] != "backup-running"]
+    notes.sort(key=lambda each: each["kind"] != "member-catching-up")
     facts = {
         "Node": f"{node['id']}{role}, shoal {node['version']}, at {node['url']}",
         "Cluster": _cluster(report["cluster"]),
         "Disk": _disk(report["disk"], node["id"]),
-        "Backup": _backup(report["backup"], report["cluster"]),
+        "Backup": _backup(report["backup"], report["cluster"], running),
         "Store": _store(report["store"]),
         "Connectors": _connectors(report["connectors"]),
         "Alarms": _alarms(report["alarms"]),
@@ -42,10 +45,10 @@ def screen(report: dict[str, Any], width: int) -> list[str]:
         for line in _row("Not checked", f"{each['what']}: {each['why']}", width, "cyan")
     ]
     end.append(_verdict(report))
-    for index, note in enumerate(report["notes"]):
+    for index, note in enumerate(notes):
         shown = _finding(note, width)
         if len(lines) + len(shown) + len(end) >= _LINES:
-            left = counted(len(report["notes"]) - index, "more note" if index else "note")
+            left = counted(len(notes) - index, "more note" if index else "note")
             lines += _row("Note", f"`shoal status --json` shows {left}", width, "cyan")
             break
         lines += shown
@@ -110,11 +113,13 @@ def _disk(disk: dict[str, Any] | None, node_id: str) -> str:
     return f"{human_bytes(disk['available_bytes'])} of {human_bytes(disk['total_bytes'])} free, {forecast}{where}"
 
 
-def _backup(backup: dict[str, Any] | None, cluster: dict[str, Any]) -> str:
+def _backup(backup: dict[str, Any] | None, cluster: dict[str, Any], running: list[str]) -> str:
     if backup is None:
         return _UNKNOWN
     if last := backup["last_backup_at"]:
-        return f"last at {last[:19].replace('T', ' ')} UTC"
+        return "; ".join([f"last at {last[:19].replace('T', ' ')} UTC", *running])
+    if running:
+        return "; ".join(running)
     if cluster["nodes"] > 1 or cluster["jetstream"]:
         return "none yet"
     return "never, so a dead disk loses everything: see `shoal backup --help`"

@@ -64,6 +64,14 @@ class Confirm(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     level: Annotated[int, Meta(ge=1)]
 
 
+class CatchingUp(msgspec.Struct, frozen=True):
+    """How far a member has caught up, as only the leader knows. `step` is `copy`, `check` or `log`."""
+
+    step: str
+    percent: int
+    stalled: bool
+
+
 class ClusterMember(msgspec.Struct, frozen=True):
     """A member of the cluster. `alive` is true if the responding node received a message from it in the last 1.25 s.
 
@@ -80,6 +88,7 @@ class ClusterMember(msgspec.Struct, frozen=True):
     alive: bool
     addresses: list[str]
     latest_level: int = 0
+    progress: CatchingUp | msgspec.UnsetType = msgspec.UNSET
 
 
 class Quorum(msgspec.Struct, frozen=True):

@@ -1,0 +1,52 @@
+"""Tells a member that takes long to catch up from one that is stuck. Pure."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from typing import Any, Final
+
+from shoal.base.findings import STALLED_MS
+
+ATTEMPTS: Final = 3
+"""A copy that begins this often without getting further has stalled, however busy it is."""
+
+
+@dataclass(slots=True)
+class MemberProgress:
+    """How a member catches up, as the leader sees it. `step` is `copy`, `check` or `log`."""
+
+    moved_ms: int
+    step: str = "log"
+    _share: float = 0.0
+    _attempts: int = 0
+    _copy_index: int = 0
+    _first_index: int = 0
+    _least_lag: int | None = None
+
+    def begin_copy(self, index: int, now_ms: int) -> None:
+        """Note that the member asks for a copy of the databases, which includes the entry `index`."""
+        if self.step == "log":
+            self.moved_ms, self._share, self._attempts, self._least_lag = now_ms, 0.0, 0, None
+        self.step, self._copy_index = "copy", index
+        self._attempts += 1
+
+    def advance(self, now_ms: int, share: float = 0.0) -> None:
+        """Note work on the copy, of which `share` is sent."""
+        self.moved_ms = now_ms
+        if share > self._share:
+            self._share, self._attempts = share, 0
+
+    def replicated(self, matched: int, commit: int, now_ms: int) -> None:
+        """Note how much of the log the member has. That is progress only if the member gains on the leader."""
+        if self.step != "log" and matched < self._copy_index:
+            return
+        if self._least_lag is None:
+            self.step, self._first_index, self._attempts = "log", matched, 0
+        if self._least_lag is None or commit - matched < self._least_lag:
+            self.moved_ms, self._least_lag = now_ms, commit - matched
+            self._share = max(0, matched - self._first_index) / max(1, commit - self._first_index)
+
+    def view(self, now_ms: int) -> dict[str, Any]:
+        """Return a member's `progress` in `GET /v1/cluster`."""
+        stalled = now_ms - self.moved_ms > STALLED_MS or self._attempts >= ATTEMPTS
+        return {"step": self.step, "percent": int(100 * self._share), "stalled": stalled}
