@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import shutil
 import threading
+from contextlib import aclosing
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,7 @@ from shoal.base.clock import BUILD_EPOCH_US
 from shoal.errors import StorageError, TooBusy
 from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.model.machine.commands import AppendAndSave, ChangeTokens, Proposal, SaveSnapshot, encode
+from shoal.node.backups import Backups
 from shoal.node.node import Dependencies, Node
 from shoal.raft.log import Kind
 from shoal.storage.backups import directory
@@ -22,8 +24,9 @@ from shoal.storage.backups.round_file import decode_round, encode_round, readabl
 from shoal.storage.backups.selection import select
 from shoal.storage.engine.damage import Damage
 from shoal.storage.journal.segment import Record
+from shoal.storage.transfer.archive_files import MARKER
 from shoal.testing.clock import FakeClock
-from shoal.types import ANY_VERSION
+from shoal.types import ANY_VERSION, NewEvent
 from tests.support.backup_directories import content_of, one_round, restore_beside
 from tests.support.fixtures.backups import fill
 from tests.support.fixtures.cluster import until
@@ -222,3 +225,42 @@ async def test_backups_of_another_machine_are_missed_even_after_a_restart(tmp_pa
         assert await kinds(node) == ["backup-stopped"]
         node.jobs.backups.made(0)
         assert await kinds(node) == []
+
+
+async def test_a_long_backup_shows_its_progress_and_is_a_problem_only_if_it_stalls(tmp_path: Path) -> None:
+    clock, percents = FakeClock(), []
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
+        for _ in range(30):
+            await node.store("main").streams.append("s", ANY_VERSION, [NewEvent("t", "x" * 40_000)])
+        node.jobs.backups.made(1_000)
+        async for _ in Backups(node).parts(None):
+            clock.advance(20_000)
+            (finding,) = await node.jobs.backups.findings(names=True)
+            percents.append(finding.data["percent"])
+            assert finding.level == "info"
+        assert (percents[0], percents[-1], percents) == (0, 99, sorted(percents))
+        assert len({*percents}) > 3
+        assert await kinds(node) == ["backup-running"], "the client is checking the file"
+        node.jobs.backups.made(1_000)
+        assert await kinds(node) == []
+        async with aclosing(Backups(node).parts(None)) as parts:
+            await anext(parts)
+            clock.advance(40_000)
+            assert await kinds(node) == ["backup-stalled", "backup-stopped"]
+        assert await kinds(node) == ["backup-stopped"]
+
+
+async def test_a_disk_that_was_missing_is_no_problem_while_it_takes_the_first_backup(
+    tmp_path: Path, disk: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    written, done = threading.Event(), threading.Event()
+    monkeypatch.setattr(directory, "_sync", lambda *_: (written.set(), done.wait(60)))
+    config = replace(small(tmp_path / "data"), backup_dir=disk, backup_every=0.01)
+    async with opened(config, Dependencies(clock=FakeClock())) as node:
+        await until(lambda: node.jobs.backups._failure)
+        (disk / MARKER).write_bytes(b"")
+        await until(written.is_set)
+        meanwhile = await kinds(node)
+        done.set()
+        await until(lambda: node.jobs.backups._failure is None)
+        assert (meanwhile, await kinds(node)) == (["backup-running"], [])

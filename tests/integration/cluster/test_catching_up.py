@@ -4,9 +4,16 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+import threading
 
 import pytest
 
+from shoal.cluster import catch_up, member_progress
+from shoal.observe.cluster_findings import of_own_view
+from shoal.storage.transfer.exporter import Exporter
+from shoal.storage.transfer.incoming_database import IncomingStore
+from shoal_host.invitations.admission import next_step
+from tests.support.erasure import erased
 from tests.support.fixtures.cluster import in_process_cluster, until, voters
 
 pytestmark = pytest.mark.slow
@@ -133,3 +140,48 @@ async def test_a_former_card_with_a_members_name_does_not_hide_that_member(clust
     assert leader.node.members.margin == 1
     assert not cluster.up["n3"].node.monitor.removed
     assert (await cluster.up["n3"].view())["conflict"] == ""
+
+
+async def test_a_copy_outlasts_long_steps_and_shows_them(cluster, monkeypatch, caplog):
+    sender_done, receiver_done = threading.Event(), threading.Event()
+
+    def work(connection, done):
+        count = "WITH n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n LIMIT 999) SELECT count(*) FROM n"
+        while not done.wait(0.01):
+            connection.execute(count).fetchall()
+
+    async def stays_at(text):
+        def shown():
+            return next_step(leader.node.view(), "n2", "", None, added=True).text
+
+        await until(lambda: shown() == text)
+        await asyncio.sleep(3)
+        assert shown() == text
+        for member in cluster.up.values():
+            assert [each.level for each in of_own_view(member.node.view())] == ["info"]
+
+    monkeypatch.setattr(catch_up, "SILENCE_S", 2)
+    monkeypatch.setattr(member_progress, "STALLED_MS", 2_000)
+    monkeypatch.setattr(Exporter, "_check_tables", lambda _, _name, db, _first: work(db, sender_done))
+    monkeypatch.setattr(IncomingStore, "verify", lambda store, _: work(store.connection, receiver_done))
+    leader = await cluster.grow(1)
+    await fill(leader)
+    await leader.http.append("gone", 1)
+    await leader.node.node.store("main").streams.delete("gone", hard=True)
+    await erased(leader.node.node)  # this empties the journal
+    await cluster.start("n2")
+    try:
+        await leader.change("join", address=cluster.peer_address("n2"))
+        await stays_at("n2 is receiving a copy of the databases: 99%")
+        sender_done.set()
+        await stays_at("n2 is checking its copy of the databases")
+        assert (await leader.view())["members"][1]["progress"]["step"] == "check"
+        assert "interrupted" not in caplog.text
+        await cluster.stop("n2")  # this does not wait for the check
+    finally:
+        sender_done.set()
+        receiver_done.set()
+    await until((await cluster.start("n2")).node.must_reopen.is_set)
+    await cluster.stop("n2")
+    await cluster.start("n2")
+    await until(lambda: voters(leader) == 2 and "progress" not in leader.node.view()["members"][1])

@@ -81,7 +81,7 @@ class Exporter:
         self._first_roll_ups: dict[tuple[str, int], int] = {}
         self._events = self._events_left = 0
         self.on_step: Callable[[], None] = lambda: None
-        """Called on the reading thread while SQLite works. Set it before `begin`."""
+        """Called on the reading thread while SQLite works."""
         self.rechained_index = 0
         """After `begin`, the entry before which copies of events may have other hashes, because of a salvage."""
         self.damage: Damage | None = None
@@ -325,13 +325,17 @@ class Exporter:
         """Return the path of the store's database file, preferring the path that `hold` recorded."""
         return self._held_files.get(store.key) or self._engine.file_of(*store.key)
 
+    def _step(self) -> bool:
+        self.on_step()
+        return False
+
     def _connection(self, path: Path) -> apsw.Connection:
         found = self._connections.get(path)
         if found is None:
             found = self._connections[path] = open_connection(
                 path, cache_bytes=CACHE_BYTES, vfs=self._engine.settings.vfs, read_only=True
             )
-            found.set_progress_handler(self.on_step, STEP_INSTRUCTIONS)  # type: ignore[arg-type]  # None continues
+            found.set_progress_handler(self._step, STEP_INSTRUCTIONS)
         return found
 
 

@@ -46,7 +46,8 @@ def find_problems(survey: Survey) -> list[Finding]:
     ]
     found = [*of_cluster, *unencrypted, *_of_nodes(survey, reported, of_cluster), *skew]
     found += _of_store(survey, [each for findings in reported.values() for each in findings])
-    if accepts_writes(of_cluster):  # Otherwise the cluster's error explains why requests fail.
+    # Otherwise the cluster's error, or a node that is still joining, explains why requests fail.
+    if accepts_writes(of_cluster) and best_view(reported_views(survey.responses))["members"]:
         found += _failures(survey)
     return by_severity({str(each): each for each in found}.values())
 

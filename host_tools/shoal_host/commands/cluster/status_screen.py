@@ -87,7 +87,7 @@ def _verdict(report: dict[str, Any]) -> str:
 def _cluster(cluster: dict[str, Any]) -> str:
     nodes, margin, nats = cluster["nodes"], cluster["may_fail"], cluster["nats"]
     if not nodes:
-        return "this node is not a member of a cluster"
+        return f"this node is {'joining' if cluster['leader'] else 'not a member of'} a cluster"
     if nodes == 1 and margin is not None and not cluster["jetstream"]:
         return "a single node, so no node may fail"
     leader = "there is no leader" if cluster["leader"] is None else f"{cluster['leader']} leads"

@@ -42,8 +42,8 @@ def delete(
 
     On a terminal, the command asks first. It writes nothing to an archive, and warns if the stream has one.
 
-    With --hard, every node also erases the stream's data, metadata and snapshots from its files, usually within a
-    minute. Its health reports the erasure until then. Backups and archives are not changed.
+    With --hard, every node also erases the stream's data, metadata and snapshots from its files. That reads the whole
+    store. The node's health reports the erasure until then. Backups and archives are not changed.
 
     With --json it prints one document: {"stream_id", "deleted", "existed"}. "deleted" is "hard" if this delete
     or an earlier one was permanent, otherwise "soft". "existed" says whether there was anything to delete.
