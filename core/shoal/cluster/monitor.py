@@ -383,6 +383,7 @@ class ClusterMonitor:
         - `match_index`, `lag`: a member's replication progress, in entries. Null unless this node is the leader.
         - `margin`: how many more voters may fail while writes still work. Negative without a quorum.
         - `conflict`: a description of other nodes that share this node's identity, or "".
+        - `joining`: whether this node has a leader, but has not received the list of members yet.
         - `plain_http`: whether other machines reach this node's API without HTTPS.
         - `status`: a description of what is wrong with this node, or "".
         """
@@ -406,6 +407,7 @@ class ClusterMonitor:
                 }
                 for seen in self._members.non_members()
             ],
+            "joining": core.leader is not None and not core.configuration.members,
             "removed": self.removed,
             "conflict": self._conflict(),
             "plain_http": self._node.config.plain_http,

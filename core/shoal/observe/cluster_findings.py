@@ -86,7 +86,7 @@ def of_quorum(view: View, responding: Container[str] = ()) -> Iterator[Finding]:
     """Say if writes are impossible or at risk. `responding` has the nodes that are known to run."""
     quorum = view["quorum"]
     voting = [m for m in view["members"] if m["role"] != "learner"]
-    if not view["members"] and view["leader"]:  # the list of members arrives with the events
+    if view.get("joining"):
         yield Finding("member-catching-up", "info", view["status"], "", view["node_id"])
     elif not view["members"]:
         yield Finding(

@@ -34,14 +34,14 @@ def test_a_table_needs_the_temporary_directory_only_without_an_output_file(full:
     shoal = Shell()
     shoal("append", "bed", "measured", "1")
     assert "1 events" in shoal("export", str(full.parent / "a.csv")).stdout
-    assert f"no space for {full / 'a.csv'}" in shoal("export", str(full / "a.csv")).stderr
+    assert f"no space for {full / 'a.csv'}" in shoal("export", str(full / "a.csv"), code=1).stderr
     with closing(csv_export.EventTable()) as table, pytest.raises(OSError, match="TMPDIR") as caught:
         table.take([])
     assert str(full) in str(caught.value)
 
 
 def test_an_import_names_the_temporary_directory(full: Path) -> None:
-    rows = (NewEvent("t", number, occurred_at="2026-01-01T00:00:00Z") for number in range(999))
+    rows = (NewEvent("t", b"%d" % number, occurred_at="2026-01-01T00:00:00Z") for number in range(999))
     with closing(RowIds("bed")) as ids:
         ids._db.execute("PRAGMA max_page_count = 1")
         with pytest.raises(OSError, match="TMPDIR") as caught:

@@ -150,6 +150,7 @@ class Cluster(msgspec.Struct, frozen=True):
     latest_level: int = 0
     version: str = ""
     plain_http: bool = False
+    joining: bool = False
 
 
 _CHANGED: Final = Response("The cluster after the change", Cluster)
