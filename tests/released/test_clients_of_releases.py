@@ -25,7 +25,7 @@ def used_by(release: Path, url: str, store: str) -> Any:
     )
 
 
-@pytest.mark.slow
+@pytest.mark.sampled
 @pytest.mark.parametrize("node_of", ["today", "the release"])
 async def test_old_and_new_clients_get_the_same_results_from_a_node(
     release: Path, node_of: str, tmp_path: Path

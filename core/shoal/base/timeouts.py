@@ -32,6 +32,8 @@ SERIES_MS: Final = 180_000
 """For a series. The first one takes up to ten steps of 5 s, and an increase needs the two adjacent ranges too."""
 TRANSFER_MS: Final = 60_000
 """For one piece of an upload or a download."""
+BACKUP_PAUSE_MS: Final = 300_000
+"""For a pause in a backup that has begun. The node sends nothing while it reads all tables other than the events."""
 
 AGENT_READ_MS: Final = 20_000
 """How long a node waits for the board's agent on behalf of a caller. This is less than `RESPONSE_MS`."""

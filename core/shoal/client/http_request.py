@@ -185,26 +185,39 @@ class HttpExchange:
 
     @asynccontextmanager
     async def stream(
-        self, url: str, outgoing: HttpRequest, headers: Mapping[str, str], connect_ms: int, silence_ms: int
+        self,
+        url: str,
+        outgoing: HttpRequest,
+        headers: Mapping[str, str],
+        connect_ms: int,
+        silence_ms: int,
+        head_ms: int | None = None,
     ) -> AsyncIterator[aiohttp.ClientResponse]:
-        """Open a streaming response. Raises the errors of `send`, and Timeout if no data arrives for `silence_ms`."""
+        """Open a streaming response. Raises the errors of `send`.
+
+        Raises Timeout if no data arrives for `silence_ms`, or if the response does not begin within `head_ms`.
+        """
         import aiohttp
 
         timeout = aiohttp.ClientTimeout(sock_connect=connect_ms / 1000, sock_read=silence_ms / 1000)
         sending = SendState()
         try:
-            async with self._open().get(
-                _url(url, outgoing.path),
-                params=outgoing.params,
-                headers={**self._headers, **_history_header(outgoing.history), **headers},
-                timeout=timeout,
-                allow_redirects=False,
-                ssl=self._tls,
-                middlewares=(_send_once,),
-                trace_request_ctx=sending,
-            ) as response:
+            async with (
+                asyncio.timeout(head_ms and head_ms / 1000) as beginning,
+                self._open().get(
+                    _url(url, outgoing.path),
+                    params=outgoing.params,
+                    headers={**self._headers, **_history_header(outgoing.history), **headers},
+                    timeout=timeout,
+                    allow_redirects=False,
+                    ssl=self._tls,
+                    middlewares=(_send_once,),
+                    trace_request_ctx=sending,
+                ) as response,
+            ):
                 if response.status != 200:
                     raise error_of(response.status, await response.read())
+                beginning.reschedule(None)
                 yield response
         except aiohttp.ConnectionTimeoutError as error:
             raise _unreachable(url, error, outgoing, sending) from error

@@ -12,14 +12,8 @@ View = Mapping[str, Any]
 
 KINDS = {
     *("no-cluster", "no-quorum", "no-leader", "no-margin", "identity-conflict", "disk-full"),
-    *(
-        "member-down",
-        "member-removed",
-        "member-learning",
-        "member-behind",
-        "member-catching-up",
-        "non-member",
-    ),
+    *("member-down", "member-removed", "member-learning", "member-behind"),
+    *("member-catching-up", "non-member"),
 }
 """The kinds of `of_own_view`."""
 MAX_LAG_ENTRIES = 1_000

@@ -95,7 +95,7 @@ class ClusterClient:
             while True:
                 url, limits = waiting.pop(0)
                 stream = self._exchange.stream(
-                    url, outgoing, headers, limits.connect_ms, timeouts.TRANSFER_MS
+                    url, outgoing, headers, limits.connect_ms, timeouts.BACKUP_PAUSE_MS, timeouts.TRANSFER_MS
                 )
                 try:
                     response = await stack.enter_async_context(stream)

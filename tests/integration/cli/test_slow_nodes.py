@@ -253,3 +253,21 @@ async def test_a_poll_that_outlasts_the_limit_is_not_the_last(monkeypatch):
         began.append(clock.now_s)
         clock.now_s += 8
     assert began == [0, 8]
+
+
+@pytest.mark.slow
+async def test_a_backup_may_pause_for_longer_than_it_may_take_to_begin(monkeypatch):
+    async def pausing(request):
+        await (response := web.StreamResponse()).prepare(request)
+        await asyncio.sleep(1.2)
+        await response.write(b"tables")
+        return response
+
+    monkeypatch.setattr(timeouts, "TRANSFER_MS", 1_000)
+    async with (
+        ScriptedNode(never_respond) as hung,
+        ScriptedNode(pausing) as slow,
+        cluster_client.open_cluster(Target((hung.url, slow.url), None, "main")) as client,
+        client.download("/v1/backup", {}) as chunks,
+    ):
+        assert [each async for each in chunks] == [b"tables"]

@@ -74,9 +74,9 @@ def environ_of(release: Path | None) -> dict[str, str]:
 
 def imported_from(release: Path | None) -> set[Path]:
     """Returns the folders from which the shoal packages are imported when Python runs in `release`'s environment."""
-    script = "import shoal, shoal_device, shoal_host as h; print(shoal.__file__, shoal_device.__file__, h.__file__)"
+    script = "for name in 'shoal', 'shoal_device', 'shoal_host': print(__import__(name).__file__)"
     command = [sys.executable, "-c", script]
     output = subprocess.run(
         command, env=environ_of(release), check=True, capture_output=True, text=True
     ).stdout
-    return {Path(path).parents[1] for path in output.split()}
+    return {Path(path).parents[1] for path in output.splitlines()}
