@@ -67,10 +67,22 @@ async def test_skip_known_waits_for_its_level_and_then_survives_a_crash(
         await today.close()
 
 
+# The release parses with possessive groups, after whose last attempt Python 3.11.2 forgets to move back. An alternative
+# that always fails makes it move back, and changes nothing on a correct Python.
+CORRECT_GROUPS = r"""
+import re
+def corrected(pattern, flags=0, real=re.compile):
+    return real(re.sub(r"\)(?=[*+]\+)", "|(?!))", pattern) if isinstance(pattern, str) else pattern, flags)
+re.compile = corrected
+"""
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("commit", ["99698b2"], scope="session")
 async def test_the_points_of_a_release_keep_their_ids_and_can_return(release: Path, tmp_path: Path) -> None:
-    old = Shoald(tmp_path / "board", environ=environ_of(release) | SMALL)
+    (tmp_path / "sitecustomize.py").write_text(CORRECT_GROUPS)
+    environ = environ_of(release) | SMALL | {"PYTHONPATH": f"{release}:{tmp_path}"}
+    old = Shoald(tmp_path / "board", environ=environ)
     try:
         async with aiohttp.ClientSession() as session:
             await old.start()

@@ -175,7 +175,9 @@ async def test_a_range_with_wrong_times_is_found_and_corrected_and_the_correctio
         assert (
             "the events at positions 2 to 3 of store main are dated in the future" in (await shoal()).stdout
         )
-        day = timestamp(now_us - OFF_US)[:10]
+        day = time.strftime(
+            "%Y-%m-%d", time.localtime((now_us - OFF_US) / 1e6)
+        )  # The command takes local days.
         wrong = ("--events-of", f"{day}..{day}", "--shift", "-400d")
         refused = await shoal(*wrong, code=2, stdin="n\n")
         assert "events 2 to 3 of store main" in refused.stderr
