@@ -320,7 +320,9 @@ $(LOWEST)/.stamp: pyproject.toml constraints.txt tools/lowest.py
 $(IMAGE_PYTHON)/.stamp: $(RUN) nerves-like-image/debian.toml tools/image_python.py
 	@echo "installing the firmware image's Python into $(IMAGE_PYTHON) ..."
 	@rm -rf $(IMAGE_PYTHON) && $(BIN)/python -m tools.image_python $(IMAGE_PYTHON)
-	$(BIN)/python -m pip --python $(IMAGE_PYTHON)/bin/python install --quiet --no-compile \
+	@# The pip of Debian 12 is too old to run on that Python.
+	$(BIN)/python -m pip install --quiet --target $(IMAGE_PYTHON)/lib/python*/site-packages pip==25.2
+	$(IMAGE_PYTHON)/bin/python -m pip install --quiet --no-compile \
 		--editable '.[host,otel,speed]' $(TEST_TOOLS)
 	@touch $@
 
