@@ -562,3 +562,7 @@ class SampledSeriesWarning(UserWarning):
 
 class TruncatedReadWarning(UserWarning):
     """A read that specified no count reached the default limit, and returned only the first events."""
+
+
+class RemovedEventsWarning(UserWarning):
+    """A call could not do all that was asked, because retention or scavenging has removed events."""
