@@ -152,7 +152,7 @@ class ConditionFailed(ShoalError):
         if lost:
             text = (
                 f"the event at position {position} was lost to damage, and it may have matched the condition: read the "
-                "query's events, and if the append is safe despite the gap, set `after` to that read's head"
+                "query's events, and if the append is safe despite the gap, set `after` to that read's `next`"
             )
         super().__init__(text, position=position)
         if lost:
@@ -259,6 +259,7 @@ class BeginningRemoved(ShoalError):
     """The stream's first events were removed, and no snapshot covers them.
 
     Folding the remaining events would give a wrong state. `first_version` is the version of the first remaining event.
+    For a query, `stream_id` is empty, and `facts["position"]` is the last position that may be missing.
     """
 
     code = "beginning-removed"

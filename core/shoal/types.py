@@ -45,12 +45,13 @@ A "local" read uses this node's data, which may be stale. A "leader" read is as 
 
 
 class DefaultCount(int):
-    """The type of a read's default `count`. It lets the read warn if the default limit truncated the result."""
+    """The type of a read's default `count` and `after`. It lets the read warn if a default truncated the result."""
 
     __slots__ = ()
 
 
 DEFAULT_COUNT: Final = DefaultCount(100)
+FROM_THE_START: Final = DefaultCount(0)
 
 _decode_json = msgspec.json.decode
 
@@ -489,16 +490,20 @@ class StreamPage(msgspec.Struct, frozen=True):
     begins_at: int | None = None
 
 
-class EventsPage(msgspec.Struct, frozen=True):
+class EventsPage(msgspec.Struct, frozen=True, omit_defaults=True, repr_omit_defaults=True):
     """A page of events from all streams.
 
     `head` is the store's last position. Pass `next` as `after` to read the next page. A page may have fewer events than
     requested, or none, even if more follow. Continue until `next` equals `head`.
+
+    In a forward read of a `Query`, `removed_through` is the last position beyond `after` at which a removed event may
+    have matched, or 0. It is None if the node does not say: before release 0.6, or to a token for only some streams.
     """
 
     events: list[Event]
     head: int
     next: int
+    removed_through: int | None = 0
 
 
 class StreamInfo(msgspec.Struct, frozen=True, omit_defaults=True, repr_omit_defaults=True):

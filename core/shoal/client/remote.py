@@ -116,6 +116,9 @@ class RemoteStore(AsyncOnly):
 
         return RemoteConnectors(self._transport, "output", Output)
 
+    load = Store.load
+    decide = Store.decide
+
     async def aggregate(
         self,
         stream_id: str,

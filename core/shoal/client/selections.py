@@ -9,22 +9,8 @@ from shoal.base.text import plain_text
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.time.timestamps import as_sent, parse_timestamp
-from shoal.types import EventFilter, Limits, Moment, Query, QueryItem
-
-UNLIMITED = Limits(
-    body_bytes=2**31,
-    event_bytes=2**31,
-    events_per_append=2**31,
-    stream_id_bytes=2**16,
-    event_type_bytes=2**16,
-    event_id_bytes=2**16,
-    tags_per_event=2**16,
-    tag_bytes=2**16,
-    depth=512,
-    query_items=2**31,
-    writes_per_append=2**31,
-)
-"""Very high limits for client-side validation. The client does not know the real ones, which the node enforces."""
+from shoal.store.common.checks import UNLIMITED as UNLIMITED  # noqa: PLC0414 - a deliberate re-export
+from shoal.types import EventFilter, Moment, Query, QueryItem
 
 
 def stream_path(stream_id: str) -> str:

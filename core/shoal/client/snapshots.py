@@ -7,15 +7,20 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any
 
+from shoal.base.caller_warnings import warn_caller
 from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import UNLIMITED, require_int, stream_path
+from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model import event_json
+from shoal.model.capabilities import KEPT_SNAPSHOTS
 from shoal.model.encoding.values import encode_metadata, encode_value
+from shoal.model.reads.snapshot_kinds import kept_warning
 from shoal.store.api import Snapshots
 from shoal.store.common.arguments import plain_arguments
+from shoal.store.common.checks import flag
 from shoal.types import Consistency, Metadata, Snapshot
 
 
@@ -73,11 +78,22 @@ class RemoteSnapshots(Snapshots):
                 found.append(await self.load_at(stream_id, version, consistency=consistency))
         return found
 
-    async def delete(self, stream_id: str) -> None:
-        await self._transport.call(Request("DELETE", _all(stream_id), Effect.ONCE))
+    async def delete(self, stream_id: str, *, force: bool = False) -> None:
+        await self._delete(stream_id, _all(stream_id), force=force)
 
-    async def delete_at(self, stream_id: str, version: int) -> None:
-        await self._transport.call(Request("DELETE", _one(stream_id, version), Effect.ONCE))
+    async def delete_at(self, stream_id: str, version: int, *, force: bool = False) -> None:
+        await self._delete(stream_id, _one(stream_id, version), force=force)
+
+    async def _delete(self, stream_id: str, path: str, *, force: bool) -> None:
+        params = {"force": "true"} if flag("force", force) else {}
+        try:
+            reply = await self._transport.call(Request("DELETE", path, Effect.ONCE, params))
+        except InvalidRequest as error:
+            if not force or not lacks(error, "kept-snapshots"):
+                raise
+            reply = await self._transport.call(Request("DELETE", path, Effect.ONCE))
+        if kept := reply.headers.get(KEPT_SNAPSHOTS):
+            warn_caller(kept_warning(stream_id, kept))
 
     async def exists(self, stream_id: str, *, consistency: Consistency | None = None) -> bool:
         try:

@@ -38,6 +38,7 @@ _REFUSALS_OF_RELEASES: Final[Mapping[Capability, Callable[[ShoalError], bool]]] 
     "connectors": lacks_route,
     "exact-aggregates": lambda error: error.facts.get("pointer") == "exact",
     "full-queries": lambda error: "is not a parameter" in error.detail or "unknown field" in error.detail,
+    "kept-snapshots": lambda error: error.facts.get("pointer") == "force",
     "problem-alarms": lambda error: "'problem'" in error.detail,
     "roll-ups": lambda error: "unknown field `roll_up" in error.detail,
     "selector-changes": lambda error: lacks_field(error, "selector"),

@@ -91,6 +91,7 @@ class AllEvents(msgspec.Struct):
     events: list[ReadEvent]
     head: int
     next: int
+    removed_through: int | None = None
 
 
 class Snapshots(msgspec.Struct):

@@ -16,7 +16,7 @@ from shoal.http.protocol.params import WITHOUT_DEFAULT
 from shoal.http.protocol.preconditions import MATCH, NONE_MATCH, READS
 from shoal.http.protocol.problems import PROBLEM_TYPE, STATUS, Problem
 from shoal.http.protocol.routing import Response, Route
-from shoal.model.capabilities import PULL_ID
+from shoal.model.capabilities import KEPT_SNAPSHOTS, PULL_ID
 from shoal.types import JSON, MAX_VERSION, Limits
 
 Operations = Mapping[str, Mapping[str, Mapping[str, Any]]]
@@ -48,6 +48,10 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
         {"type": "string", "pattern": r'^(\*|"(0|[1-9][0-9]{0,15})")$'},
     ),
     NONE_MATCH: ("`*`: the stream must not exist.", {"type": "string", "const": "*"}),
+    KEPT_SNAPSHOTS: (
+        "The versions of the snapshots that were kept, separated by commas.",
+        {"type": "string"},
+    ),
     PULL_ID: (
         "A new value for each pull. If the consumer's previous pull had the same value, its events are sent again.",
         {"type": "string"},

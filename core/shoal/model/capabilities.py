@@ -15,6 +15,7 @@ Capability = Literal[
     "connectors",
     "exact-aggregates",
     "full-queries",
+    "kept-snapshots",
     "problem-alarms",
     "roll-ups",
     "selector-changes",
@@ -30,6 +31,9 @@ SUPPORTED: Final = ", ".join(get_args(Capability))
 
 PULL_ID: Final = "Shoal-Pull-Id"
 """The header by which a node recognises a repeated pull. Earlier releases ignore it, but refuse `Idempotency-Key`."""
+
+KEPT_SNAPSHOTS: Final = "Shoal-Kept-Snapshots"
+"""The header with the versions of the snapshots that a delete has kept, because they cover removed events."""
 
 CHECK_HASHES: Final = "Shoal-Check-Hashes"
 """The header by which a read asks that its events be checked against their hashes. Earlier releases ignore it."""

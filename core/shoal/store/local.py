@@ -120,6 +120,9 @@ class LocalStore:
         with suppress(ShoalError):
             await self._context.read_applied(lambda _connection: None)
 
+    load = Store.load
+    decide = Store.decide
+
     async def aggregate(
         self,
         stream_id: str,

@@ -375,7 +375,7 @@ class LocalRetention(Retention):
         if end < recent:
             return (
                 "its latest snapshot does not cover them",
-                "Save a newer snapshot with `shoal snapshot save`",
+                "Save a newer snapshot with `shoal snapshot save`, unless a program saves its own",
             )
         if before_us is not None and end < last:
             until = Exact(before_us - 1)

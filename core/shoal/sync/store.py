@@ -2,22 +2,28 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta, tzinfo
 from importlib import import_module
 from pathlib import Path
-from typing import Any, Literal, Self
+from typing import Any, Literal, Self, TypeVar, cast
+from uuid import UUID
 
 from shoal import client
 from shoal.store import api
 from shoal.store.api import Series
+from shoal.store.api.decisions.command import RETRY_MS, Command
+from shoal.store.api.decisions.fold import Calls, Fold
+from shoal.store.api.decisions.states import S
 from shoal.sync.causation import Causation
 from shoal.sync.link import Link
 from shoal.sync.retention import Retention
 from shoal.sync.streams import Snapshots, Streams
 from shoal.sync.subscriptions import Subscriptions
-from shoal.types import AggregateResult, Consistency, Moment
+from shoal.types import AggregateResult, Appended, Consistency, Moment, NewEventLike, Query
+
+T = TypeVar("T")
 
 
 @api.documented_by(api.Store)
@@ -46,6 +52,29 @@ class Store:
     @property
     def causation(self) -> Causation:
         return Causation(self._loop, self._loop.part("causation"))
+
+    def load(self, source: str | Query, state: type[S], *, allow_removed: bool = False) -> S:
+        return _on_this_thread(Fold(self._calls(), source, state, allow_removed=allow_removed).catch_up())
+
+    def decide(
+        self,
+        stream_id: str,
+        state: type[S],
+        decision: Callable[[S], Sequence[NewEventLike]],
+        *,
+        command_id: str | int | UUID | None = None,
+        query: Query | None = None,
+        allow_removed: bool = False,
+        timeout_ms: int = RETRY_MS,
+    ) -> Appended:
+        fold = Fold(self._calls(), stream_id if query is None else query, state, allow_removed=allow_removed)
+        return _on_this_thread(Command(fold, stream_id, command_id).run(decision, timeout_ms))
+
+    def _calls(self) -> Calls:
+        async def block(call: Coroutine[Any, Any, T]) -> T:
+            return self._loop.call(call)
+
+        return Calls(self._store.streams, self._store.snapshots, block)
 
     def aggregate(
         self,
@@ -110,6 +139,16 @@ class Store:
 
     def __exit__(self, *exc: object) -> None:
         self.close()
+
+
+def _on_this_thread(steps: Coroutine[Any, Any, T]) -> T:
+    """Run a coroutine that needs no event loop, because all its calls block."""
+    try:
+        steps.send(None)
+    except StopIteration as end:
+        return cast("T", end.value)
+    steps.close()
+    raise TypeError("a decision for shoal.sync must be a function without `async`")
 
 
 def open(name: str = "main", data_dir: str | Path = "./shoal-data", **overrides: Any) -> Store:  # noqa: A001 - the name that users expect

@@ -11,6 +11,7 @@ from shoal.sync.tail import Tail
 from shoal.types import (
     ANY_VERSION,
     DEFAULT_COUNT,
+    FROM_THE_START,
     Appended,
     AppendedMany,
     Condition,
@@ -177,8 +178,8 @@ class Streams:
     def query(
         self,
         query: Query,
-        after: int | None = None,
-        count: int = 100,
+        after: int | None = FROM_THE_START,
+        count: int | None = DEFAULT_COUNT,
         *,
         since: Moment | None = None,
         until: Moment | None = None,
@@ -195,7 +196,7 @@ class Streams:
         self,
         selection: EventFilter,
         after: int | None = None,
-        count: int = 100,
+        count: int | None = 100,
         direction: Direction = "forward",
         *,
         consistency: Consistency | None = None,
@@ -340,11 +341,11 @@ class Snapshots:
     def list(self, stream_id: str, *, consistency: Consistency | None = None) -> list[Snapshot]:
         return self._loop.call(self._snapshots.list(stream_id, consistency=consistency))
 
-    def delete(self, stream_id: str) -> None:
-        self._loop.call(self._snapshots.delete(stream_id))
+    def delete(self, stream_id: str, *, force: bool = False) -> None:
+        self._loop.call(self._snapshots.delete(stream_id, force=force))
 
-    def delete_at(self, stream_id: str, version: int) -> None:
-        self._loop.call(self._snapshots.delete_at(stream_id, version))
+    def delete_at(self, stream_id: str, version: int, *, force: bool = False) -> None:
+        self._loop.call(self._snapshots.delete_at(stream_id, version, force=force))
 
     def exists(self, stream_id: str, *, consistency: Consistency | None = None) -> bool:
         return self._loop.call(self._snapshots.exists(stream_id, consistency=consistency))

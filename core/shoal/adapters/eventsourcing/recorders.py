@@ -310,7 +310,12 @@ def _read(
         limit = high + 1 - low if limit is None else min(limit, high + 1 - low)
     if limit is not None and limit <= 0:
         return []
-    events = store.streams.read(stream, start, limit, "backward" if desc else "forward")
+    if (
+        limit is None
+    ):  # A forward read of everything would warn of the removal for which this raises an error.
+        events = store.streams.read(stream, None, None, "backward")[:: 1 if desc else -1]
+    else:
+        events = store.streams.read(stream, start, limit, "backward" if desc else "forward")
     oldest = min((event.version for event in events), default=low + 1)
     if oldest > low and not (desc and len(events) == limit):
         begins_at = store.streams.read_page(stream, None, 1).begins_at

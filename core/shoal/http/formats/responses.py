@@ -39,6 +39,16 @@ class AllEvents(msgspec.Struct, frozen=True):
     next: int
 
 
+class QueriedEvents(AllEvents, frozen=True):
+    """A page of the events that match a query. Use its `next` as the `after` of the next page, or of a condition.
+
+    `removed_through` is the last position beyond `after` at which a removed event may have matched, or 0. Only a
+    forward read with a token for all streams has it.
+    """
+
+    removed_through: int | msgspec.UnsetType = msgspec.UNSET
+
+
 class SnapshotList(msgspec.Struct, frozen=True):
     """The snapshots of a stream in ascending order of versions."""
 

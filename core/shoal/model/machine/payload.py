@@ -43,8 +43,7 @@ _type_of = attrgetter("event_type")
 
 def prepare(event: NewEventLike, limits: Limits, event_id: bytes) -> ProposedEvent:
     """Check and encode an event. `event_id` is used if the event has no id of its own."""
-    if not isinstance(event, NewEvent):
-        event = _from_fields(event)
+    event = as_new_event(event)
     declared = event.data_content_type
     if declared is None:
         data, content_type = encode_value(event.data, limits, "/data")
@@ -98,8 +97,10 @@ def prepare_all(
     return prepared
 
 
-def _from_fields(event: Any) -> NewEvent:
-    """Build a `NewEvent` from a mapping of its fields. Raises InvalidRequest for any other value."""
+def as_new_event(event: Any) -> NewEvent:
+    """Return a `NewEvent`, given one or a mapping of its fields. Raises InvalidRequest for any other value."""
+    if isinstance(event, NewEvent):
+        return event
     if not isinstance(event, Mapping):
         raise InvalidRequest(
             f"an event must be a NewEvent or a mapping of its fields, not {type(event).__name__}", pointer=""

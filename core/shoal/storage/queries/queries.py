@@ -422,6 +422,7 @@ def first_match(
     return None if position is None else Hit(position, None, 0)
 
 
+@reads(no_payloads)
 def removed_match(
     connection: apsw.Connection, query: Query, after: int, more: Removed = NOTHING_REMOVED
 ) -> int | None:

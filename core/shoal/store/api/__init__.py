@@ -13,7 +13,7 @@ since 1970, as an RFC 3339 string, or as an aware datetime. A number that looks 
 unless the store has events from 1970.
 
 A read that returns a list of events returns at most 100 by default, and issues a TruncatedReadWarning if there are
-more. With `count=None` it returns all. A read that returns a page never warns, because the page says where to continue.
+more. With `count=None` it returns all. A page says where to continue.
 """
 
 import builtins  # the released module had this name

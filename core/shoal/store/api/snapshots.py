@@ -39,11 +39,15 @@ class Snapshots(Protocol):
     async def list(self, stream_id: str, *, consistency: Consistency | None = None) -> list[Snapshot]:
         """Return the stream's snapshots, ordered by version."""
 
-    async def delete(self, stream_id: str) -> None:
-        """Delete all snapshots of the stream. Does nothing if there are none."""
+    async def delete(self, stream_id: str, *, force: bool = False) -> None:
+        """Delete all snapshots of the stream. Does nothing if there are none.
 
-    async def delete_at(self, stream_id: str, version: int) -> None:
-        """Delete the snapshot of that version. Does nothing if there is none."""
+        If events were removed, the last snapshot of each kind that covers them cannot be computed again. Without
+        `force` it is kept, with a RemovedEventsWarning.
+        """
+
+    async def delete_at(self, stream_id: str, version: int, *, force: bool = False) -> None:
+        """Delete the snapshot of that version. Does nothing if there is none. `force` works as in `delete`."""
 
     async def exists(self, stream_id: str, *, consistency: Consistency | None = None) -> bool:
         """Return whether the stream has a snapshot."""

@@ -5,7 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable
 from datetime import timedelta, tzinfo
 from typing import Literal, Protocol, Self, TypeVar
+from uuid import UUID
 
+from shoal.store.api.decisions.command import RETRY_MS, Command, Decision
+from shoal.store.api.decisions.fold import Calls, Fold
+from shoal.store.api.decisions.states import S
 from shoal.store.api.retention import Retention
 from shoal.store.api.series import Series
 from shoal.store.api.snapshots import Snapshots
@@ -14,8 +18,10 @@ from shoal.store.api.subscriptions import Subscriptions
 from shoal.store.common.causation_api import Causation
 from shoal.types import (
     AggregateResult,
+    Appended,
     Consistency,
     Moment,
+    Query,
 )
 
 _Class = TypeVar("_Class", bound=type)
@@ -55,6 +61,48 @@ class Store(Protocol):
     @property
     def causation(self) -> Causation:
         """The causes, effects and correlations of events."""
+
+    async def load(self, source: str | Query, state: type[S], *, allow_removed: bool = False) -> S:
+        """Return an instance of the class `state` to which all events of a stream or a query were applied.
+
+        `state()` makes the initial state, and its method `apply(event)` changes it. A stream that does not exist has
+        the initial state. If the class has a `snapshot_revision`, a stream is read from the latest snapshot that
+        `decide` has saved for the same class name, revision and fields.
+
+        Raises BeginningRemoved if events were removed that no such snapshot covers, unless the classmethod
+        `upgrade(snapshot)` returns the state for another snapshot. Raises EventsLost if damage has destroyed an event,
+        and StreamTombstoned. With `allow_removed`, the remaining events are applied, and only lost ones warn.
+        """
+        calls = Calls(self.streams, self.snapshots)
+        return await Fold(calls, source, state, allow_removed=allow_removed).catch_up()
+
+    async def decide(
+        self,
+        stream_id: str,
+        state: type[S],
+        decision: Decision[S],
+        *,
+        command_id: str | int | UUID | None = None,
+        query: Query | None = None,
+        allow_removed: bool = False,
+        timeout_ms: int = RETRY_MS,
+    ) -> Appended:
+        """Load a stream's state as `load` does, and append the list of events that `decision(state)` returns.
+
+        If another writer was faster, `decision` is called again with the new state, so it should have no other
+        effects. It refuses a command by raising an exception, and stores nothing by returning `[]`. The new events are
+        first applied to a copy of the state, and are stored only if that succeeds and their classes can read them.
+
+        - `command_id` becomes the id of the last event. If the stream has it already, `decision` is not called, and
+          the earlier result is returned as a `duplicate`. Pass it if the command may be sent again.
+        - With `query`, the state comes from that query's events in all streams, and any new match is a conflict.
+        - After conflicts for `timeout_ms`, the last WrongExpectedVersion or ConditionFailed is raised.
+
+        Also raises the errors of `load` and of `streams.append`.
+        """
+        calls = Calls(self.streams, self.snapshots)
+        fold = Fold(calls, stream_id if query is None else query, state, allow_removed=allow_removed)
+        return await Command(fold, stream_id, command_id).run(decision, timeout_ms)
 
     async def aggregate(
         self,

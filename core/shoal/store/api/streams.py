@@ -5,13 +5,15 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Literal, Protocol
 
-from shoal.errors import BeginningRemoved
-from shoal.model.reads.query import batch, tags_filter, types_filter
+from shoal.base.caller_warnings import warn_caller
+from shoal.errors import BeginningRemoved, RemovedEventsWarning, TruncatedReadWarning
+from shoal.model.reads.query import batch, query_filter, tags_filter, types_filter
 from shoal.model.time.timestamps import parse_timestamp
-from shoal.store.common.pages import follow, following
+from shoal.store.common.pages import follow, following, without_mark
 from shoal.types import (
     ANY_VERSION,
     DEFAULT_COUNT,
+    FROM_THE_START,
     NO_STREAM,
     Appended,
     AppendedMany,
@@ -86,16 +88,21 @@ class Streams(Protocol):
         By default, a forward read starts at the first event and a backward read at the last. Without a `count`, at most
         100 events are returned, with a TruncatedReadWarning if there are more. `count=None` reads all. `since` and
         `until` select events by the time at which they happened. Raises StreamNotFound and StreamTombstoned.
+
+        A forward read of all events from version 0, without `since`, issues a RemovedEventsWarning if retention or
+        scavenging has removed some of them.
         """
-        level = await self._page_consistency(consistency)
-
-        async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
-            page = await self.read_page(
-                stream_id, at, left, direction, since=since, until=until, consistency=level
+        events, begins_at = await self._read_stream(
+            stream_id, start, count, direction, since, until, consistency
+        )
+        if begins_at and count is None and not start and since is None and direction == "forward":
+            warn_caller(
+                RemovedEventsWarning(
+                    f"the first events of {stream_id!r} were removed, so this is not its whole history: use "
+                    "`store.load` to compute a state, or pass `since` or a `count` to read what remains"
+                )
             )
-            return page.events, page.next
-
-        return await follow(read, start, count)
+        return events
 
     async def read_page(
         self,
@@ -129,12 +136,11 @@ class Streams(Protocol):
         `count` limits the number of events. Raises StreamNotFound, and BeginningRemoved if the first events of the
         stream were removed. Use `read` to get the remaining events in that case.
         """
-        events = await self.read(stream_id, None, count, direction, until=until, consistency=consistency)
-        first = min((event.version for event in events), default=1)
-        if first > 0 and (direction == "forward" or count is None or len(events) < count):
-            page = await self.read_page(stream_id, None, 1, consistency=consistency)
-            if page.begins_at is not None:
-                raise BeginningRemoved(stream_id, page.begins_at)
+        events, begins_at = await self._read_stream(
+            stream_id, None, count, direction, None, until, consistency
+        )
+        if begins_at and (direction == "forward" or count is None or len(events) < count):
+            raise BeginningRemoved(stream_id, begins_at)
         return events
 
     async def read_range(
@@ -215,27 +221,51 @@ class Streams(Protocol):
     async def query(
         self,
         query: Query,
-        after: int | None = None,
-        count: int = 100,
+        after: int | None = FROM_THE_START,
+        count: int | None = DEFAULT_COUNT,
         *,
         since: Moment | None = None,
         until: Moment | None = None,
         consistency: Consistency | None = None,
         history: str | None = None,
     ) -> EventsPage:
-        """Return a page of the events that match `query`, ordered by position. `history` works as in `read_events`."""
+        """Return a page of the events that match `query`, ordered by position. `count=None` reads all.
+
+        A call with neither `after` nor `count` issues a TruncatedReadWarning if the page leaves out a match. For a
+        `Condition`, pass the page's `next` as `after`: the append then fails if any match was not read. The other
+        arguments work as in `read_events`.
+        """
+        selection = query_filter(query, since, until)
+        page = await self.read_events(
+            selection, without_mark(after), without_mark(count), consistency=consistency, history=history
+        )
+        may_be_cut = after is FROM_THE_START and count is DEFAULT_COUNT and page.next < page.head
+        more = (
+            await self._read_selected(selection, page.next, 1, "forward", consistency) if may_be_cut else []
+        )
+        if more and more[0].position <= page.head:
+            warn_caller(
+                TruncatedReadWarning(
+                    f"no count was given, so the query was truncated to {len(page.events)} events: pass count=None "
+                    "to read all, or begin with after=0 and continue with after=page.next"
+                )
+            )
+        return page
 
     async def read_events(
         self,
         selection: EventFilter,
         after: int | None = None,
-        count: int = 100,
+        count: int | None = 100,
         direction: Direction = "forward",
         *,
         consistency: Consistency | None = None,
         history: str | None = None,
     ) -> EventsPage:
         """Return a page of the events that match `selection`, from all streams, after position `after`.
+
+        `count=None` reads all, and issues a RemovedEventsWarning if that is the whole history of a query, and matching
+        events may have been removed.
 
         A saved position can become invalid, for example if the store is restored from a backup. To detect that, save
         the id `Store.history` with the position and pass it as `history`. Raises OtherHistory if the id has changed.
@@ -398,6 +428,57 @@ class Streams(Protocol):
             return page.events, following(page, direction)
 
         return await follow(read, after, count)
+
+    async def _read_stream(
+        self,
+        stream_id: str,
+        start: int | None,
+        count: int | None,
+        direction: Direction,
+        since: Moment | None,
+        until: Moment | None,
+        consistency: Consistency | None,
+    ) -> tuple[list[Event], int | None]:
+        """Return the events, and the stream's first version if the read came upon removed events."""
+        level, begins_at = await self._page_consistency(consistency), None
+
+        async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
+            nonlocal begins_at
+            page = await self.read_page(
+                stream_id, at, left, direction, since=since, until=until, consistency=level
+            )
+            if page.begins_at and (direction == "backward" or page.begins_at > (at or 0)):
+                begins_at = page.begins_at
+            return page.events, page.next
+
+        return await follow(read, start, count), begins_at
+
+    async def _read_to_the_end(
+        self,
+        selection: EventFilter,
+        after: int | None,
+        direction: Direction,
+        consistency: Consistency | None,
+        history: str | None,
+    ) -> EventsPage:
+        level, pages = await self._page_consistency(consistency), list[EventsPage]()
+
+        async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
+            pages.append(
+                await self.read_events(selection, at, left, direction, consistency=level, history=history)
+            )
+            return pages[-1].events, following(pages[-1], direction)
+
+        events, last = await follow(read, after, None), pages[-1]
+        removed = max(page.removed_through or 0 for page in pages) or last.removed_through
+        if removed and not after and selection.since is None:
+            warn_caller(
+                RemovedEventsWarning(
+                    "events that may have matched the query were removed, so this may not be its whole history: pass "
+                    "`since` or a `count` to read what remains"
+                )
+            )
+        return EventsPage(events, last.head, last.next, removed)
 
     async def _page_consistency(self, consistency: Consistency | None) -> Consistency | None:
         """Return the consistency level to use for each page of a read that spans several pages."""

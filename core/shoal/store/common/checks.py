@@ -15,6 +15,21 @@ V = TypeVar("V")
 _CONSISTENCIES: tuple[str, ...] = get_args(Consistency)
 _HISTORY_CHARACTERS = 1_024
 
+UNLIMITED = Limits(
+    body_bytes=2**31,
+    event_bytes=2**31,
+    events_per_append=2**31,
+    stream_id_bytes=2**16,
+    event_type_bytes=2**16,
+    event_id_bytes=2**16,
+    tags_per_event=2**16,
+    tag_bytes=2**16,
+    depth=512,
+    query_items=2**31,
+    writes_per_append=2**31,
+)
+"""Very high limits for client-side validation. The client does not know the real ones, which the node enforces."""
+
 
 def check_expected_version(value: Any) -> None:
     """Raise InvalidRequest unless `value` is NO_STREAM, ANY_VERSION, STREAM_EXISTS or an exact version."""

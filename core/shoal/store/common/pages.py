@@ -28,9 +28,7 @@ async def follow(
     `read(cursor, count)` returns a page, which may be short, and the next cursor, which is None at the end. Issues a
     TruncatedReadWarning if `count` is a DefaultCount and more items exist.
     """
-    is_default = isinstance(count, DefaultCount)
-    if count is not None and is_default:
-        count = int(count)
+    is_default, count = isinstance(count, DefaultCount), without_mark(count)
     found, cursor = await read(start, PAGE_OF_ALL if count is None else count)
     while cursor is not None and (count is None or len(found) < count):
         before = cursor
@@ -47,6 +45,11 @@ async def follow(
             )
         )
     return found
+
+
+def without_mark(argument: int | None) -> int | None:
+    """Return a default argument as a plain number."""
+    return int(argument) if isinstance(argument, DefaultCount) else argument
 
 
 async def first_survivor(read: Callable[[int], Awaitable[list[Event]]]) -> Event | None:

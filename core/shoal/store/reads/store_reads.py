@@ -42,6 +42,22 @@ async def read_forward(
     return EventsPage([Event.of_row(row) for row in rows], head, max(reached, after))
 
 
+async def read_with_removals(
+    context: StoreContext, selection: EventFilter, after: int, count: int
+) -> EventsPage:
+    """Read forward, and for a query also say whether matching events may have been removed."""
+    page = await read_forward(context, selection, after, count, context.limits.page_bytes)
+    memory, query = context.memory, selection.query
+    if query is None:
+        return page
+    # This follows the read, so that it also notices a removal during the read.
+    if after < memory.base:
+        removed = await context.reader.run(context.queries.removed_match, query, after, memory.removed)
+    else:
+        removed = memory.removed_match(query, after)
+    return EventsPage(page.events, page.head, page.next, removed or 0)
+
+
 async def read_backward(
     context: StoreContext, selection: EventFilter, after: int | None, count: int
 ) -> EventsPage:

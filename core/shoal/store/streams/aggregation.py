@@ -12,6 +12,7 @@ from shoal.accel.aggregate import finalize, fold_payloads
 from shoal.base.decimals import exact_value
 from shoal.base.tagged import read_tag
 from shoal.errors import BeginningRemoved, EventsLost, InvalidRequest, NotFound
+from shoal.model.reads.snapshot_kinds import serves_aggregate
 from shoal.model.time.timestamps import LATEST_US, Exact, Span, parse_timestamp
 from shoal.store.api import Snapshots, Streams
 from shoal.store.common.checks import check_range, plain_version
@@ -119,7 +120,7 @@ class Aggregation:
         Ignores a snapshot that is older than the event at its version, because that snapshot cannot include the event.
         """
         for snapshot in reversed(await snapshots.list(stream_id, consistency=self._consistency)):
-            if snapshot.version <= last:
+            if snapshot.version <= last and serves_aggregate(snapshot):
                 events = await self._streams.read(
                     stream_id, snapshot.version, 1, consistency=self._consistency
                 )

@@ -105,7 +105,8 @@ def require_cover(stream_id: str, latest: Snapshot | None, end: int) -> None:
         has = "no snapshot" if latest is None else f"no snapshot later than version {latest.version}"
         raise InvalidRequest(
             f"stream {stream_id!r} has {has}, so it could not be aggregated after the removal. Save a "
-            f"snapshot of version {end - 1} or later first (`shoal snapshot save`), or turn this check off "
+            f"snapshot of version {end - 1} or later first. A program that computes its own state must save that "
+            "itself; `shoal snapshot save` serves only `shoal aggregate`. Or turn this check off "
             "(pass --no-snapshot, or require_snapshot: false over HTTP)",
             pointer="require_snapshot",
         )

@@ -5,21 +5,28 @@ A snapshot is written through the replicated log. Reads use the writer thread's 
 
 from __future__ import annotations
 
+import asyncio
 import builtins
 import time
 from functools import partial
-from typing import Any
+from typing import Any, Final
+from weakref import WeakValueDictionary
 
 from shoal import telemetry
+from shoal.base.caller_warnings import warn_caller
 from shoal.errors import BodyTooLarge, NotFound
 from shoal.model.encoding.names import check_stream_id, check_writable_stream_id
 from shoal.model.encoding.values import encode_metadata, encode_value
 from shoal.model.machine.commands import DeleteSnapshots, SaveSnapshot
+from shoal.model.reads.snapshot_kinds import irreplaceable, kept_warning, kind_of, serves_aggregate
 from shoal.store.api import Snapshots
 from shoal.store.common.arguments import plain_arguments
-from shoal.store.common.checks import check_range
+from shoal.store.common.checks import check_range, flag
 from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.stream_reads import find_head
 from shoal.types import MAX_VERSION, Consistency, Metadata, Snapshot
+
+DELETES_AT_ONCE: Final = 64
 
 
 @plain_arguments(Snapshots)
@@ -30,6 +37,7 @@ class LocalSnapshots(Snapshots):
         self._store = context.name
         self._limits = context.limits
         self._context = context
+        self._deleting = WeakValueDictionary[str, asyncio.Lock]()
 
     async def save(self, stream_id: str, version: int, data: Any, metadata: Metadata | None = None) -> None:
         check_writable_stream_id(stream_id, self._limits)
@@ -76,11 +84,13 @@ class LocalSnapshots(Snapshots):
     ) -> builtins.list[Snapshot]:
         return await self._find(stream_id, None, consistency, latest=False)
 
-    async def delete(self, stream_id: str) -> None:
-        await self._delete(stream_id, None)
+    async def delete(self, stream_id: str, *, force: bool = False) -> None:
+        if kept := await self.delete_replaceable(stream_id, None, force=force):
+            warn_caller(kept_warning(stream_id, kept))
 
-    async def delete_at(self, stream_id: str, version: int) -> None:
-        await self._delete(stream_id, _checked(version))
+    async def delete_at(self, stream_id: str, version: int, *, force: bool = False) -> None:
+        if kept := await self.delete_replaceable(stream_id, _checked(version), force=force):
+            warn_caller(kept_warning(stream_id, kept))
 
     async def exists(self, stream_id: str, *, consistency: Consistency | None = None) -> bool:
         return bool(await self._find(stream_id, None, consistency, latest=True))
@@ -90,8 +100,34 @@ class LocalSnapshots(Snapshots):
     ) -> bool:
         return bool(await self._find(stream_id, _checked(version), consistency, latest=False))
 
-    async def _delete(self, stream_id: str, version: int | None) -> None:
+    async def delete_replaceable(self, stream_id: str, version: int | None, *, force: bool) -> str:
+        """Delete one snapshot, or all if `version` is None. Return the versions that were kept, separated by commas."""
         check_writable_stream_id(stream_id, self._limits)
+        # Two deletes at once could each rely on the snapshot that the other one deletes.
+        async with self._deleting.setdefault(stream_id, asyncio.Lock()):
+            kept = [] if flag("force", force) else irreplaceable(await self._covering(stream_id), version)
+            if not kept:
+                await self._delete(stream_id, version)
+            elif version is None:
+                others = sorted((await self.sizes(stream_id)).keys() - kept)
+                for at in range(0, len(others), DELETES_AT_ONCE):
+                    await asyncio.gather(
+                        *(self._delete(stream_id, each) for each in others[at : at + DELETES_AT_ONCE])
+                    )
+        return ", ".join(map(str, kept))
+
+    async def _covering(self, stream_id: str) -> dict[int, str | None]:
+        """Return the kinds of the snapshots that cover the stream's removed events, by their versions."""
+        await self._context.read_barrier(None)
+        head, kinds = await find_head(self._context, stream_id), dict[int, str | None]()
+        if head is not None and head.begins_at is not None:
+            found = await self._usable(stream_id, head.version)
+            while found is not None and found.version + 1 >= head.begins_at:
+                kinds[found.version] = kind_of(found)
+                found = await self._usable(stream_id, found.version - 1)
+        return kinds
+
+    async def _delete(self, stream_id: str, version: int | None) -> None:
         await self._context.submit(DeleteSnapshots(self._store, stream_id, version), stream_id, 0)
 
     async def _find(
@@ -120,6 +156,12 @@ class LocalSnapshots(Snapshots):
 
     async def latest_up_to(self, stream_id: str, version: int) -> Snapshot | None:
         """Return the latest snapshot at or before `version` that can be used to rebuild the aggregate, or None."""
+        found = await self._usable(stream_id, version)
+        while found is not None and not serves_aggregate(found):
+            found = await self._usable(stream_id, found.version - 1)
+        return found
+
+    async def _usable(self, stream_id: str, version: int) -> Snapshot | None:
         context = self._context
         return await context.read_applied(context.queries.covering_snapshot, stream_id, version)
 

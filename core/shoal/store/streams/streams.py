@@ -55,7 +55,6 @@ from shoal.model.reads.query import (
     check_condition,
     check_filter,
     compile_within_stream,
-    query_filter,
     scope_of,
 )
 from shoal.model.time.timestamps import beginning_of, between, parse_timestamp
@@ -101,7 +100,6 @@ from shoal.types import (
     EventsPage,
     Moment,
     NewEventLike,
-    Query,
     Scavenged,
     ScavengedStreams,
     StreamInfo,
@@ -180,20 +178,6 @@ class LocalStreams(Streams):
                 f"stream {stream_id!r} has no event {version}", stream_id=stream_id, version=version
             )
         return page.events[0]
-
-    async def query(
-        self,
-        query: Query,
-        after: int | None = None,
-        count: int = 100,
-        *,
-        since: Moment | None = None,
-        until: Moment | None = None,
-        consistency: Consistency | None = None,
-        history: str | None = None,
-    ) -> EventsPage:
-        selection = query_filter(query, since, until)
-        return await self.read_events(selection, after, count, consistency=consistency, history=history)
 
     async def scavenge_matching(
         self,
@@ -570,12 +554,14 @@ class LocalStreams(Streams):
         self,
         selection: EventFilter,
         after: int | None = None,
-        count: int = 100,
+        count: int | None = 100,
         direction: Direction = "forward",
         *,
         consistency: Consistency | None = None,
         history: str | None = None,
     ) -> EventsPage:
+        if count is None:
+            return await self._read_to_the_end(selection, after, direction, consistency, history)
         context = self._context
         selection = check_filter(selection, context.limits)
         count = page_size("limit", count, context.limits)
@@ -591,8 +577,7 @@ class LocalStreams(Streams):
         if backward:
             read = partial(store_reads.read_backward, context, selection, after, count)
         else:
-            page_bytes = context.limits.page_bytes
-            read = partial(store_reads.read_forward, context, selection, after or 0, count, page_bytes)
+            read = partial(store_reads.read_with_removals, context, selection, after or 0, count)
         started_ns = time.monotonic_ns()
         page = await context.read_consistently(consistency, read)
         measured = {"duration": time.monotonic_ns() - started_ns, "event_count": len(page.events)}

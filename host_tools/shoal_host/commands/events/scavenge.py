@@ -245,5 +245,5 @@ def _explain_rest(done: Scavenged | ScavengedStreams) -> None:
         )
         note(
             f"in {names}{more}, no snapshot covers the events to remove: "
-            "save one (`shoal snapshot save`), or pass --no-snapshot"
+            "save one (from a program that has its own state, else with `shoal snapshot save`), or pass --no-snapshot"
         )

@@ -2,16 +2,25 @@
 
 from __future__ import annotations
 
+import warnings
+from contextlib import suppress
+from typing import Any
+
 import click
 import msgspec
 
+from shoal.aggregator import finalize, foldl
+from shoal.base.tagged import Sum, read_tag
+from shoal.errors import InvalidRequest, NotFound, RemovedEventsWarning
 from shoal.model.event_json import snapshot_fields
+from shoal.model.reads.snapshot_kinds import AGGREGATE, KIND, kind_of, serves_aggregate
 from shoal.store.api import Store
+from shoal.store.streams.aggregation import FOLD_PAGE
 from shoal.types import MAX_VERSION, Snapshot
 from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.terminal.exits import visible
-from shoal_host.terminal.output import brief_payload, local_time, print_json, print_result, print_table
+from shoal_host.terminal.output import brief_payload, local_time, note, print_json, print_result, print_table
 
 _VERSION = click.IntRange(0, MAX_VERSION)
 
@@ -59,8 +68,11 @@ def show(target: Target, stream_id: str, *, version: int | None, as_json: bool) 
 @click.argument("stream_id", metavar="STREAM", type=NAME)
 @click.argument("version", type=_VERSION, required=False)
 @click.argument("data", metavar="[DATA]", required=False)
+@click.option("--force", is_flag=True, help="Save even if a program keeps its own state in the snapshots.")
 @target_options
-def save(target: Target, stream_id: str, *, version: int | None, data: str | None, as_json: bool) -> None:
+def save(
+    target: Target, stream_id: str, *, force: bool, version: int | None, data: str | None, as_json: bool
+) -> None:
     """Save the state of STREAM at VERSION (default: the latest).
 
     A snapshot of the same version is replaced.
@@ -72,11 +84,22 @@ def save(target: Target, stream_id: str, *, version: int | None, data: str | Non
 
     async def save_it(store: Store) -> int:
         if data is not None and version is not None:
+            with suppress(NotFound):
+                there = await store.snapshots.load_at(stream_id, version)
+                if not force and not serves_aggregate(there):
+                    raise _of_a_program(there)
             state = msgspec.Raw(data.encode())  # unparsed, so that numbers keep all their digits
             await store.snapshots.save(stream_id, version, state)
             return version
+        doubtful = [] if force else await _check_earlier(store, stream_id, version)
         folded = await store.aggregate(stream_id, at=version, finalize=False, exact=True)
-        await store.snapshots.save(stream_id, folded.version, folded.state)
+        if folded.version not in doubtful:  # Otherwise the fold is that snapshot's own state.
+            await store.snapshots.save(stream_id, folded.version, folded.state, {KIND: AGGREGATE})
+            if doubtful:
+                note(
+                    f"warning: events are missing, so snapshot {doubtful[0]} could not be checked. If it holds a "
+                    f"program's state, delete snapshot {folded.version} again with `shoal snapshot delete --force`"
+                )
         return folded.version
 
     saved = with_store(target, save_it)
@@ -84,26 +107,87 @@ def save(target: Target, stream_id: str, *, version: int | None, data: str | Non
     print_result({"stream_id": stream_id, "version": saved}, text, as_json=as_json)
 
 
+async def _check_earlier(store: Store, stream_id: str, version: int | None) -> list[int]:
+    """Refuse if a new snapshot would hide or continue a program's. Return the versions for which that is unknown."""
+    last = await store.streams.get_version(stream_id)
+    saved = [each for each in await store.snapshots.list(stream_id) if each.version <= last]
+    before = [each for each in saved if version is None or each.version <= version]
+    doubtful = []
+    for each in dict.fromkeys(saved[-1:] + before[-1:]):
+        kind = kind_of(each)
+        is_fold = await _is_fold(store, each) if kind is None else kind == AGGREGATE
+        if is_fold is None:
+            doubtful.append(each.version)
+        elif not is_fold:
+            raise _of_a_program(each)
+    return doubtful
+
+
+async def _is_fold(store: Store, saved: Snapshot) -> bool | None:
+    """Return whether a snapshot without a kind holds the stream's aggregate, or None if missing events hide that."""
+    state, folded, is_whole = saved.data, dict[str, Any](), True
+    if not isinstance(state, dict):
+        return False
+    # Only an aggregate has tags. Its sums are not compared, because releases differ in how they add.
+    if any(read_tag(value) is not value for value in state.values()):
+        return True
+    start: int | None = 0
+    while start is not None and start <= saved.version:
+        page = await store.streams.read_page(saved.stream_id, start, FOLD_PAGE)
+        is_whole &= page.begins_at is None
+        for event in page.events:
+            if event.version <= saved.version:
+                is_whole &= not event.lost
+                folded = {} if event.lost else foldl([event], folded)
+        start = page.next
+    if is_whole:
+        return state == finalize(folded)
+    # Whatever came before, the fold has the fields of the remaining events, and all but the sums have their values.
+    fixed = finalize({name: value for name, value in folded.items() if not isinstance(read_tag(value), Sum)})
+    return None if folded.keys() <= state.keys() and state | fixed == state and not saved.metadata else False
+
+
+def _of_a_program(saved: Snapshot) -> InvalidRequest:
+    return InvalidRequest(
+        f"snapshot {saved.version} of {saved.stream_id!r} holds a program's own state, which a new snapshot would "
+        "displace: let the program save its next snapshot, or pass --force",
+        pointer="force",
+    )
+
+
 @snapshot.command(epilog=examples("shoal snapshot delete account-7 41", "shoal snapshot delete account-7"))
 @click.argument("stream_id", metavar="STREAM", type=NAME)
 @click.argument("version", type=_VERSION, required=False)
+@click.option(
+    "--force", is_flag=True, help="Also delete a snapshot that is all that remains of removed events."
+)
 @target_options
-def delete(target: Target, stream_id: str, *, version: int | None, as_json: bool) -> None:
+def delete(target: Target, stream_id: str, *, force: bool, version: int | None, as_json: bool) -> None:
     """Delete the snapshot of STREAM at VERSION, or all of them. It is not an error if there are none."""
 
     async def delete_them(store: Store) -> bool:
         snapshots = store.snapshots
         if version is None:
             existed = await snapshots.exists(stream_id)
-            await snapshots.delete(stream_id)
+            await snapshots.delete(stream_id, force=force)
         else:
             existed = await snapshots.exists_at(stream_id, version)
-            await snapshots.delete_at(stream_id, version)
+            await snapshots.delete_at(stream_id, version, force=force)
         return existed
 
-    existed = with_store(target, delete_them)
+    with warnings.catch_warnings(record=True, action="always", category=RemovedEventsWarning) as warned:
+        existed = with_store(target, delete_them)
+    for each in warned:
+        note(f"warning: {each.message}")
+    kept = {"kept": True} if any(each.category is RemovedEventsWarning for each in warned) else {}
     if as_json:
-        print_json({"stream_id": stream_id, "version": version, "existed": existed})
+        print_json({"stream_id": stream_id, "version": version, "existed": existed} | kept)
+    elif kept:
+        click.echo(
+            f"deleted any other snapshots of {visible(stream_id)}"
+            if version is None
+            else "nothing was deleted"
+        )
     elif existed:
         what = "all snapshots" if version is None else f"snapshot {version}"
         click.echo(f"deleted {what} of {visible(stream_id)}")

@@ -159,7 +159,7 @@ def _check(selection: EventFilter, limits: Limits) -> None:
     "/query",
     "read",
     "Read the events that match a query",
-    Response("A page of events", responses.AllEvents),
+    Response("A page of events", responses.QueriedEvents),
     Body(SentQuery),
     problems=(BodyTooLarge,),
 )
@@ -184,7 +184,11 @@ async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
     page = await call.store.streams.read_events(
         selection, after, call.page_limit(sent.limit), query.direction, consistency="local"
     )
-    return call.respond_with_data(responses.all_page(page, call.media))
+    body = responses.all_page(page, call.media)
+    # Removals are recorded for the whole store, so they would reveal the types and tags of other streams.
+    if query.direction == "forward" and not call.access.patterns:
+        body = responses.QueriedEvents(body.events, body.head, body.next, page.removed_through or 0)
+    return call.respond_with_data(body)
 
 
 @ROUTES.add(

@@ -17,6 +17,7 @@ from shoal.http.protocol.negotiation import body_type
 from shoal.http.protocol.params import NoQuery, ReadQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model import event_json
+from shoal.model.capabilities import KEPT_SNAPSHOTS
 from shoal.model.encoding.names import check_writable_stream_id
 from shoal.model.encoding.values import encode_metadata, encode_value
 from shoal.model.machine.commands import SaveSnapshot
@@ -40,6 +41,13 @@ class SentState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     metadata: dict[str, Any] | None = None
 
 
+class SnapshotsDelete(msgspec.Struct, frozen=True):
+    """Without `force`, the last snapshot of each kind that covers removed events is kept."""
+
+    force: bool = False
+
+
+_DELETED: Final = Response("Deleted, except for the versions in the header", headers=(KEPT_SNAPSHOTS,))
 _ALL: Final = "/streams/{stream_id}/snapshots"
 _ONE: Final = "/streams/{stream_id}/snapshots/{version}"
 _SAVED: Final = Response("The snapshot", event_json.SavedSnapshot)
@@ -128,15 +136,18 @@ async def load(call: Call, query: ReadQuery) -> web.StreamResponse:
     return call.respond_with_data(event_json.snapshot(saved, call.media))
 
 
-@ROUTES.add("DELETE", _ALL, "append", "Delete all snapshots", Response("The stream has no snapshots"))
-async def delete_all(call: Call, query: NoQuery) -> web.StreamResponse:
+@ROUTES.add("DELETE", _ALL, "append", "Delete all snapshots", _DELETED)
+async def delete_all(call: Call, query: SnapshotsDelete) -> web.StreamResponse:
     """Delete all snapshots of the stream. Also succeeds if there are none."""
-    await call.store.snapshots.delete(call.stream_id)
-    return web.Response(status=204)
+    return await _delete(call, None, query)
 
 
-@ROUTES.add("DELETE", _ONE, "append", "Delete a snapshot", Response("The snapshot does not exist any more"))
-async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
+@ROUTES.add("DELETE", _ONE, "append", "Delete a snapshot", _DELETED)
+async def delete(call: Call, query: SnapshotsDelete) -> web.StreamResponse:
     """Delete one snapshot. Also succeeds if it does not exist."""
-    await call.store.snapshots.delete_at(call.stream_id, call.version)
-    return web.Response(status=204)
+    return await _delete(call, call.version, query)
+
+
+async def _delete(call: Call, version: int | None, query: SnapshotsDelete) -> web.StreamResponse:
+    kept = await call.store.snapshots.delete_replaceable(call.stream_id, version, force=query.force)
+    return web.Response(status=204, headers={KEPT_SNAPSHOTS: kept} if kept else {})

@@ -1,0 +1,43 @@
+"""Which kind of state a snapshot holds. One stream may have the snapshots of several programs."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from typing import Final
+
+from shoal.errors import RemovedEventsWarning
+from shoal.types import Snapshot
+
+KIND: Final = "$kind"
+"""The key of the kind in a snapshot's metadata."""
+AGGREGATE: Final = "aggregate"
+"""The kind that `shoal snapshot save` stores."""
+
+
+def kind_of(snapshot: Snapshot) -> str | None:
+    """Return the snapshot's kind, or None if it does not say."""
+    kind = snapshot.metadata.get(KIND)
+    return kind if isinstance(kind, str) else None
+
+
+def serves_aggregate(snapshot: Snapshot) -> bool:
+    """Return whether `Store.aggregate` may start from the snapshot."""
+    return kind_of(snapshot) in {None, AGGREGATE}
+
+
+def irreplaceable(covering: Mapping[int, str | None], deleted: int | None) -> list[int]:
+    """Return the versions to keep when the snapshot `deleted` is deleted, or all if that is None.
+
+    `covering` has the kinds of the snapshots that cover removed events, by their versions.
+    """
+    if deleted is None:
+        return sorted({covering[version]: version for version in sorted(covering)}.values())
+    return [deleted] if deleted in covering and [*covering.values()].count(covering[deleted]) == 1 else []
+
+
+def kept_warning(stream_id: str, versions: str) -> RemovedEventsWarning:
+    """Return the warning that the snapshots of these versions were not deleted."""
+    return RemovedEventsWarning(
+        f"the snapshot of {stream_id!r} at version {versions} was kept, because it is all that remains of the "
+        "removed events: to delete it anyway, pass force=True (--force on the command line)"
+    )

@@ -1,0 +1,160 @@
+"""Carries out one command: loads the state, decides, appends, and begins again after a conflict."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
+from copy import deepcopy
+from inspect import isawaitable
+from typing import Final, Generic
+from uuid import NAMESPACE_OID, UUID, uuid5
+
+import msgspec
+
+from shoal.base.backoff import backoff
+from shoal.base.clock import Clock, SystemClock
+from shoal.base.ids import pack
+from shoal.base.text import plain_text
+from shoal.errors import ConditionFailed, EventIdReused, InvalidRequest, NotFound, WrongExpectedVersion
+from shoal.model.encoding.names import check_event_id, check_writable_stream_id
+from shoal.model.machine.payload import as_new_event, prepare
+from shoal.model.reads.query import compile_query
+from shoal.store.api.decisions.fold import Fold
+from shoal.store.api.decisions.states import S, apply
+from shoal.store.common.checks import UNLIMITED, check_range
+from shoal.types import (
+    ANY_VERSION,
+    MAX_VERSION,
+    Appended,
+    Condition,
+    Event,
+    NewEvent,
+    NewEventLike,
+    Query,
+    StreamWrite,
+)
+
+Decision = Callable[[S], Sequence[NewEventLike] | Awaitable[Sequence[NewEventLike]]]
+
+RETRY_MS: Final = 30_000
+_FIRST_PAUSE_S: Final = 0.005
+_LONGEST_PAUSE_S: Final = 0.25
+_CLOCK: Final = SystemClock()
+
+
+class Command(Generic[S]):
+    """One call of `Store.decide`."""
+
+    def __init__(
+        self, fold: Fold[S], stream_id: str, command_id: str | int | UUID | None, clock: Clock = _CLOCK
+    ) -> None:
+        self._fold, self._stream_id, self._clock = fold, plain_text(stream_id), clock
+        self._streams, self._run = fold.calls.streams, fold.calls.run
+        self._id = str(command_id) if isinstance(command_id, (UUID, int)) else plain_text(command_id)
+        self._seen = False
+        check_writable_stream_id(self._stream_id, UNLIMITED)
+        if not isinstance(fold.source, Query) and fold.source != stream_id:
+            raise InvalidRequest("`query` must be a Query", pointer="query")
+        if self._id is not None:
+            check_event_id(self._id, UNLIMITED, "command_id")
+            self._packed_id = pack(self._id)
+            fold.watch = self._watch
+
+    def _watch(self, events: Sequence[Event]) -> None:
+        self._seen = self._seen or self._packed_id in [event.id_raw for event in events]
+
+    async def run(
+        self, decision: Decision[S], timeout_ms: int, jitter: Callable[[], float] = random.random
+    ) -> Appended:
+        """Decide until an append succeeds, or until conflicts have lasted for `timeout_ms`."""
+        check_range("timeout_ms", timeout_ms, 0, MAX_VERSION)
+        deadline_ms, conflicts = self._clock.monotonic_ms() + timeout_ms, 0
+        while True:
+            state = await self._fold.catch_up()
+            # This follows the read, or else the decision could refuse a command because of the command's own events.
+            if (self._seen or self._fold.skips_events) and (earlier := await self._earlier()) is not None:
+                return earlier
+            decided = decision(deepcopy(state))
+            events = self._named(await decided if isawaitable(decided) else decided)
+            self._rehearse(events)
+            try:
+                return await self._append(events)
+            except EventIdReused:
+                if (earlier := await self._earlier()) is None:
+                    raise
+                return earlier
+            except (WrongExpectedVersion, ConditionFailed) as error:
+                conflicts += 1
+                if self._clock.monotonic_ms() >= deadline_ms:
+                    error.add_note(f"other writers were faster for {timeout_ms} ms, and nothing was stored")
+                    raise
+            await self._run(asyncio.sleep(jitter() * backoff(conflicts, _FIRST_PAUSE_S, _LONGEST_PAUSE_S)))
+
+    async def _earlier(self) -> Appended | None:
+        """Return the result that this command had, if it has been carried out."""
+        if self._id is None:
+            return None
+        try:
+            first = last = await self._run(self._streams.find_event(self._id, self._stream_id))
+        except NotFound:
+            return None
+        with suppress(NotFound):  # The command had only one event.
+            first = await self._run(self._streams.find_event(self._id_of(0), self._stream_id))
+        return Appended(self._stream_id, first.version, last.version, last.position, duplicate=True)
+
+    def _id_of(self, index: int) -> str:
+        """Return the id of an event before the last. An id with a suffix could be that of another command."""
+        return str(uuid5(NAMESPACE_OID, f"{index} {self._id}"))
+
+    def _named(self, decided: Sequence[NewEventLike]) -> list[NewEvent]:
+        if not isinstance(decided, (list, tuple)):
+            raise TypeError(
+                f"a decision must return a list of NewEvents, or [] to store nothing, not {type(decided).__name__}"
+            )
+        events = [*map(as_new_event, decided)]
+        if self._id is None or not events:
+            return events
+        ids = [*map(self._id_of, range(len(events) - 1)), self._id]
+        if any(event.event_id not in {None, self._id} for event in events):
+            raise TypeError("the events get their ids from `command_id`, so give them no `event_id`")
+        return [msgspec.structs.replace(event, event_id=id_) for event, id_ in zip(events, ids, strict=True)]
+
+    def _rehearse(self, events: list[NewEvent]) -> None:
+        """Apply the events' stored form to a copy of the state. An event that fails here would fail every load."""
+        fold = self._fold
+        matches = compile_query(fold.source) if isinstance(fold.source, Query) else None
+        trial, now_us = deepcopy(fold.state), self._clock.epoch_ms() * 1_000
+        for number, new in enumerate(events, 1):
+            stored = prepare(new, UNLIMITED, number.to_bytes(16))
+            event = Event(
+                self._stream_id,
+                fold.version + number,
+                fold.position + number,
+                stored.event_id,
+                stored.event_type,
+                now_us,
+                stored.data,
+                stored.content_type,
+                stored.metadata,
+                stored.metadata_type,
+                msgspec.json.encode(stored.tags) if stored.tags else None,
+                clock_raw=stored.occurred_us,
+            )
+            if matches is None or matches(event.stream_id, event.event_type, event.tags):
+                apply(trial, event)
+
+    async def _append(self, events: list[NewEvent]) -> Appended:
+        fold, streams, stream_id = self._fold, self._streams, self._stream_id
+        query = fold.source if isinstance(fold.source, Query) else None
+        if not events:
+            version = fold.version if query is None else await self._run(streams.get_version(stream_id))
+            return Appended(stream_id, version + 1, version, fold.position, duplicate=False)
+        if query is not None:
+            write = StreamWrite(stream_id, ANY_VERSION, events)
+            return (await self._run(streams.append_many([write], Condition(query, fold.position)))).results[0]
+        appended = await self._run(streams.append(stream_id, fold.version, events))
+        if not appended.duplicate:
+            await fold.save_if_due()
+        return appended

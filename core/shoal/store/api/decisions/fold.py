@@ -1,0 +1,235 @@
+"""Computes a program's state from all events of a stream or a query, and keeps its snapshots."""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from contextlib import suppress
+from dataclasses import dataclass
+from functools import lru_cache
+from inspect import getattr_static
+from typing import Any, Final, Generic, Protocol, TypeVar
+
+from shoal.base.caller_warnings import warn_caller
+from shoal.errors import (
+    BeginningRemoved,
+    EventsLost,
+    InvalidRequest,
+    NotFound,
+    RemovedEventsWarning,
+    StreamNotFound,
+)
+from shoal.model.encoding.values import encode_value
+from shoal.model.reads.snapshot_kinds import AGGREGATE, KIND, kind_of
+from shoal.store.api.decisions.states import S, apply, differences, kind_for
+from shoal.store.api.snapshots import Snapshots
+from shoal.store.api.streams import Streams
+from shoal.store.common.checks import UNLIMITED
+from shoal.types import NO_STREAM, Event, Query, Snapshot
+
+T = TypeVar("T")
+
+PAGE: Final = 1_000
+SNAPSHOT_EVERY: Final = 200
+
+_log = logging.getLogger("shoal.decisions")
+
+
+class Run(Protocol):
+    """Carries out a call of the store."""
+
+    def __call__(self, call: Coroutine[Any, Any, T], /) -> Awaitable[T]: ...
+
+
+@dataclass
+class Calls:
+    """A store's calls. With `run`, `shoal.sync` sends them to its thread, and keeps the program's code off it."""
+
+    streams: Streams
+    snapshots: Snapshots
+    run: Run = lambda call: call
+
+
+class Fold(Generic[S]):
+    """A state, and the version and position up to which it includes every event."""
+
+    def __init__(self, calls: Calls, source: str | Query, cls: type[S], *, allow_removed: bool) -> None:
+        if not (hasattr(cls, "__mro__") and hasattr(cls, "apply")):
+            raise TypeError(f"the state must be a class with a method `apply(event)`, not {cls!r:.80}")
+        self.calls, self.source = calls, source
+        self._cls, self._allow_removed = cls, allow_removed
+        self._begin()
+        self._kind = kind_for(self.state)
+        self._begins_at = 0
+        self.watch: Callable[[Sequence[Event]], None] = lambda _events: None
+        """Is called with each page of events that is applied."""
+
+    def _begin(self, state: S | None = None, version: int = NO_STREAM) -> None:
+        self.state = self._cls() if state is None else state
+        self.version, self.position = version, 0
+        self.skips_events = state is not None or isinstance(self.source, Query)
+        """Whether the stream may have readable events that `watch` did not get."""
+        self._snapshot_due, self._is_whole = version + SNAPSHOT_EVERY, True
+
+    async def catch_up(self) -> S:
+        """Apply the events that the state lacks, and return it. Raises BeginningRemoved and EventsLost."""
+        if isinstance(self.source, Query):
+            await self._read_query(self.source)
+        elif self.version == NO_STREAM or not await self._read_stream(self.source):
+            await self._load_stream(self.source)
+        return self.state
+
+    async def _read_query(self, query: Query) -> None:
+        while True:
+            page = await self.calls.run(self.calls.streams.query(query, self.position, PAGE))
+            if not self._allow_removed:
+                _require_nothing_removed(page.removed_through)
+            self._apply(page.events)
+            self.position = page.next
+            if page.next >= page.head:
+                return
+
+    async def _load_stream(self, stream_id: str) -> None:
+        """Start from a snapshot of this kind, or else from the first event, or else from a converted snapshot."""
+        run, snapshots = self.calls.run, self.calls.snapshots
+        if self._kind is not None:
+            with suppress(NotFound):
+                if await self._resume([await run(snapshots.load(stream_id))], self._own):
+                    return
+                if await self._resume(await run(snapshots.list(stream_id)), self._own):
+                    return
+        self._begin()
+        gap = None
+        try:
+            if await self._read_stream(stream_id):
+                return
+        except EventsLost as error:
+            gap = error
+        if await self._upgrade(stream_id):
+            self._snapshot_due = 0
+            return
+        if not self._allow_removed:
+            raise gap or self._uncovered(stream_id)
+        self._begin()
+        self._is_whole = False
+        await self._read_stream(stream_id)
+
+    async def _upgrade(self, stream_id: str) -> bool:
+        """Continue from a snapshot that the class converts. Returns whether there was one."""
+        cls: Any = self._cls
+        if not isinstance(getattr_static(cls, "upgrade", None), (classmethod, staticmethod)):
+            return False
+        saved = await self.calls.run(self.calls.snapshots.list(stream_id))
+        # Another state may have the same fields with another meaning, so it is offered only as a last resort.
+        earlier = [each for each in saved if (kind_of(each) or "").startswith(f"{cls.__name__}/")]
+        return await self._resume(
+            earlier or [each for each in saved if kind_of(each) != AGGREGATE], cls.upgrade
+        )
+
+    def _own(self, snapshot: Snapshot) -> S | None:
+        try:
+            return snapshot.data_as(self._cls) if kind_of(snapshot) == self._kind else None
+        except InvalidRequest:  # A field has changed its type, so this is a snapshot of an earlier class.
+            return None
+
+    async def _resume(self, snapshots: list[Snapshot], convert: Callable[[Snapshot], S | None]) -> bool:
+        """Continue from the latest of these snapshots that fits. Returns whether there was one."""
+        for snapshot in reversed(snapshots):
+            if snapshot.version + 1 >= self._begins_at and (state := convert(snapshot)) is not None:
+                self._begin(state, snapshot.version)
+                with suppress(EventsLost):  # `_load_stream` goes on, and raises if nothing covers the gap.
+                    if await self._read_stream(snapshot.stream_id):
+                        return True
+        return False
+
+    async def _read_stream(self, stream_id: str) -> bool:
+        """Apply the stream's later events. Returns False if they do not continue the state."""
+        # The last known event is read again, because its absence shows that the stream was deleted meanwhile.
+        start: int | None = max(self.version, 0)
+        while start is not None:
+            try:
+                page = await self.calls.run(self.calls.streams.read_page(stream_id, start, PAGE))
+            except StreamNotFound:
+                self._begin()
+                return True
+            first = page.events[0].version if page.events else start
+            self._begins_at = page.begins_at or 0
+            if page.version < self.version or (self._is_whole and self._begins_at > self.version + 1):
+                return False
+            if first != start and page.begins_at is None:
+                self._begin()
+            self._apply(page.events[1:] if first == self.version else page.events)
+            if page.events:
+                self.version, self.position = page.events[-1].version, page.events[-1].position
+            start = page.next
+        return True
+
+    def _apply(self, events: Sequence[Event]) -> None:
+        self.watch(events)
+        for event in events:
+            if not event.lost:
+                apply(self.state, event)
+                continue
+            text = (
+                f"version {event.version} of stream {event.stream_id!r} was lost to damage, so "
+                f"{self._cls.__name__} may be wrong: run `shoal salvage` with a backup that has the event"
+            )
+            if not self._allow_removed:
+                raise EventsLost(event.stream_id, event.version, f"{text}, or pass allow_removed=True")
+            self._is_whole = False
+            warn_caller(RemovedEventsWarning(text))
+
+    def _uncovered(self, stream_id: str) -> BeginningRemoved:
+        return BeginningRemoved(
+            stream_id,
+            self._begins_at,
+            f"the events of {stream_id!r} before version {self._begins_at} were removed, and no snapshot of "
+            f"{self._kind or self._cls.__name__} covers them: convert another snapshot in a classmethod "
+            "`upgrade(snapshot)`, or pass allow_removed=True if the remaining events are enough",
+        )
+
+    async def save_if_due(self) -> None:
+        """Replace the snapshot of this kind. Call it after appending at `version`, which only one writer can do."""
+        if self._kind is None or isinstance(self.source, Query):
+            return
+        if self._is_whole and self.version >= self._snapshot_due:
+            try:
+                await self._save(self.source)
+            except Exception as error:  # noqa: BLE001 - the events are stored, so the call must succeed
+                _log_once(self.source, self._cls.__name__, str(error))
+
+    async def _save(self, stream_id: str) -> None:
+        run, snapshots, cls = self.calls.run, self.calls.snapshots, self._cls
+        copy = Snapshot(stream_id, self.version, 0, *encode_value(self.state, UNLIMITED)).data_as(cls)
+        for difference in differences(self.state, copy, cls.__name__, set()):
+            raise TypeError(f"{difference}: declare each field with its exact type")
+        earlier = await run(snapshots.list(stream_id))
+        if any(each.version == self.version for each in earlier):
+            return  # A version has room for one snapshot, so the next decision saves this one.
+        await run(snapshots.save(stream_id, self.version, self.state, {KIND: self._kind}))
+        for each in earlier:
+            if each.version < self.version and kind_of(each) == self._kind:
+                await run(snapshots.delete_at(stream_id, each.version))
+
+
+def _require_nothing_removed(removed_through: int | None) -> None:
+    if removed_through is None:
+        raise InvalidRequest(
+            "the node does not say whether events that match the query were removed: use a token for all streams "
+            "and a node of release 0.6 or later, or pass allow_removed=True",
+            pointer="query",
+        )
+    if removed_through:
+        error = BeginningRemoved(
+            "",
+            0,
+            f"events up to position {removed_through} were removed, and the query may match some of them: pass "
+            "allow_removed=True if the remaining events are enough",
+        )
+        error.facts["position"] = removed_through
+        raise error
+
+
+@lru_cache(maxsize=256)
+def _log_once(stream_id: str, name: str, reason: str) -> None:
+    _log.warning("the snapshot of %s in stream %r was not updated: %s", name, stream_id, reason)
