@@ -108,14 +108,12 @@ async def test_a_program_survives_the_loss_of_each_first_response(block: Block, 
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize(
-    ("expected", "summary"), [("version", "1 passed"), ("shoal.ANY_VERSION", "1 failed")]
-)
-def test_the_test_of_the_bank_passes_only_with_optimistic_concurrency(expected, summary, tmp_path):
+@pytest.mark.parametrize(("unguarded", "summary"), [(False, "1 passed"), (True, "1 failed")])
+def test_the_test_of_the_bank_passes_only_with_optimistic_concurrency(unguarded, summary, tmp_path):
     (bank,) = [block for block in RECIPES if "def book(" in block.text]
-    (tmp_path / "bank.py").write_text(
-        bank.text.replace("append(account, version,", f"append(account, {expected},")
-    )
+    decide = "decide(account, Account, decision, command_id=booking_id)"
+    append = "streams.append(account, shoal.ANY_VERSION, decision(await store.load(account, Account)))"
+    (tmp_path / "bank.py").write_text(bank.text.replace(decide, append if unguarded else decide))
     (tmp_path / "test_bank.py").write_text(TITLED["bank_test"].text)
     command = [sys.executable, "-m", "pytest", "test_bank.py"]
     done = subprocess.run(command, cwd=tmp_path, env=activated(), capture_output=True, text=True, check=False)

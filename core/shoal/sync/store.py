@@ -24,6 +24,7 @@ from shoal.sync.subscriptions import Subscriptions
 from shoal.types import AggregateResult, Appended, Consistency, Moment, NewEventLike, Query
 
 T = TypeVar("T")
+Decision = Callable[[S], Sequence[NewEventLike]]
 
 
 @api.documented_by(api.Store)
@@ -60,7 +61,7 @@ class Store:
         self,
         stream_id: str,
         state: type[S],
-        decision: Callable[[S], Sequence[NewEventLike]],
+        decision: Decision[S],
         *,
         command_id: str | int | UUID | None = None,
         query: Query | None = None,

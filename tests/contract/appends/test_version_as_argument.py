@@ -25,7 +25,7 @@ async def test_reads_snapshots_and_removals_accept_the_result_of_an_append(store
         0
     ].events == 2
     assert (await streams.scavenge("s", before_version=version)).first_version == 2
-    await snapshots.delete_at("s", version)
+    await snapshots.delete_at("s", version, force=True)
     assert not await snapshots.exists("s")
 
 

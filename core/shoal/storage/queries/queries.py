@@ -424,16 +424,16 @@ def first_match(
 
 @reads(no_payloads)
 def removed_match(
-    connection: apsw.Connection, query: Query, after: int, more: Removed = NOTHING_REMOVED
+    connection: apsw.Connection, query: Query, after: int, removed: Removed = NOTHING_REMOVED
 ) -> int | None:
     """Return the highest position above `after` at which a removed event may have matched `query`, or None.
 
-    `more` describes recent removals that are not yet committed to SQLite.
+    `removed` describes recent removals that are not yet committed to SQLite.
     """
     if not has_deletions(connection):
         return None
     position = last_match(
-        query, lambda kind, name: max(last_removed(connection, kind, name), more.last_of(kind, name))
+        query, lambda kind, name: max(last_removed(connection, kind, name), removed.last_of(kind, name))
     )
     return position if position > after else None
 

@@ -520,8 +520,8 @@ class Queries(Protocol):
         `version` is returned. A `version` of None sets no restriction.
         """
 
-    def removed_match(self, connection: Any, query: Query, after: int, more: Removed) -> int | None:
-        """Return the last position above `after` at which a removed event, or one in `more`, may have matched."""
+    def removed_match(self, connection: Any, query: Query, after: int, removed: Removed) -> int | None:
+        """Return the last position above `after` at which a removed event, or one in `removed`, may have matched."""
 
     def snapshot_sizes(self, connection: Any, stream_id: str) -> dict[int, int]:
         """Map the version of each of a stream's snapshots to its size in bytes, in ascending order of version."""

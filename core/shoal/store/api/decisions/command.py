@@ -59,11 +59,11 @@ class Command(Generic[S]):
             raise InvalidRequest("`query` must be a Query", pointer="query")
         if self._id is not None:
             check_event_id(self._id, UNLIMITED, "command_id")
-            self._packed_id = pack(self._id)
+            self._id_forms = {self._id, pack(self._id)}  # A remote store leaves a UUID as text.
             fold.watch = self._watch
 
     def _watch(self, events: Sequence[Event]) -> None:
-        self._seen = self._seen or self._packed_id in [event.id_raw for event in events]
+        self._seen = self._seen or not self._id_forms.isdisjoint([event.id_raw for event in events])
 
     async def run(
         self, decision: Decision[S], timeout_ms: int, jitter: Callable[[], float] = random.random

@@ -1,0 +1,44 @@
+"""`shoal snapshot` leaves the snapshots of programs alone."""
+
+import pytest
+
+from tests.support.fixtures.cli import Shell
+
+
+@pytest.fixture
+def shoal():
+    shell = Shell()
+    shell("append", "a", "booked", "-", stdin='{"cents": 5}\n' * 5)
+    return shell
+
+
+def versions(shoal):
+    return [each["version"] for each in shoal.json("snapshot", "list", "a")["snapshots"]]
+
+
+@pytest.mark.parametrize("version", [(), ("2",), ("3",)])
+@pytest.mark.parametrize("kept", ["5", "3"])
+def test_a_programs_snapshot_is_displaced_only_by_force(shoal, version, kept):
+    shoal("snapshot", "save", "a", "2", '{"cents": 15}')
+    shoal("scavenge", "a", "--keep-versions", kept, "--yes")
+    assert "--force" in shoal("snapshot", "save", "a", *version, code=2).stderr
+    assert shoal.json("snapshot", "show", "a")["data"] == {"cents": 15}
+    shoal("snapshot", "save", "a", *version, "--force")
+    assert shoal.json("snapshot", "show", "a")["metadata"] == {"$kind": "aggregate"}
+
+
+@pytest.mark.parametrize("state", ['{"cents": 5}', '{"cents": {"$sum": 1}}'])
+def test_the_unmarked_snapshots_of_earlier_releases_are_continued(shoal, state):
+    shoal("snapshot", "save", "a", "2", state)
+    assert shoal("snapshot", "save", "a").stderr == ""
+    assert versions(shoal) == [2, 4]
+
+
+def test_a_snapshot_that_cannot_be_checked_gets_a_warning_whose_advice_undoes_the_command(shoal):
+    shoal("snapshot", "save", "a", "2", '{"cents": 15}')
+    shoal("scavenge", "a", "--keep-versions", "2", "--yes")
+    assert "delete snapshot 4 again" in shoal("snapshot", "save", "a").stderr
+    shoal("snapshot", "delete", "a", "4", "--force")
+    assert "version 2 was kept" in shoal("snapshot", "delete", "a").stderr
+    assert shoal("snapshot", "delete", "a", "2").stdout == "nothing was deleted\n"
+    assert versions(shoal) == [2]

@@ -1,0 +1,137 @@
+"""Which states get snapshots, and what `decide` does with a state class that would go wrong."""
+
+import threading
+from collections import Counter, defaultdict
+from dataclasses import dataclass, field, make_dataclass
+from datetime import UTC, datetime
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+from zoneinfo import ZoneInfo
+
+import msgspec
+import pydantic
+import pytest
+
+import shoal.sync
+from shoal import Query, QueryItem
+from shoal.errors import BeginningRemoved, EventsLost, RemovedEventsWarning
+from shoal.testing.clock import FakeClock
+from shoal.testing.memory_store import MemoryStore
+from tests.support.bank import ONE, Account, Booked, book, fill, saved_versions
+from tests.support.placeholders import with_gaps
+
+Colour = Enum("Colour", "RED")
+
+
+@pytest.fixture
+async def store():
+    made = MemoryStore("main", FakeClock())
+    await fill(made, 200)
+    return made
+
+
+def holding(hint, value, name="value", revision=1):
+    members = {"snapshot_revision": revision, "apply": lambda self, _: setattr(self, name, value)}
+    return make_dataclass("Holder", [("value", hint, field(default=None, compare=False))], namespace=members)
+
+
+@pytest.mark.parametrize(
+    ("hint", "value"),
+    [
+        (float, 0),
+        (Decimal, Decimal("1.50")),
+        (set[str], {"a", "b"}),
+        (dict[int, list[Booked]], {1: [Booked(1)], 2: []}),
+        (tuple[Colour, Colour], (Colour.RED, Colour.RED)),
+        (datetime, datetime(2030, 1, 1, tzinfo=UTC)),
+    ],
+)
+async def test_a_state_that_reads_back_gets_a_snapshot(store, hint, value):
+    await store.decide("a", holding(hint, value), lambda _: [ONE])
+    assert await saved_versions(store) == [199]
+
+
+@pytest.mark.parametrize(
+    ("state", "reason"),
+    [
+        (holding(dict[str, int], Counter("a")), "Counter"),
+        (holding(dict[str, int], defaultdict(int)), "defaultdict"),
+        (holding(Any, Decimal("1.5")), "Decimal"),
+        (holding(list[Booked], [Booked(1)] * 2), "shared"),
+        (holding(datetime, datetime(2030, 1, 1, tzinfo=ZoneInfo("Europe/Oslo"))), "tzinfo"),
+        (holding(None, value=True, name="_closed"), "_closed"),
+        (holding("Undefined", 1), "Undefined"),
+    ],
+)
+async def test_a_state_that_would_change_gets_no_snapshot_and_one_log_line(store, state, reason, caplog):
+    for _ in range(2):
+        await store.decide("a", state, lambda _: [ONE])
+    assert await saved_versions(store) == []
+    assert [reason in message for message in caplog.messages] == [True]
+
+
+@pytest.mark.parametrize(
+    "changed",
+    [
+        holding(list[Booked], [], revision=2),
+        holding(list[make_dataclass("Booked", [("cents", int), ("fee", int, 0)])], []),
+        holding(list[make_dataclass("Booked", [("cents", str)])], []),
+        holding(list[make_dataclass("Booked", [("amount", int)])], []),
+    ],
+    ids=["revision", "nested field", "type", "name"],
+)
+async def test_a_changed_class_does_not_use_the_snapshot(store, changed):
+    await store.decide("a", holding(list[Booked], [Booked(1)]), lambda _: [ONE])
+    assert (await store.load("a", changed)).value == []
+    await store.streams.scavenge("a", keep_versions=1)
+    with pytest.raises(BeginningRemoved):
+        await store.load("a", changed)
+
+
+@pytest.mark.parametrize("base", [msgspec.Struct, pydantic.BaseModel])
+async def test_structs_and_models_are_states(store, base):
+    class Other(base):
+        cents: int = 0
+        snapshot_revision: int = 1
+        apply = Account.apply
+
+    await book(store, 1, state=Other)
+    await store.streams.scavenge("a", keep_versions=1)
+    assert (await store.load("a", Other)).cents == 201
+
+
+async def test_an_apply_that_returns_a_new_state_is_refused(store):
+    @dataclass(frozen=True)
+    class Count:
+        events: int = 0
+
+        def apply(self, _):
+            return Count(self.events + 1)
+
+    with pytest.raises(TypeError, match="changes the state"):
+        await store.load("a", Count)
+
+
+@pytest.mark.parametrize("source", ["a", Query((QueryItem(tags=("bank",)),))], ids=["stream", "query"])
+async def test_a_lost_event_is_never_passed_over_in_silence(tmp_path, source):
+    async with shoal.open("main", await with_gaps(tmp_path, [("a", ONE), ("a", None), ("a", ONE)])) as store:
+        with pytest.raises(EventsLost, match="allow_removed"):
+            await store.load(source, Account)
+        with pytest.warns(RemovedEventsWarning, match="lost to damage"):
+            assert await store.load(source, Account, allow_removed=True) == Account(2)
+
+
+def test_a_blocking_decision_runs_on_the_callers_thread_and_may_use_the_store():
+    threads = []
+
+    def decision(account):
+        threads.append(threading.current_thread())
+        if not account.cents:
+            book(store, 5)
+        return [ONE]
+
+    with shoal.sync.Store(lambda: MemoryStore("main", FakeClock())) as store:
+        assert store.decide("a", Account, decision) == 1
+        assert store.load("a", Account) == Account(6)
+    assert threads == [threading.current_thread()] * 2
