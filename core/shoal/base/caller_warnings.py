@@ -2,21 +2,28 @@
 
 from __future__ import annotations
 
-import inspect
+import sys
 import warnings
 from contextvars import ContextVar
-from typing import Final
+from typing import Any, Final
 
-deferred: Final[ContextVar[list[Warning] | None]] = ContextVar("deferred_warnings", default=None)
-"""Collects warnings while a coroutine runs on behalf of another thread. The calling thread issues them later."""
+Caller = tuple[str, int, dict[str, Any]]
+"""The file, the line and the globals of a call."""
+
+blocked_caller: Final[ContextVar[Caller | None]] = ContextVar("blocked_caller", default=None)
+"""The call on another thread on whose behalf a coroutine runs."""
+
+
+def find_caller() -> Caller:
+    """Return the place of the innermost stack frame outside shoal."""
+    frame = sys._getframe(1)  # noqa: SLF001 - documented, despite its name
+    while frame.f_back is not None and frame.f_globals.get("__name__", "").startswith("shoal."):
+        frame = frame.f_back
+    return frame.f_code.co_filename, frame.f_lineno, frame.f_globals
 
 
 def warn_caller(warning: Warning) -> None:
-    """Issue a warning, and attribute it to the innermost stack frame outside shoal."""
-    if (waiting := deferred.get()) is not None:
-        waiting.append(warning)
-        return
-    frame, level = inspect.currentframe(), 1
-    while frame is not None and frame.f_globals.get("__name__", "").startswith("shoal."):
-        frame, level = frame.f_back, level + 1
-    warnings.warn(warning, stacklevel=level)
+    """Issue a warning for the caller's line. A filter may raise it as an error, so warn before a write."""
+    file, line, names = blocked_caller.get() or find_caller()
+    shown = names.setdefault("__warningregistry__", {})
+    warnings.warn_explicit(warning, type(warning), file, line, names.get("__name__", "<string>"), shown)

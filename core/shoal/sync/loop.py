@@ -15,7 +15,7 @@ from functools import partial
 from typing import Any, Generic, TypeVar
 from weakref import WeakSet
 
-from shoal.base.caller_warnings import deferred, warn_caller
+from shoal.base.caller_warnings import blocked_caller, find_caller
 from shoal.base.processes import inherited_error, notice_fork, own
 from shoal.errors import ShuttingDown
 from shoal.sync.mailbox import Mailbox, new_mailbox
@@ -41,7 +41,7 @@ class LoopCall(Generic[T]):
         self._ended = ended
         self._task: asyncio.Task[T] | None = None
         self._abandoned = False
-        self._warnings: list[Warning] = []
+        self._caller = find_caller()
         self._finished: Mailbox[asyncio.Task[T] | None] = new_mailbox()
 
     def start(self) -> None:
@@ -49,7 +49,7 @@ class LoopCall(Generic[T]):
         if self._abandoned:
             self._coroutine.close()
             return
-        deferred.set(self._warnings)  # the task inherits this context variable
+        blocked_caller.set(self._caller)  # the task inherits this context variable
         self._task = asyncio.get_running_loop().create_task(self._coroutine)
         self._task.add_done_callback(self._end)
 
@@ -76,8 +76,6 @@ class LoopCall(Generic[T]):
             raise ShuttingDown("the store is closed; open it again")
         if task.cancelled():
             raise ShuttingDown("the store was closed while this call was in progress", outcome="unknown")
-        for warning in self._warnings:
-            warn_caller(warning)
         return task.result()
 
 
