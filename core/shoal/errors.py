@@ -561,6 +561,10 @@ class SampledSeriesWarning(UserWarning):
     """A series was computed from only a sample of its events."""
 
 
+class UnreadableDataWarning(UserWarning):
+    """An instance is about to be stored that `data_as` cannot read back with the instance's own class."""
+
+
 class TruncatedReadWarning(UserWarning):
     """A read that specified no count reached the default limit, and returned only the first events."""
 

@@ -4,16 +4,15 @@ from __future__ import annotations
 
 import re
 from base64 import b64encode
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from datetime import UTC, datetime, timedelta
 from functools import lru_cache
 from typing import Any, ClassVar, Final, Literal, Protocol, Self, TypeVar, overload
 from uuid import UUID
 
 import msgspec
-from msgspec import inspect
 
-from shoal import pydantic_models
+from shoal import pydantic_models, typed_reads
 from shoal.errors import EventsLost, InvalidRequest
 
 NO_STREAM: Final = -1
@@ -74,8 +73,10 @@ _T = TypeVar("_T")
 def _data_as(holder: Event | Snapshot, kind: Any, name: str) -> Any:
     """Decode the data of an event or snapshot as `kind`. `name` says in an error which of the two it is."""
     try:
-        return _reader(kind)(holder.data_raw, holder.content_type or JSON)
-    except (msgspec.ValidationError, pydantic_models.MisfitError, TypeError) as error:
+        if holder.content_type in {None, JSON}:
+            return typed_reads.read(kind, msgspec.Raw(holder.data_raw))
+        return typed_reads.read(kind, decode_payload(holder.data_raw, holder.content_type))
+    except typed_reads.MISFITS as error:
         advice = "Pass a type that fits, or read `data` and convert it"
         if holder.content_type not in {None, JSON, CBOR}:
             advice = f"It is {holder.content_type}, so read its bytes from `data`"
@@ -93,64 +94,6 @@ def _data_as(holder: Event | Snapshot, kind: Any, name: str) -> Any:
             stream_id=holder.stream_id,
             version=holder.version,
         ) from error
-
-
-@lru_cache(maxsize=256)
-def _reader(kind: Any) -> Callable[[bytes, str], Any]:
-    """Return a function that takes a payload and its content type, and returns an instance of `kind`."""
-    try:
-        parts = _parts_of(kind)
-    except TypeError:
-        if not pydantic_models.names_model(kind):
-            raise
-        parts = []  # msgspec knows no unions of models
-    for field in (each for each in parts if isinstance(each, inspect.Field)):
-        # This makes Python keep the name's UTF-8 form. Without that form, msgspec 0.22 overlooks a dataclass field
-        # whose name is not ASCII, and returns its default.
-        msgspec.json.encode(field.name)
-    has_model = not parts or any(pydantic_models.is_model(getattr(each, "cls", None)) for each in parts)
-    # pydantic knows no Structs.
-    by_pydantic = has_model and not any(isinstance(each, inspect.StructType) for each in parts)
-    decoded = Any if by_pydantic else kind
-    float_hook = pydantic_models.number_of if has_model else None
-    decoder = msgspec.json.Decoder(decoded, dec_hook=_read_class, float_hook=float_hook)
-
-    def read(raw: bytes, content_type: str) -> Any:
-        if content_type == JSON:
-            value = decoder.decode(raw)
-        else:
-            payload = decode_payload(raw, content_type)
-            value = msgspec.convert(payload, decoded, str_keys=True, dec_hook=_read_class)
-        return pydantic_models.validate(kind, value) if by_pydantic else value
-
-    return read
-
-
-def _parts_of(kind: Any) -> list[inspect.Type | inspect.Field]:
-    """Return all types and fields that occur in `kind`."""
-    seen: dict[int, Any] = {}
-    waiting: list[Any] = [inspect.type_info(kind)]
-    while waiting:
-        part = waiting.pop()
-        if isinstance(part, tuple):
-            waiting += part
-        elif isinstance(part, (inspect.Type, inspect.Field)) and id(part) not in seen:
-            seen[id(part)] = part
-            waiting += [part.type] if isinstance(part, inspect.Field) else msgspec.structs.astuple(part)
-    return [*seen.values()]
-
-
-def _read_class(kind: type, value: Any) -> Any:
-    """Read a class that msgspec does not know, or explain why not. msgspec adds the field to the message."""
-    if isinstance(value, kind):
-        return value
-    if pydantic_models.is_model(kind):
-        return pydantic_models.validate(kind, value)
-    if pydantic_models.is_like_model(kind):
-        raise TypeError(f"{kind.__name__} is not supported: {PYDANTIC_ADVICE}")
-    raise TypeError(
-        f"{kind.__name__} is not a dataclass, a pydantic model, a msgspec.Struct or a supported type of field"
-    )
 
 
 def _payload_field(name: str, raw: bytes, content_type: str) -> dict[str, Any]:

@@ -16,6 +16,7 @@ from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model import event_json
 from shoal.model.capabilities import KEPT_SNAPSHOTS
+from shoal.model.encoding.read_back import warn_if_unreadable
 from shoal.model.encoding.values import encode_metadata, encode_value
 from shoal.model.reads.snapshot_kinds import kept_warning
 from shoal.store.api import Snapshots
@@ -40,7 +41,8 @@ class RemoteSnapshots(Snapshots):
     ) -> None:
         path = _one(stream_id, version)
         body = wire.snapshot_body(
-            *encode_value(data, UNLIMITED, "/data"), *encode_metadata(metadata, UNLIMITED, "/metadata")
+            *encode_value(data, UNLIMITED, "/data", warn_if_unreadable),
+            *encode_metadata(metadata, UNLIMITED, "/metadata", warn_if_unreadable),
         )
         await self._transport.call(
             Request("PUT", path, Effect.ONCE, body=body.raw, content_type=body.content_type)

@@ -6,13 +6,14 @@ from dataclasses import dataclass, replace
 from datetime import UTC, datetime
 from decimal import Decimal
 from enum import Enum
+from typing import Any
 from uuid import UUID
 
 import msgspec
 import pytest
 
-from shoal import NO_STREAM, NewEvent
-from shoal.errors import InvalidRequest
+from shoal import ANY_VERSION, NO_STREAM, NewEvent, StreamWrite
+from shoal.errors import InvalidRequest, UnreadableDataWarning
 from shoal.store.api import Store
 
 
@@ -72,3 +73,23 @@ async def test_a_refusal_names_the_field_and_stores_nothing(store: Store) -> Non
     with pytest.raises(InvalidRequest, match="/data/lines/0/price"):
         await store.snapshots.save("order", 0, wrong)
     assert not await store.streams.exists("order")
+
+
+HALF: Any = 0.5
+UNREADABLE = replace(PAID, serial=HALF)
+
+
+async def test_every_write_warns_of_a_value_that_its_class_cannot_read(store: Store) -> None:
+    for write in (
+        store.streams.append("order", ANY_VERSION, [NewEvent("paid", UNREADABLE)]),
+        store.streams.append(
+            "order", ANY_VERSION, [{"event_type": "paid", "data": {}, "metadata": UNREADABLE}]
+        ),
+        store.streams.append_many([StreamWrite("order", ANY_VERSION, [NewEvent("paid", [UNREADABLE])])]),
+        store.snapshots.save("order", 0, UNREADABLE),
+        store.snapshots.save("order", 1, {}, UNREADABLE),
+    ):
+        with pytest.warns(UnreadableDataWarning, match=r"Paid.*\$\.serial") as warned:
+            await write
+        assert [each.filename for each in warned] == [__file__]
+    assert await store.streams.get_version("order") == 2

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from contextlib import suppress
 from decimal import Decimal
 from itertools import chain
@@ -35,6 +35,9 @@ flatten = chain.from_iterable
 BYTES = (bytes, bytearray, memoryview)
 """The types that are accepted as bytes."""
 
+OnTyped = Callable[[Any, bytes], None]
+"""Gets each outermost dataclass, model or Struct in a value, and its JSON."""
+
 _TEXT = frozenset({str})
 _EXACT = frozenset({str, int, bool, type(None)})
 _FLAT = _EXACT | {float}
@@ -53,7 +56,9 @@ _members = dict.values
 _null = re.compile(b"null").search  # a regex search is a third faster than `b"null" in raw`
 
 
-def encode_value(value: Any, limits: Limits, pointer: str = "") -> tuple[bytes, str | None]:
+def encode_value(
+    value: Any, limits: Limits, pointer: str = "", on_typed: OnTyped | None = None
+) -> tuple[bytes, str | None]:
     """Encode a Python value. Return the bytes to store and their content type, where None means JSON.
 
     `bytes` are stored unchanged. A value that contains `bytes` is stored as CBOR. The accepted types are None, bool,
@@ -76,7 +81,7 @@ def encode_value(value: Any, limits: Limits, pointer: str = "") -> tuple[bytes, 
         return bytes(value), None
     if _is_plain(value, limits.depth):
         return _encode_json(value, limits, pointer), None
-    return _encode_rich(value, limits, pointer)
+    return _encode_rich(value, limits, pointer, on_typed)
 
 
 def plain_number(written: Decimal) -> float | Decimal:
@@ -123,7 +128,7 @@ def _all_finite(members: Iterable[Any]) -> bool:
 
 
 def encode_metadata(
-    metadata: Metadata | None, limits: Limits, pointer: str = "/metadata"
+    metadata: Metadata | None, limits: Limits, pointer: str = "/metadata", on_typed: OnTyped | None = None
 ) -> tuple[bytes | None, str | None]:
     """Encode metadata, and return (bytes, content type). Return (None, None) if the metadata is missing or empty."""
     if metadata is None:
@@ -134,9 +139,9 @@ def encode_metadata(
             raise InvalidRequest("metadata must be a JSON object", pointer=pointer)
         return (bytes(metadata), None) if members else (None, None)
     if isinstance(metadata, (dict, Mapping)):
-        return encode_value(metadata, limits, pointer) if metadata else (None, None)
+        return encode_value(metadata, limits, pointer, on_typed) if metadata else (None, None)
     if is_record(metadata) or is_model(type(metadata)):
-        raw, content_type = encode_value(metadata, limits, pointer)
+        raw, content_type = encode_value(metadata, limits, pointer, on_typed)
         if raw.startswith(b"{"):
             return (None, None) if raw == b"{}" else (raw, content_type)
     kind = type(metadata)
@@ -205,13 +210,18 @@ def _is_plain(value: Any, depth: int) -> bool:
     return True
 
 
-def _encode_rich(value: Any, limits: Limits, pointer: str) -> tuple[bytes, str | None]:
+def _encode_rich(
+    value: Any, limits: Limits, pointer: str, on_typed: OnTyped | None
+) -> tuple[bytes, str | None]:
     """Convert the value to plain types and encode it. This slow path reports the exact cause and place of errors."""
     plain = _Plain()
     try:
         value = plain.of(value, limits.depth, pointer)
     except RecursionError:
         raise refusal("nested too deeply", pointer) from None
+    if on_typed is not None:
+        for instance, converted in plain.instances:
+            on_typed(instance, _encode_json(converted, limits, pointer))
     if not plain.binary:
         return _encode_json(value, limits, pointer), None
     import cbor2  # imported late, because it is rarely needed and would take memory in an idle node
@@ -228,6 +238,7 @@ class _Plain:
 
     def __init__(self) -> None:
         self.binary = False
+        self.instances: list[tuple[Any, Any]] = []
         self._containers = 0
         self._in_model = False
 
@@ -243,8 +254,8 @@ class _Plain:
             if isinstance(value, (Sum, Overwrite)):
                 value = {"$sum" if isinstance(value, Sum) else "$overwrite": value.value}
             elif not isinstance(value, (list, tuple, Mapping)):
-                if is_record(value):
-                    value, typed = members_of(value), True
+                if typed and is_record(value):
+                    value = members_of(value)
                 elif not (typed and isinstance(value, (set, frozenset))):
                     return self._other(value, depth, pointer, typed=typed)
         self._containers += 1
@@ -257,6 +268,9 @@ class _Plain:
         return items if ordered else _sorted(items)
 
     def _other(self, value: Any, depth: int, pointer: str, *, typed: bool) -> Any:
+        if not typed and (is_record(value) or is_model(type(value))):
+            self.instances.append((value, self.of(value, depth, pointer, typed=True)))
+            return self.instances[-1][1]
         if not is_model(type(value)):
             plain = (
                 scalar_in_model(value, pointer) if self._in_model else scalar_of(value, pointer, typed=typed)

@@ -21,6 +21,7 @@ from shoal.model.encoding.names import (
     check_tags,
     is_ascii_name,
 )
+from shoal.model.encoding.read_back import warn_if_unreadable
 from shoal.model.encoding.strict_json import check_json
 from shoal.model.encoding.values import (
     BYTES,
@@ -46,12 +47,12 @@ def prepare(event: NewEventLike, limits: Limits, event_id: bytes) -> ProposedEve
     event = as_new_event(event)
     declared = event.data_content_type
     if declared is None:
-        data, content_type = encode_value(event.data, limits, "/data")
+        data, content_type = encode_value(event.data, limits, "/data", warn_if_unreadable)
     else:
         data, content_type = _encode_declared(event.data, declared, limits)
     metadata, metadata_type = None, None
     if event.metadata is not None:
-        metadata, metadata_type = encode_metadata(event.metadata, limits)
+        metadata, metadata_type = encode_metadata(event.metadata, limits, "/metadata", warn_if_unreadable)
     return propose(
         plain_text(event.event_type),
         data,

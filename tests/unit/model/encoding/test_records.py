@@ -170,7 +170,7 @@ def test_typed_metadata_is_an_object_or_missing() -> None:
         ({"v": b"a"}, Box[str], "/data/v", "got `bytes`"),
         (b"{}", Tree, "/data", "application/octet-stream"),
         ({}, complex, "/data", "not a dataclass, a pydantic model"),
-        ({}, Tree | Cash, "/data", "must be tagged"),
+        ({"leaves": 1}, Tree | Cash, "/data", "No member of the union fits"),
     ],
 )
 def test_data_that_does_not_fit_names_the_event_and_the_field(

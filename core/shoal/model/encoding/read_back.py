@@ -1,0 +1,93 @@
+"""Checks that `data_as` will return the instance that is being stored, while the caller can still correct it."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from datetime import datetime
+from decimal import Decimal
+from typing import Any
+
+from msgspec import Raw
+
+from shoal import typed_reads
+from shoal.base.caller_warnings import warn_caller
+from shoal.base.tagged import Overwrite, Sum
+from shoal.errors import UnreadableDataWarning
+from shoal.model.encoding.records import is_record, members_of
+from shoal.model.encoding.values import encode_value
+from shoal.pydantic_models import is_model
+from shoal.types import JSON, Limits
+
+_ARRAYS = (list, tuple)
+
+
+def why_unreadable(value: object, raw: bytes, content_type: str | None) -> str | None:
+    """Return a sentence that names the field which `data_as` would refuse or change, or None if there is none.
+
+    `raw` and `content_type` are what `encode_value` returned. Instances in plain lists and mappings count too.
+    """
+    if _is_typed(value) and content_type in {None, JSON}:
+        return _why(value, raw)
+    reasons: list[str | None] = []
+    # A value has fewer levels than bytes.
+    encode_value(value, Limits(depth=len(raw) + 1), "", lambda *typed: reasons.append(_why(*typed)))
+    return next(filter(None, reasons), None)
+
+
+def warn_if_unreadable(instance: object, raw: bytes) -> None:
+    """Warn the caller unless the JSON `raw` reads back as `instance`. Pass this function to `encode_value`."""
+    if reason := _why(instance, raw):
+        warn_caller(UnreadableDataWarning(f"{reason}. Correct the value or its declared type"))
+
+
+def _why(instance: object, raw: bytes) -> str | None:
+    cls: Any = type(instance)
+    # Only the reader knows the arguments of a generic class.
+    variables = () if is_model(cls) else getattr(cls, "__parameters__", ())
+    try:
+        back = typed_reads.read(cls[(Any,) * len(variables)] if variables else cls, Raw(raw))
+        reason = None if back == instance else _difference(instance, back, "$", exact=not variables)
+    except Exception as error:  # noqa: BLE001 - the class's own code may raise anything, and `data_as` would too
+        reason = str(error) if isinstance(error, typed_reads.MISFITS) else repr(error)
+    return reason and f"`data_as({cls.__name__})` cannot read this value back: {reason}"
+
+
+def _is_typed(value: object) -> bool:
+    return is_record(value) or is_model(type(value))
+
+
+def _difference(value: Any, back: Any, place: str, *, exact: bool) -> str | None:
+    """Describe the first field that comes back changed. Without `exact`, only a change of class counts."""
+    if _is_typed(value) and type(back) is type(value):
+        if is_record(value):
+            value, back = members_of(value), members_of(back)
+        else:  # a model's serializers and excluded fields change values on purpose
+            value, back, exact = vars(value), vars(back), False
+        if isinstance(value, list):
+            return _difference(value, back, place, exact=exact)
+        parts = [(member, back.get(name), f".{name}") for name, member in value.items()]
+    elif isinstance(value, Mapping) and isinstance(back, Mapping) and value.keys() == back.keys():
+        parts = [(member, back[key], "[...]") for key, member in value.items()]
+    elif isinstance(value, _ARRAYS) and isinstance(back, _ARRAYS) and len(value) == len(back):
+        parts = [(item, back[at], f"[{at}]") for at, item in enumerate(value)]
+    elif _is_same(value, back) if exact else not (_is_typed(value) and _is_typed(back)):
+        return None
+    else:
+        other = "a different one" if type(value) is type(back) else f"`{type(back).__name__}`"
+        return f"`{type(value).__name__}` would be read as {other} - at `{place}`"
+    # Tags are written for `aggregate`.
+    found = (
+        _difference(a, b, place + step, exact=exact)
+        for a, b, step in parts
+        if not isinstance(a, (Sum, Overwrite))
+    )
+    return next(filter(None, found), None)
+
+
+def _is_same(value: Any, back: Any) -> bool:
+    if isinstance(value, float) and isinstance(back, Decimal):
+        return value == float(back)
+    # In the hour that a zone repeats, its times equal no time of another zone.
+    return bool(value == back) or (
+        isinstance(value, datetime) and isinstance(back, datetime) and str(value) == str(back)
+    )

@@ -1,0 +1,303 @@
+"""Reads stored data as a declared type, for `data_as`.
+
+msgspec or pydantic reads whatever it can. What they refuse is read part by part, which also accepts 500.0 as an `int`,
+and any union in which the data tells the members apart. Data is JSON in a `msgspec.Raw`, or a decoded payload.
+"""
+
+from __future__ import annotations
+
+import dataclasses
+from collections.abc import Callable, Iterable, Mapping, MutableMapping, MutableSequence, Sequence, Set  # noqa: PYI025 - used at run time
+from contextlib import suppress
+from decimal import Decimal
+from enum import Enum
+from functools import lru_cache, partial
+from types import GenericAlias, UnionType
+from typing import (
+    Annotated,
+    Any,
+    Final,
+    Literal,
+    NamedTuple,
+    NotRequired,
+    Required,
+    TypeVar,
+    Union,
+    get_args,
+    get_origin,
+    get_type_hints,
+    is_typeddict,
+)
+
+import msgspec
+from msgspec import Raw, ValidationError, inspect
+
+from shoal import pydantic_models
+
+MISFITS: Final = (ValidationError, pydantic_models.MisfitError, TypeError)
+"""What `read` raises. The message ends with the place, as in "... - at `$.lines[0].price`"."""
+_AT: Final = " - at `$"
+_EXACT_FLOATS: Final = 2**53
+_ARRAYS: Final[dict[Any, type]] = {
+    list: list, Sequence: list, MutableSequence: list, tuple: tuple, set: set, Set: set, frozenset: frozenset
+}  # fmt: skip
+_decode_exactly = msgspec.json.Decoder(float_hook=Decimal).decode
+
+
+def read(kind: Any, data: Any) -> Any:
+    """Return `data` as a new instance of `kind`. Raises one of MISFITS."""
+    try:
+        return _reader(kind)(data)
+    except (ValidationError, TypeError) as error:
+        refusal = error
+    return _read_parts(kind, data, refusal)
+
+
+def _read_parts(kind: Any, data: Any, refusal: Exception) -> Any:
+    origin, arguments = get_origin(kind) or kind, get_args(kind)
+    plain = _decode_exactly(data) if isinstance(data, Raw) else data
+    if origin in {Union, UnionType}:
+        return _read_union(arguments, data, plain, refusal)
+    # A larger float may have been rounded.
+    if isinstance(plain, (float, Decimal)) and -_EXACT_FLOATS < plain < _EXACT_FLOATS and plain == int(plain):
+        with suppress(*MISFITS):
+            return _reader(kind)(int(plain))
+    if origin in {Annotated, Final, Required, NotRequired} and arguments:
+        if any(isinstance(each, msgspec.Meta) for each in arguments):
+            # The constraints of a container concern only its length.
+            _reader(Annotated[get_origin(arguments[0]) or arguments[0], *arguments[1:]])(data)
+        return read(arguments[0], data)
+    if named := getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None):  # NewType, `type`
+        return read(named, data)
+    return _read_container(kind, data, refusal) if _fields_of(kind) is None else _read_record(kind, data)
+
+
+def _read_container(kind: Any, data: Any, refusal: Exception) -> Any:
+    origin, arguments = get_origin(kind), get_args(kind)
+    if origin in _ARRAYS and arguments:
+        items = _split(data, list)
+        kinds = arguments if origin is tuple and ... not in arguments else arguments[:1] * len(items)
+        if len(kinds) != len(items):
+            raise ValidationError(f"Expected `array` of length {len(kinds)}")
+        return _ARRAYS[origin](_read_at(f"[{at}]", kinds[at], item) for at, item in enumerate(items))
+    if arguments and origin in {dict, Mapping, MutableMapping}:
+        members = msgspec.convert(_split(data, dict), GenericAlias(dict, (arguments[0], Any)), str_keys=True)
+        return {key: _read_at("[...]", arguments[1], member) for key, member in members.items()}
+    raise refusal
+
+
+def _split(data: Any, container: type) -> Any:
+    """Return the parts of an array (`list`) or an object (`dict`), each in the form of `data`."""
+    if isinstance(data, Raw):
+        return msgspec.json.decode(data, type=list[Raw] if container is list else dict[str, Raw])
+    return msgspec.convert(data, container)
+
+
+def _read_at(step: str, kind: Any, data: Any) -> Any:
+    try:
+        return read(kind, data)
+    except MISFITS as error:
+        reason, _, place = str(error).partition(_AT)
+        raise ValidationError(f"{reason}{_AT}{step}{place or '`'}") from error
+
+
+def _read_record(kind: Any, data: Any) -> Any:
+    cls, fields = get_origin(kind) or kind, _fields_of(kind) or {}
+    config = getattr(cls, "__struct_config__", None)
+    if _is_array_like(cls):
+        items = _split(data, list)
+        members = dict(zip([*fields, *range(len(items))], items, strict=False))
+    else:
+        members = _split(data, dict)
+    if config and config.forbid_unknown_fields and (unknown := [key for key in members if key not in fields]):
+        raise ValidationError(f"Object contains unknown field `{unknown[0]}`")
+    given, later = {}, {}
+    for key, field in fields.items():
+        if key in members:
+            value = _read_at(f".{key}", field.kind, members[key])
+            if field.name:
+                (given if field.init else later)[field.name] = value
+        elif field.required:
+            raise ValidationError(f"Object missing required field `{key}`")
+    try:
+        record = cls(**given)
+    except ValueError as error:  # as msgspec does for `__post_init__`
+        raise ValidationError(str(error)) from error
+    for name, value in later.items():
+        object.__setattr__(record, name, value)
+    return record
+
+
+class _Field(NamedTuple):
+    name: str  # empty for the tag of a Struct
+    kind: Any
+    required: bool
+    init: bool = True
+
+
+@lru_cache(maxsize=256)
+def _fields_of(kind: Any) -> dict[str, _Field] | None:
+    """Return the fields of a class by their stored names, or None if `kind` is not a class that has fields."""
+    cls = get_origin(kind) or kind
+    if not isinstance(cls, type):
+        return None
+    if issubclass(cls, msgspec.Struct):
+        config = cls.__struct_config__
+        tag = {config.tag_field: _Field("", Literal[config.tag], required=False)} if config.tag_field else {}
+        return tag | {f.encode_name: _Field(f.name, f.type, f.required) for f in msgspec.structs.fields(kind)}
+    if dataclasses.is_dataclass(cls):
+        hints = _hints_of(kind)
+        return {
+            f.name: _Field(
+                f.name, hints[f.name], f.default is f.default_factory is dataclasses.MISSING, f.init
+            )
+            for f in dataclasses.fields(cls)
+        }
+    if hasattr(cls, "__attrs_attrs__"):  # its constructor names a missing field
+        hints = _hints_of(kind)
+        return {
+            f.name: _Field(f.alias, hints.get(f.name, Any), required=False, init=f.init)
+            for f in cls.__attrs_attrs__
+        }
+    if is_typeddict(cls) or hasattr(cls, "_field_defaults"):  # the latter is a NamedTuple
+        needed = getattr(cls, "__required_keys__", ())
+        return {
+            name: _Field(name, hint, name in needed and get_origin(hint) is not NotRequired)
+            for name, hint in _hints_of(kind).items()
+        }
+    return None
+
+
+def _hints_of(kind: Any) -> dict[str, Any]:
+    """Return the annotations of a class, in which its type arguments and those of its bases replace the variables."""
+    cls = get_origin(kind) or kind
+    given = dict(zip(getattr(cls, "__parameters__", ()), get_args(kind), strict=False))
+
+    def filled(hint: Any) -> Any:
+        if isinstance(hint, TypeVar):
+            return given.get(hint, hint)
+        variables = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()
+        return hint[*map(filled, variables)] if variables else hint
+
+    hints = get_type_hints(cls, include_extras=True)
+    for base in reversed(vars(cls).get("__orig_bases__", cls.__bases__)):
+        if dataclasses.is_dataclass(get_origin(base) or base):
+            hints |= {name: hint for name, hint in _hints_of(base).items() if name not in cls.__annotations__}
+    return {name: filled(hint) for name, hint in hints.items()}
+
+
+def _read_union(kinds: Sequence[Any], data: Any, plain: Any, refusal: Exception) -> Any:
+    """Return the one member that would be stored most like `data`. Never guess between two."""
+    if isinstance(plain, dict) and sum(_fields_of(each) is not None for each in kinds) > 1:
+        # Classes ignore unknown fields. So one with few fields would accept the invalid data of any other.
+        known = {
+            each: len(plain.keys() & fields) for each in kinds if (fields := _fields_of(each)) is not None
+        }
+        most = max(bool(plain), *known.values())
+        kinds = [each for each in kinds if known.get(each, most) == most]
+    fits, errors = [], []
+    for kind in kinds:
+        try:
+            fits.append(read(kind, data))
+        except MISFITS as error:
+            errors.append(error)
+    if not fits:
+        deeper = [error for error in errors if _AT in str(error) or "required field" in str(error)]
+        raise [
+            *deeper,
+            refusal
+            if isinstance(refusal, ValidationError)
+            else ValidationError("No member of the union fits"),
+        ][0]
+    if len(fits) > 1:
+        stored = _shape_of(plain)
+        distances = [(len(stored - shape), len(shape - stored)) for shape in map(_shape_of, fits)]
+        fits = [fit for fit, distance in zip(fits, distances, strict=True) if distance == min(distances)]
+    if any(other != fits[0] for other in fits[1:]):
+        names = " and ".join(type(fit).__name__ for fit in fits)
+        raise ValidationError(f"{names} fit equally well, so they need a field that tells them apart")
+    # Equal values may differ in type, as 3 and 3.0 do.
+    written = float if isinstance(plain, Decimal) else type(plain)
+    return max(fits, key=lambda fit: type(fit) is written)
+
+
+def _shape_of(value: Any, *path: str) -> set[tuple[object, ...]]:
+    """Return the paths in a value as it is stored, each with whether it leads to a number."""
+    cls: Any = type(value)
+    if pydantic_models.is_model(cls):
+        value = pydantic_models.dump(value)
+    elif isinstance(value, Enum):
+        value = value.value
+    elif fields := _fields_of(cls):
+        value = {key: getattr(value, field.name, None) for key, field in fields.items()}
+        value = [*value.values()] if _is_array_like(cls) else value
+    parts: Iterable[tuple[object, object]] = value.items() if isinstance(value, dict) else ()
+    if isinstance(value, (list, tuple, set, frozenset)):
+        parts = (("", item) for item in value)
+    below = (_shape_of(part, *path, str(key)) for key, part in parts)
+    return {(*path, isinstance(value, (int, float, Decimal)))}.union(*below)
+
+
+def _is_array_like(cls: type) -> bool:
+    return cls.__struct_config__.array_like if issubclass(cls, msgspec.Struct) else issubclass(cls, tuple)
+
+
+@lru_cache(maxsize=256)
+def _reader(kind: Any) -> Callable[[Any], Any]:
+    """Return a function that reads data as `kind` with msgspec or pydantic."""
+    try:
+        parts = _parts_of(kind)
+    except TypeError as error:
+        if not pydantic_models.names_model(kind):
+            return partial(_refuse, str(error))  # the cache would not keep an error
+        parts = []  # msgspec knows no unions of models
+    for field in (each for each in parts if isinstance(each, inspect.Field)):
+        # This makes Python keep the name's UTF-8 form. Without that form, msgspec 0.22 overlooks a dataclass field
+        # whose name is not ASCII, and returns its default.
+        msgspec.json.encode(field.name)
+    has_model = not parts or any(pydantic_models.is_model(getattr(each, "cls", None)) for each in parts)
+    # pydantic knows no Structs.
+    by_pydantic = has_model and not any(isinstance(each, inspect.StructType) for each in parts)
+    decoded = Any if by_pydantic else kind
+    float_hook = pydantic_models.number_of if has_model else None
+    decoder = msgspec.json.Decoder(decoded, dec_hook=_read_class, float_hook=float_hook)
+
+    def read_whole(data: Any) -> Any:
+        if isinstance(data, Raw):
+            value = decoder.decode(data)
+        else:
+            value = msgspec.convert(data, decoded, str_keys=True, dec_hook=_read_class)
+        return pydantic_models.validate(kind, value) if by_pydantic else value
+
+    return read_whole
+
+
+def _refuse(reason: str, _data: Any) -> Any:
+    raise TypeError(reason)
+
+
+def _parts_of(kind: Any) -> list[inspect.Type | inspect.Field]:
+    """Return all types and fields that occur in `kind`."""
+    seen: dict[int, Any] = {}
+    waiting: list[Any] = [inspect.type_info(kind)]
+    while waiting:
+        part = waiting.pop()
+        if isinstance(part, tuple):
+            waiting += part
+        elif isinstance(part, (inspect.Type, inspect.Field)) and id(part) not in seen:
+            seen[id(part)] = part
+            waiting += [part.type] if isinstance(part, inspect.Field) else msgspec.structs.astuple(part)
+    return [*seen.values()]
+
+
+def _read_class(kind: type, value: Any) -> Any:
+    """Read a class that msgspec does not know, or explain why not. msgspec adds the field to the message."""
+    if isinstance(value, kind):
+        return value
+    if pydantic_models.is_model(kind):
+        return pydantic_models.validate(kind, value)
+    if pydantic_models.is_like_model(kind):
+        raise TypeError(f"{kind.__name__} is not supported: {pydantic_models.ADVICE}")
+    raise TypeError(
+        f"{kind.__name__} is not a dataclass, a pydantic model, a msgspec.Struct or a supported type of field"
+    )
