@@ -32,7 +32,7 @@ def test_folding_continues_from_a_state_that_was_serialised_as_json(
     first: list[Any], second: list[Any]
 ) -> None:
     travelled = msgspec.json.decode(encode_value(foldl(first), Limits())[0])
-    assert aggregate(second, travelled) == aggregate(first + second)
+    assert aggregate(second, travelled) == aggregate(first + second) == aggregate(second, aggregate(first))
 
 
 @given(SUMS)

@@ -145,9 +145,7 @@ def _added(current: Any, number: Any, name: str, exact: bool) -> Any:  # noqa: F
     if type(current) is Sum and type(current.value) is int and type(number) is int:
         # A fast path: the general code below gives the same result but takes three times as long.
         return current.value + number
-    current = read_tag(current)
-    if isinstance(current, Sum):
-        current = current.value
+    current = _untagged(current)
     if not (is_number(number) and is_number(current)):
         return number
     return add_exactly(current, number, name) if exact else add(current, number)

@@ -26,7 +26,10 @@ def snapshot(data_raw: bytes, content_type: str | None = None) -> Snapshot:
     [
         ([{"a": Sum(1), "b": Overwrite(5)}, {"a": Sum(2)}], None, {"a": Sum(3), "b": Overwrite(5)}),
         ([{"a": Sum(2)}], {"a": 10}, {"a": Sum(12)}),
-        ([{"a": Sum(2)}], {"a": Overwrite(10)}, {"a": Sum(2)}),
+        ([{"a": Sum(2)}], {"a": Overwrite(10)}, {"a": Sum(12)}),
+        ([{"a": Sum(2)}], {"a": {"$overwrite": 10}}, {"a": Sum(12)}),
+        ([{"a": Sum(2)}], {"a": Overwrite("10")}, {"a": Sum(2)}),
+        ([{"a": Sum(7)}, {"a": {"$overwrite": 100}}, {"a": Sum(-1)}], None, {"a": Sum(99)}),
         ([{"a": Sum("x")}], {"a": 1}, {"a": Sum("x")}),
         ([{"a": Sum(True)}], {"a": 1}, {"a": Sum(True)}),
         ([{"a": Sum(2)}], {"a": True}, {"a": Sum(2)}),
