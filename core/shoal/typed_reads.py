@@ -7,7 +7,8 @@ and any union in which the data tells the members apart. Data is JSON in a `msgs
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Iterable, Mapping, MutableMapping, MutableSequence, Sequence, Set  # noqa: PYI025 - used at run time
+from collections import Counter, OrderedDict, abc
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from decimal import Decimal
 from enum import Enum
@@ -39,8 +40,12 @@ MISFITS: Final = (ValidationError, pydantic_models.MisfitError, TypeError)
 _AT: Final = " - at `$"
 _EXACT_FLOATS: Final = 2**53
 _ARRAYS: Final[dict[Any, type]] = {
-    list: list, Sequence: list, MutableSequence: list, tuple: tuple, set: set, Set: set, frozenset: frozenset
-}  # fmt: skip
+    **dict.fromkeys((list, Sequence, abc.MutableSequence, abc.Collection, Iterable), list),
+    **dict.fromkeys((set, abc.Set, abc.MutableSet), set),
+    tuple: tuple,
+    frozenset: frozenset,
+}
+_MAPPINGS: Final = (dict, abc.Mapping, abc.MutableMapping, Counter, OrderedDict)
 _decode_exactly = msgspec.json.Decoder(float_hook=Decimal).decode
 
 
@@ -80,9 +85,11 @@ def _read_container(kind: Any, data: Any, refusal: Exception) -> Any:
         if len(kinds) != len(items):
             raise ValidationError(f"Expected `array` of length {len(kinds)}")
         return _ARRAYS[origin](_read_at(f"[{at}]", kinds[at], item) for at, item in enumerate(items))
-    if arguments and origin in {dict, Mapping, MutableMapping}:
+    if arguments and origin in _MAPPINGS:
         members = msgspec.convert(_split(data, dict), GenericAlias(dict, (arguments[0], Any)), str_keys=True)
-        return {key: _read_at("[...]", arguments[1], member) for key, member in members.items()}
+        of_members = int if origin is Counter else arguments[1]
+        members = {key: _read_at("[...]", of_members, member) for key, member in members.items()}
+        return origin(members) if issubclass(origin, dict) else members
     raise refusal
 
 
@@ -111,7 +118,7 @@ def _read_record(kind: Any, data: Any) -> Any:
         members = _split(data, dict)
     if config and config.forbid_unknown_fields and (unknown := [key for key in members if key not in fields]):
         raise ValidationError(f"Object contains unknown field `{unknown[0]}`")
-    given, later = {}, {}
+    given, later = dict[str, Any](), dict[str, Any]()
     for key, field in fields.items():
         if key in members:
             value = _read_at(f".{key}", field.kind, members[key])
@@ -292,7 +299,7 @@ def _parts_of(kind: Any) -> list[inspect.Type | inspect.Field]:
 
 def _read_class(kind: type, value: Any) -> Any:
     """Read a class that msgspec does not know, or explain why not. msgspec adds the field to the message."""
-    if isinstance(value, kind):
+    if get_origin(kind) is None and isinstance(value, kind):
         return value
     if pydantic_models.is_model(kind):
         return pydantic_models.validate(kind, value)

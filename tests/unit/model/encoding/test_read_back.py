@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Mapping
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, date, datetime
@@ -118,6 +119,7 @@ def test_a_union_is_read_back_if_the_data_tells_its_members_apart(kind: Any, val
     [
         (list[Cents | None], [5.0, Decimal("5.00"), None], [5, 5, None]),
         (dict[int, Literal[5]], {"1": 5.0}, {1: 5}),
+        (Counter[str], {"a": 5.0}, Counter(a=5)),
         (Renamed, {"inCents": 5.0}, Renamed(5)),
         (tuple[Row, Pair], [["Row", 5.0], [5.0]], (Row(5), Pair(5))),
         (tuple[Keys, Defined], [{"cents": 5.0}] * 2, ({"cents": 5}, Defined(5))),
