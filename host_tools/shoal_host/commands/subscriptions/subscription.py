@@ -163,9 +163,9 @@ def parked(target: Target, name: str, *, after: int, count: int, as_json: bool) 
     page = with_store(target, listed)
     if as_json:
         print_json({"events": [_parked_fields(event) for event in page.events], "next": page.next})
-        return
-    columns = ("position", "time", "event", "attempts", "reason", "data")
-    print_table(columns, [_parked_row(event) for event in page.events])
+    else:
+        columns = ("position", "time", "event", "attempts", "reason", "data")
+        print_table(columns, [_parked_row(event) for event in page.events])
     if page.next is not None:
         note(f"there are more: --after {page.next}")
 

@@ -312,6 +312,10 @@ def test_parked_events_are_listed_and_replayed(tmp_path: Path) -> None:
         ["b@1", "1", "too\\nloud", "2"],
     ]
     assert shell("subscription", "parked", "sub", "--count", "1").stderr == "there are more: --after 1\n"
+    assert (
+        shell("subscription", "parked", "sub", "--count", "1", "--json").stderr
+        == "there are more: --after 1\n"
+    )
     assert shell("subscription", "parked", "sub").stderr == ""
     assert shell("subscription", "list").stdout.splitlines()[1].endswith("\t2\t0\t2")
     assert shell.json("subscription", "list")["subscriptions"][0]["stats"]["parked"] == 2
