@@ -12,12 +12,13 @@ import msgspec
 import shoal
 from shoal import errors
 from shoal.http.protocol.context import DEFAULT_PAGE, HISTORY
+from shoal.http.protocol.negotiation import NDJSON, OPEN_METRICS, PLAIN
 from shoal.http.protocol.params import WITHOUT_DEFAULT
 from shoal.http.protocol.preconditions import MATCH, NONE_MATCH, READS
 from shoal.http.protocol.problems import PROBLEM_TYPE, STATUS, Problem
 from shoal.http.protocol.routing import Response, Route
 from shoal.model.capabilities import KEPT_SNAPSHOTS, PULL_ID
-from shoal.types import JSON, MAX_VERSION, Limits
+from shoal.types import MAX_VERSION, Limits
 
 Operations = Mapping[str, Mapping[str, Mapping[str, Any]]]
 """OpenAPI's operation objects, by path and by method in lower case."""
@@ -93,6 +94,7 @@ def document(routes: Sequence[Route[Any]], limits: Limits, *described: Operation
                 method: {"operationId": _operation_id(method, path), **operation}
                 for method, operation in operations.items()
             }
+    _open_objects([paths, schemas.components])
     encoded = msgspec.json.encode(
         {
             "openapi": "3.1.0",
@@ -113,6 +115,16 @@ def document(routes: Sequence[Route[Any]], limits: Limits, *described: Operation
         }
     )
     return _RENAMED.sub(lambda name: _SCHEMA_NAMES[name[0]], encoded)
+
+
+def _open_objects(part: object) -> None:
+    """Say that an object without declared properties may have any. Generators would allow it none."""
+    if isinstance(part, dict):
+        if part.get("type") in ("object", ["object", "null"]) and "properties" not in part:
+            part.setdefault("additionalProperties", True)
+        part = [*part.values()]
+    for inner in part if isinstance(part, list) else ():
+        _open_objects(inner)
 
 
 class _Schemas:
@@ -211,8 +223,11 @@ def _operation_id(method: str, path: str) -> str:
 
 
 def _body_schema(media: str, schema: dict[str, Any]) -> dict[str, Any]:
-    """Return `schema` for JSON, and an empty schema for media types that JSON Schema cannot describe, like CBOR."""
-    return schema if media == JSON else {}
+    """Return the schema for one media type. An empty one would make generators lose the types of the others too."""
+    if media in PLAIN:
+        return schema
+    is_text = media.startswith("text/") or media in {NDJSON, OPEN_METRICS}
+    return {"type": "string"} if is_text else {"type": "string", "format": "binary"}
 
 
 def _path_parameters(route: Route[Any], path: str, limits: Limits) -> list[dict[str, Any]]:

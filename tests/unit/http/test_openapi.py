@@ -140,3 +140,17 @@ def test_a_parameter_without_a_default_is_required_and_a_time_may_be_a_number() 
     assert (at.get("required"), since.get("required")) == (True, None)
     assert at["schema"]["anyOf"] == since["schema"]["anyOf"]
     assert at["schema"]["anyOf"][0] == {"format": "date-time"}
+
+
+def test_every_body_has_a_type_in_every_format() -> None:
+    for _, path, operation in OPERATIONS:
+        for body in (operation.get("requestBody", {}), *operation["responses"].values()):
+            content = body.get("content", {})
+            assert all(each["schema"] for each in content.values()), path
+            if "application/cbor" in content:
+                assert content["application/cbor"] == content["application/json"], path
+
+
+@pytest.mark.parametrize(("name", "field"), [("SentEvent", "metadata"), ("Folded", "state")])
+def test_an_object_of_the_user_allows_any_fields(name: str, field: str) -> None:
+    assert DOCUMENT["components"]["schemas"][name]["properties"][field]["additionalProperties"] is True
