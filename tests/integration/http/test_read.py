@@ -7,6 +7,7 @@ import json
 from typing import Any
 from urllib.parse import quote
 
+import cbor2
 import pytest
 
 from shoal.store.pipeline.context import StoreContext
@@ -390,3 +391,35 @@ async def test_a_stream_is_folded(server: HttpNode) -> None:
     kept = await server.call("GET", "/v1/streams/s/aggregate?finalize=false&at=0")
     assert kept.json == {"version": 0, "state": {"name": "a", "n": {"$sum": 2}}}
     assert (await server.call("GET", "/v1/streams/nope/aggregate")).code == "stream-not-found"
+
+
+async def test_the_last_line_of_ndjson_says_what_is_missing(server: HttpNode) -> None:
+    async def end(query: str) -> object:
+        reply = await server.call("GET", f"/v1/streams/s{query}", headers={"Accept": "application/x-ndjson"})
+        return json.loads(reply.body.splitlines()[-1])
+
+    await server.append("s", *range(101))
+    assert await end("") == {"end": True, "version": 100, "next": 100}
+    assert await end("?direction=backward") == {"end": True, "version": 100, "next": 0}
+    await server.call("POST", "/v1/streams/s/scavenge", {"before_version": 1, "require_snapshot": False})
+    assert await end("") == {"end": True, "version": 100, "begins_at": 1}
+
+
+async def test_a_delete_obeys_its_body_unless_the_url_or_a_header_decides(server: HttpNode) -> None:
+    form = {"Content-Type": "application/x-www-form-urlencoded"}
+    cases: list[tuple[str, bytes, dict[str, str], int, int]] = [
+        ("", b'{"hard":true,"expected_version":0,"reason":"asked"}', {}, 204, 410),
+        ("", b'{"hard":true,"expected_version":null}', form, 204, 410),
+        ("", cbor2.dumps({"hard": True}), {"Content-Type": "application/cbor"}, 204, 410),
+        ("?hard=true", b'{"expected_version":7}', {}, 409, 200),
+        ("?hard=false&expected_version=0", b'{"hard":true,"expected_version":7}', {}, 204, 404),
+        ("", b'{"hard":true,"expected_version":7}', {"If-Match": '"0"'}, 204, 410),
+        ("", b'{"hard":"yes"}', {}, 400, 200),
+        ("", b'{"expected_version":-3}', {}, 400, 200),
+        ("", b"hard=true", form, 400, 200),
+        *(("", body, {}, 204, 404) for body in (b"", b"{}", b"null", b"<item/>", b'{"why":"hard disk"}')),
+    ]
+    for number, (query, body, headers, *expected) in enumerate(cases):
+        await server.append(f"s{number}", 1)
+        deleted = await server.call("DELETE", f"/v1/streams/s{number}{query}", body, headers=headers)
+        assert [deleted.status, (await server.call("GET", f"/v1/streams/s{number}")).status] == expected, body

@@ -52,6 +52,8 @@ async def read(
 ) -> web.StreamResponse:
     """Send up to `limit` events page by page, followed by `{"end":true,"version":n}`.
 
+    That line also has `next` if more events follow, and `begins_at` if the stream's first events were removed.
+
     Raises TooBusy if the memory budget has no space for the first page. Later pages wait as long as necessary.
     """
     call.reads.page_bytes = STREAMED_PAGE_BYTES
@@ -65,7 +67,7 @@ async def read(
     version, call.reads.patient = page.version, True
     while True:
         await write_parts(call.request, response, page.lines, call.share)
-        limit, following = limit - page.size, page.next
+        limit, following, begins_at = limit - page.size, page.next, page.begins_at
         del page
         call.share.keep(0)
         if following is None or limit <= 0:
@@ -73,7 +75,8 @@ async def read(
         await call.share.grow(call.reads.needed_bytes(STREAMED_PAGE_BYTES, None), patient=True)
         async with telling_of_damage(response):
             page = await read_page(following, limit)
-    await response.write(_encode({"end": True, "version": version}) + b"\n")
+    end = {"end": True, "version": version, "next": following, "begins_at": begins_at}
+    await response.write(_encode({name: value for name, value in end.items() if value is not None}) + b"\n")
     await response.write_eof()
     return response
 
@@ -88,6 +91,7 @@ class _Page(NamedTuple):
     size: int
     version: int
     next: int | None
+    begins_at: int | None
 
 
 async def _read(
@@ -105,4 +109,4 @@ async def _read(
         if not call.reads.patient:
             raise ResponseDropped(2 * size)
         call.share.keep(size)
-    return _Page(lines.getvalue(), len(page.events), page.version, page.next)
+    return _Page(lines.getvalue(), len(page.events), page.version, page.next, page.begins_at)

@@ -39,6 +39,8 @@ class Export:
         """The last position that the export includes. `start` sets it."""
         self.roll_ups_left_out = 0
         """The number of selected streams that have roll-ups, which no export includes. `start` sets it."""
+        self.beginnings_removed = 0
+        """The number of streams so far whose export begins right after removed events."""
         self._store = store
         self._selection = selection
         self._consistency = consistency
@@ -95,6 +97,7 @@ class Export:
                     continue
                 last = self._last_versions.get(event.stream_id)
                 if last is None and event.version > 0 and (beginning := await self._beginning(event)):
+                    self.beginnings_removed += 1
                     yield [*items, beginning]  # `beginning` may hold large snapshots, so end the page here
                     items = []
                 elif last is not None and self._whole_streams and event.version != last + 1:

@@ -189,10 +189,11 @@ async def _fill_table(target: Target, selection: EventFilter, table: EventTable)
 
 
 def _left_out(source: Export) -> list[str]:
-    if not (streams := source.roll_ups_left_out):
-        return []
-    which = "1 stream" if streams == 1 else f"{streams:,} streams"
-    return [f"the export leaves out the roll-ups of {which}: `shoal backup` keeps them"]
+    counts = {
+        "the export leaves out the roll-ups of {}: `shoal backup` keeps them": source.roll_ups_left_out,
+        "the first events of {} were removed by retention or scavenging": source.beginnings_removed,
+    }
+    return [text.format("1 stream" if n == 1 else f"{n:,} streams") for text, n in counts.items() if n]
 
 
 async def _read(source: Export, take: Callable[[list[Event | Beginning]], object]) -> int:

@@ -58,21 +58,32 @@ def delete(
 
     async def delete_it(store: Store) -> tuple[bool, bool, str]:
         existed = await store.streams.exists(stream_id)
+        was_permanent = not existed and await _is_tombstoned(store, stream_id)
         also = await _and_roll_ups(store, stream_id) if existed else ""
         warnings = await _archive_warnings(store, stream_id) if existed and not asks else []
         with warning_of(warnings, as_json=as_json):
             await store.streams.delete(stream_id, hard=hard, expected_version=expected_version)
-            return existed, hard or await _is_tombstoned(store, stream_id), also
+            return existed, was_permanent, also
 
-    existed, is_permanent, also = with_store(target, delete_it)
+    existed, was_permanent, also = with_store(target, delete_it)
     if as_json:
         print_json(
-            {"stream_id": stream_id, "deleted": "hard" if is_permanent else "soft", "existed": existed}
+            {
+                "stream_id": stream_id,
+                "deleted": "hard" if hard or was_permanent else "soft",
+                "existed": existed,
+            }
         )
-    elif is_permanent and not hard:
+    elif was_permanent:
         click.echo(f"{visible(stream_id)} was already deleted permanently")
     elif not existed and not hard:
         click.echo(f"there is no stream {visible(stream_id)}: nothing was deleted")
+    elif not existed:
+        # A stream that was deleted softly looks like one that never existed.
+        click.echo(
+            f"there is no stream {visible(stream_id)}: check the name, which is not a pattern. "
+            "That name is now forbidden, and anything that an earlier delete left of it is erased"
+        )
     else:
         click.echo(f"deleted {visible(stream_id)}{also}{' permanently' if hard else ''}")
 
@@ -82,7 +93,13 @@ async def _prepare_question(store: Store, stream_id: str, *, hard: bool) -> str 
     name, how = visible(stream_id), " permanently" if hard else ""
     try:
         page = await store.streams.read_page(stream_id, None, 1)
-    except (StreamNotFound, StreamTombstoned):
+    except StreamNotFound:
+        return (
+            f"There is no stream {name}. Forbid that name permanently, and erase any remains?"
+            if hard
+            else None
+        )
+    except StreamTombstoned:
         return f"Delete {name} permanently?" if hard else None
     warn(await _archive_warnings(store, stream_id))
     count = page.version + 1 - page.events[0].version if page.events else 0
@@ -112,7 +129,7 @@ async def _and_roll_ups(store: Store, stream_id: str) -> str:
 
 
 async def _is_tombstoned(store: Store, stream_id: str) -> bool:
-    """Return whether the stream was deleted permanently. A soft delete's response does not reveal this."""
+    """Return whether the stream was deleted permanently. A delete's response does not reveal this."""
     try:
         await store.streams.read_page(stream_id, None, 1)
     except StreamTombstoned:

@@ -15,7 +15,7 @@ import click
 from shoal.errors import StreamNotFound
 from shoal.model.event_json import event_fields
 from shoal.store.api import Store
-from shoal.types import CaughtUp, Event, EventFilter
+from shoal.types import CaughtUp, Event, EventFilter, StreamPage
 from shoal_host.arguments.csv_format import bom_option
 from shoal_host.arguments.options import Target, with_options, with_store
 from shoal_host.event_files.csv_export import EventTable
@@ -89,10 +89,16 @@ class EventOutput:
             notes = self._table.write(print_verbatim, bom=self._bom and to_file)
             for text in notes if to_file else ():
                 note(f"shoal: {text}")
-        elif more is not None and (sys.stderr.isatty() or not self._count_given):
+        if more is not None and (sys.stderr.isatty() or not self._count_given):
             note(more)
         if not self._found and not self._as_json:
             note("no event was found")
+
+
+def note_removed(page: StreamPage) -> None:
+    """Tell the user if the first events of the page's stream were removed."""
+    if page.begins_at is not None:
+        note(f"the events before version {page.begins_at} were removed by retention or scavenging")
 
 
 def print_live(
@@ -119,10 +125,12 @@ async def live_events(
 ) -> AsyncIterator[Event]:
     """Yield the events after a position, and new ones as they arrive."""
     if stream_id is not None:
-        # This read only serves to raise an error if the stream was deleted permanently. If the stream does not exist
-        # yet, the loop below waits for it.
+        # This read raises an error if the stream was deleted permanently. If the stream does not exist yet, the loop
+        # below waits for it.
         with suppress(StreamNotFound):
-            await store.streams.read_page(stream_id, None, 1)
+            page = await store.streams.read_page(stream_id, None, 1)
+            if after == 0 and selection.since is None:
+                note_removed(page)
     async for item in store.streams.tail(selection, after, stream_id):
         if not isinstance(item, CaughtUp):
             yield item

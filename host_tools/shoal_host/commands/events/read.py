@@ -14,7 +14,7 @@ from shoal.store.api import Store
 from shoal.types import MAX_VERSION, Consistency, Direction, StreamPage
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.times import since_option, until_option, warn_if_reversed
-from shoal_host.commands.events.event_output import PAGE, EventOutput, csv_options
+from shoal_host.commands.events.event_output import PAGE, EventOutput, csv_options, note_removed
 from shoal_host.terminal.exits import Failure
 from shoal_host.terminal.output import note
 from shoal_host.terminal.progress import ProgressBar
@@ -106,6 +106,9 @@ def read(
             {"stream_id": page.stream_id, "version": page.version, "events": [], "next": page.next},
             None if page.next is None else f"there is more: --from {page.next}",
         )
+        reaches_removed = page.next is None if backward else (start or 0) < (page.begins_at or 0)
+        if since is None and reaches_removed:
+            note_removed(page)
 
 
 def _read_archived(

@@ -56,13 +56,14 @@ def streams(
     page = with_store(target, listed)
     if as_json:
         print_json(page)
-        return
-    columns = 3 if any(stream.has_roll_ups for stream in page.streams) else 2
-    rows = [
-        (visible(each.stream_id), each.version, "yes" if each.has_roll_ups else "") for each in page.streams
-    ]
-    print_table(("stream", "version", "roll-ups")[:columns], [row[:columns] for row in rows])
+    else:
+        columns = 3 if any(stream.has_roll_ups for stream in page.streams) else 2
+        rows = [
+            (visible(each.stream_id), each.version, "yes" if each.has_roll_ups else "")
+            for each in page.streams
+        ]
+        print_table(("stream", "version", "roll-ups")[:columns], [row[:columns] for row in rows])
     if page.next is not None:
         note(f"there are more: --after {visible(page.next)}")
-    elif not page.streams:
+    elif not page.streams and not as_json:
         note("no stream was found")

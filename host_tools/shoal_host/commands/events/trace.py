@@ -75,8 +75,7 @@ def trace(
     if as_json or form == "json":
         nodes = [event_fields(event) | {"ambiguous": event.ambiguous} for event in graph.nodes]
         print_json(msgspec.structs.asdict(graph) | {"nodes": nodes})
-        return
-    if form in ("dot", "mermaid"):
+    elif form in ("dot", "mermaid"):
         print_verbatim(to_dot(graph) if form == "dot" else to_mermaid(graph))
     else:
         for line in _tree(graph, event_id, stream_id):

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from pathlib import Path
 from typing import Any
 
 import pytest
@@ -288,3 +289,30 @@ def test_retention_accepts_human_readable_limits(shoal: Shell) -> None:
     shoal("retention", "remove", "count-*")
     assert shoal.json("retention", "list") == {"policies": []}
     shoal("retention", "remove", "count-*", code=4)
+
+
+def test_an_erasure_says_that_there_was_no_such_stream(shoal: Shell) -> None:
+    assert shoal("delete", "count-*", "--hard", "--yes").stdout.startswith("there is no stream count-*: ")
+    assert shoal("delete", "count-*", "--hard", "--yes").stdout == "count-* was already deleted permanently\n"
+    assert shoal("delete", "count-1", "--hard", "--yes").stdout == "deleted count-1 permanently\n"
+
+
+def test_json_that_was_cut_short_says_so_on_stderr(shoal: Shell) -> None:
+    shoal("append", "long", "counted", "-", stdin="1\n" * 101)
+    assert shoal("read", "long", "--json").stderr == "there is more: --from 100\n"
+    assert not shoal("read", "long", "--json", "--from", "1").stderr
+    assert shoal("query", "--json").stderr == "there may be more: --after 100\n"
+    assert shoal("streams", "--json", "--count", "1").stderr == "there are more: --after count-1\n"
+    shoal("append", "order", "step", "-", "--metadata", '{"correlation_id": "c"}', stdin="1\n2\n")
+    assert "size limit" in shoal("trace", "c", "--json", "--count", "1").stderr
+
+
+def test_a_read_that_reaches_removed_events_says_so(shoal: Shell, tmp_path: Path) -> None:
+    shoal("snapshot", "save", "count-1")
+    shoal("scavenge", "count-1", "--before-version", "2", "--yes")
+    for whole in ([], ["--json"], ["--csv"], ["--backward"], ["--from", "1"]):
+        assert "before version 2 were removed" in shoal("read", "count-1", *whole).stderr
+    for part in (["--from", "2"], ["--backward", "--count", "1"], ["--since", "2000-01-01"]):
+        assert not shoal("read", "count-1", *part).stderr
+    assert "first events of 1 stream were removed" in shoal("export", str(tmp_path / "all.csv")).stderr
+    assert "were removed" in shoal("tail", "count-1", "--after", "0", "--count", "1").stderr

@@ -20,7 +20,7 @@ from shoal.errors import (
     WrongExpectedVersion,
 )
 from shoal.http.formats import ndjson, responses, sse
-from shoal.http.protocol import negotiation, preconditions
+from shoal.http.protocol import bodies, negotiation, preconditions
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import (
     ExpectedVersion,
@@ -35,7 +35,7 @@ from shoal.http.protocol.params import (
 )
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.model import event_json
-from shoal.types import MAX_VERSION, Direction, EventFilter, StreamInfo, StreamsPage
+from shoal.types import CBOR, JSON, MAX_VERSION, Direction, EventFilter, StreamInfo, StreamsPage
 
 _READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.NDJSON, negotiation.SSE)
 _MISSING: Final = (StreamNotFound, StreamTombstoned)
@@ -82,7 +82,7 @@ class Deletion(msgspec.Struct, frozen=True, kw_only=True):
     """Deletes all events of the stream. A later append recreates the stream and continues its version numbers.
 
     With `hard`, the stream is deleted permanently and can never be appended to. The expected version can be given in
-    the query or in a header.
+    the query or in a header. Whichever of the two parameters is not given there is taken from a JSON or CBOR body.
     """
 
     hard: bool = False
@@ -297,11 +297,26 @@ def _listed(call: Call, query: StreamListing) -> str | None:
 )
 async def delete(call: Call, query: Deletion) -> web.StreamResponse:
     """Delete the stream. Also succeeds if it does not exist."""
+    query = await _with_body(call, query)
     expected = preconditions.single_expected_version(
         query.expected_version, preconditions.expected_by_header(call)
     )
     await call.store.streams.delete(call.stream_id, hard=query.hard, expected_version=expected)
     return web.Response(status=204)
+
+
+async def _with_body(call: Call, query: Deletion) -> Deletion:
+    """Take the parameters that the URL and the headers leave open from the body. Raises InvalidRequest."""
+    given = {*call.request.query, *(["expected_version"] if preconditions.given(call.request) else [])}
+    raw = await call.body()
+    # Any other body is ignored, because clients send all kinds with a DELETE.
+    names = [name for name in Deletion.__struct_fields__ if name not in given and name.encode() in raw]
+    if not names:
+        return query
+    media = CBOR if call.request.content_type == CBOR else JSON  # `curl -d` declares JSON as a form
+    sent = await call.context.bodies.parse(bodies.decode, raw, media, dict[str, Any], call.context.limits)
+    taken = {name: sent[name] for name in names if sent.get(name) is not None}
+    return bodies.convert(msgspec.structs.asdict(query) | taken, Deletion)
 
 
 @ROUTES.add(
