@@ -25,6 +25,7 @@ from shoal.model.encoding.read_back import warn_if_unreadable
 from shoal.model.encoding.strict_json import check_json
 from shoal.model.encoding.values import (
     BYTES,
+    OnTyped,
     encode_flat,
     encode_metadata,
     encode_value,
@@ -42,17 +43,19 @@ _MEDIA_TYPE_LENGTH = 255
 _type_of = attrgetter("event_type")
 
 
-def prepare(event: NewEventLike, limits: Limits, event_id: bytes) -> ProposedEvent:
+def prepare(
+    event: NewEventLike, limits: Limits, event_id: bytes, on_typed: OnTyped | None = None
+) -> ProposedEvent:
     """Check and encode an event. `event_id` is used if the event has no id of its own."""
     event = as_new_event(event)
     declared = event.data_content_type
     if declared is None:
-        data, content_type = encode_value(event.data, limits, "/data", warn_if_unreadable)
+        data, content_type = encode_value(event.data, limits, "/data", on_typed)
     else:
         data, content_type = _encode_declared(event.data, declared, limits)
     metadata, metadata_type = None, None
     if event.metadata is not None:
-        metadata, metadata_type = encode_metadata(event.metadata, limits, "/metadata", warn_if_unreadable)
+        metadata, metadata_type = encode_metadata(event.metadata, limits, "/metadata", on_typed)
     return propose(
         plain_text(event.event_type),
         data,
@@ -88,7 +91,7 @@ def prepare_all(
     own_ids = False
     try:
         for event, event_id in zip(events, ids.take(len(events)), strict=True):
-            prepared.append(prepare(event, limits, event_id))
+            prepared.append(prepare(event, limits, event_id, warn_if_unreadable))
             own_ids = own_ids or prepared[-1].own_id
     except InvalidRequest as error:
         where = f"{pointer}/{len(prepared)}{error.pointer}"
