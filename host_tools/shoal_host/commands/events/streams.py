@@ -51,7 +51,9 @@ def streams(
             page = await store.streams.list_page(prefix, pattern, at, count - len(found), system=system)
             found, at = found + page.streams, page.next
             if at is None or len(found) >= count:
-                return StreamsPage(found, at)
+                # A full page has `next` even if it is the last one.
+                more = at and (await store.streams.list_page(prefix, pattern, at, 1, system=system)).streams
+                return StreamsPage(found, at if more else None)
 
     page = with_store(target, listed)
     if as_json:

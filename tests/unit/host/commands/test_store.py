@@ -303,6 +303,7 @@ def test_json_that_was_cut_short_says_so_on_stderr(shoal: Shell) -> None:
     assert not shoal("read", "long", "--json", "--from", "1").stderr
     assert shoal("query", "--json").stderr == "there may be more: --after 100\n"
     assert shoal("streams", "--json", "--count", "1").stderr == "there are more: --after count-1\n"
+    assert not shoal("streams", "--count", "3").stderr
     shoal("append", "order", "step", "-", "--metadata", '{"correlation_id": "c"}', stdin="1\n2\n")
     assert "size limit" in shoal("trace", "c", "--json", "--count", "1").stderr
 
