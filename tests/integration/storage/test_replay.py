@@ -167,7 +167,7 @@ async def do(store: Any, command: Any) -> Any:
         case ("save", stream_id, version):
             return await store.snapshots.save(stream_id, version, {"v": version})
         case ("forget", stream_id):
-            return await store.snapshots.delete(stream_id)
+            return await store.snapshots.delete(stream_id, force=True)
         case Settle() | ReplayParked() | ExtendLeases():
             command = for_current_state(store, command)
     return await submit(store, command)

@@ -268,7 +268,8 @@ class Workload:
         version = self.model.streams.get(stream_id, StreamState()).visible_from + self.rng.randrange(5)
         if self.rng.random() < 0.3:
             await self._request(
-                store.snapshots.delete_at(stream_id, version), lambda _: self.model.forgot(stream_id, version)
+                store.snapshots.delete_at(stream_id, version, force=True),
+                lambda _: self.model.forgot(stream_id, version),
             )
             return
         data = f"state {self.rng.randrange(10**6)}" * self.rng.choice((1, 40))
@@ -287,7 +288,8 @@ class Workload:
             lambda _: self.model.saved(stream_id, version, data),
         )
         return lambda: self._request(
-            store.snapshots.delete_at(stream_id, version), lambda _: self.model.forgot(stream_id, version)
+            store.snapshots.delete_at(stream_id, version, force=True),
+            lambda _: self.model.forgot(stream_id, version),
         )
 
     async def _subscription(self, store: Store) -> None:

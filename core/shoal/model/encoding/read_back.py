@@ -12,35 +12,27 @@ from msgspec import Raw
 from shoal import typed_reads
 from shoal.base.caller_warnings import warn_caller
 from shoal.base.tagged import Overwrite, Sum
-from shoal.errors import UnreadableDataWarning
+from shoal.errors import InvalidRequest, UnreadableDataWarning
 from shoal.model.encoding.records import is_record, members_of
-from shoal.model.encoding.values import encode_value
 from shoal.pydantic_models import is_model
-from shoal.types import JSON, Limits
 
 _ARRAYS = (list, tuple)
 
 
-def why_unreadable(value: object, raw: bytes, content_type: str | None) -> str | None:
-    """Return a sentence that names the field which `data_as` would refuse or change, or None if there is none.
-
-    `raw` and `content_type` are what `encode_value` returned. Instances in plain lists and mappings count too.
-    """
-    if _is_typed(value) and content_type in {None, JSON}:
-        return _why(value, raw)
-    reasons: list[str | None] = []
-    # A value has fewer levels than bytes.
-    encode_value(value, Limits(depth=len(raw) + 1), "", lambda *typed: reasons.append(_why(*typed)))
-    return next(filter(None, reasons), None)
+def refuse_if_unreadable(instance: object, raw: bytes) -> None:
+    """Raise InvalidRequest where `warn_if_unreadable` would warn."""
+    if reason := why_unreadable(instance, raw):
+        raise InvalidRequest(f"{reason}. Correct the value or its declared type", pointer="/events")
 
 
 def warn_if_unreadable(instance: object, raw: bytes) -> None:
     """Warn the caller unless the JSON `raw` reads back as `instance`. Pass this function to `encode_value`."""
-    if reason := _why(instance, raw):
+    if reason := why_unreadable(instance, raw):
         warn_caller(UnreadableDataWarning(f"{reason}. Correct the value or its declared type"))
 
 
-def _why(instance: object, raw: bytes) -> str | None:
+def why_unreadable(instance: object, raw: bytes) -> str | None:
+    """Return a sentence that names the field which `data_as` would refuse or change, or None if there is none."""
     cls: Any = type(instance)
     # Only the reader knows the arguments of a generic class.
     variables = () if is_model(cls) else getattr(cls, "__parameters__", ())

@@ -18,6 +18,8 @@ more. With `count=None` it returns all. A page says where to continue.
 
 import builtins  # the released module had this name
 
+from shoal.store.api.decisions.command import Decision
+from shoal.store.api.decisions.states import State
 from shoal.store.api.retention import Retention
 from shoal.store.api.series import Series, SeriesPoint
 from shoal.store.api.snapshots import Snapshots
@@ -33,10 +35,12 @@ __all__ = [
     "NO_STREAM",
     "Causation",
     "Consumer",
+    "Decision",
     "Retention",
     "Series",
     "SeriesPoint",
     "Snapshots",
+    "State",
     "Store",
     "Streams",
     "SubscriptionCheck",

@@ -84,7 +84,9 @@ def stored(value: Any) -> Event:
 
 
 def why(value: Any) -> str | None:
-    return why_unreadable(value, *encode_value(value, Limits()))
+    reasons = []
+    encode_value(value, Limits(), "", lambda *typed: reasons.append(why_unreadable(*typed)))
+    return next(filter(None, reasons), None)
 
 
 @pytest.mark.parametrize(
