@@ -290,3 +290,8 @@ async def test_a_token_for_two_patterns_reads_and_follows_both(tmp_path: Path) -
                 assert isinstance(await anext(tail), CaughtUp)
             with pytest.raises(Forbidden, match="omit stream_pattern"):
                 await anext(store.streams.tail(EventFilter(stream_pattern="*"), 0))
+
+
+async def test_only_a_token_for_all_streams_learns_of_removals_from_a_query(guarded: Guarded) -> None:
+    assert (await guarded.call("all", "POST", "/v1/query", {"items": [{}]})).json["removed_through"] >= 0
+    assert "removed_through" not in (await guarded.call("pub", "POST", "/v1/query", {"items": [{}]})).json

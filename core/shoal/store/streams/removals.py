@@ -103,10 +103,11 @@ def require_cover(stream_id: str, latest: Snapshot | None, end: int) -> None:
         return
     if latest is None or latest.version < end - 1:
         has = "no snapshot" if latest is None else f"no snapshot later than version {latest.version}"
+        fewer = "" if latest is None else f"remove fewer events (--before-version {latest.version + 1}), or "
         raise InvalidRequest(
             f"stream {stream_id!r} has {has}, so it could not be aggregated after the removal. Save a "
             f"snapshot of version {end - 1} or later first. A program that computes its own state must save that "
-            "itself; `shoal snapshot save` serves only `shoal aggregate`. Or turn this check off "
+            f"itself; `shoal snapshot save` serves only `shoal aggregate`. Otherwise {fewer}turn this check off "
             "(pass --no-snapshot, or require_snapshot: false over HTTP)",
             pointer="require_snapshot",
         )

@@ -9,6 +9,7 @@ from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest, StreamNotFound, StreamTombstoned, Unavailable
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.reads.query import scope_of
+from shoal.model.reads.snapshot_kinds import serves_aggregate
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store
 from shoal.store.common.copying import copying
@@ -126,9 +127,13 @@ class Export:
         return Beginning(event.stream_id, event.version, await self._covering_snapshot(event, last))
 
     async def _covering_snapshot(self, first: Event, last: int) -> Snapshot | None:
-        """Return the latest snapshot that includes all events before `first`, and none after version `last`."""
+        """Return the latest snapshot that includes all events before `first`, and none after version `last`.
+
+        That of a program comes first, so that an import learns that a program depends on the missing events.
+        """
         store, consistency = self._store, self._consistency
-        for snapshot in reversed(await store.snapshots.list(first.stream_id, consistency=consistency)):
+        saved = await store.snapshots.list(first.stream_id, consistency=consistency)
+        for snapshot in sorted(reversed(saved), key=serves_aggregate):
             if snapshot.version == first.version - 1:
                 return snapshot
             if first.version <= snapshot.version <= last:

@@ -26,6 +26,7 @@ from shoal.errors import (
 from shoal.model.encoding.content_digest import content_digest
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.reads import aggregates
+from shoal.model.reads.snapshot_kinds import serves_aggregate
 from shoal.model.time.timestamps import Exact
 from shoal.store.api import Store
 from shoal.store.transfer.duplicates import Duplicates
@@ -340,6 +341,11 @@ def _why_uncovered(beginning: Beginning) -> str | None:
     snapshot, lacking = beginning.snapshot, f"the file lacks its events before version {beginning.version}"
     if snapshot is None:
         return f"{lacking} and has no snapshot of them"
+    # The imported stream would look whole, so `load` would start from its first event once the state's class changes.
+    if not serves_aggregate(snapshot):
+        return (
+            f"{lacking}, and their snapshot holds a program's state, which only `shoal backup` can carry over"
+        )
     if snapshot.version < beginning.version and not isinstance(snapshot.data, Mapping):
         return f"{lacking}, and their snapshot is not an object that the next event can be folded into"
     return None

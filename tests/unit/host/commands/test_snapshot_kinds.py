@@ -1,5 +1,7 @@
 """`shoal snapshot` leaves the snapshots of programs alone."""
 
+import asyncio
+
 import pytest
 
 from tests.support.fixtures.cli import Shell
@@ -42,3 +44,13 @@ def test_a_snapshot_that_cannot_be_checked_gets_a_warning_whose_advice_undoes_th
     assert "version 2 was kept" in shoal("snapshot", "delete", "a").stderr
     assert shoal("snapshot", "delete", "a", "2").stdout == "nothing was deleted\n"
     assert versions(shoal) == [2]
+
+
+def test_an_import_does_not_fold_events_into_a_programs_state(shoal, tmp_path):
+    asyncio.run(shoal.store.snapshots.save("a", 2, {"cents": 15}, {"$kind": "Account/1(cents)"}))
+    shoal("snapshot", "save", "a", "2", "{}", code=2)
+    shoal("snapshot", "save", "a", code=2)
+    shoal("snapshot", "save", "a", "--force")
+    shoal("scavenge", "a", "--keep-versions", "2", "--yes")
+    shoal("export", file := str(tmp_path / "a.jsonl"))
+    assert "shoal backup" in Shell()("import", file, code=1).stderr
