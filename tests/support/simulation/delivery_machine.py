@@ -80,6 +80,7 @@ class ConsumersMachine(RuleBasedStateMachine):
             self.leader.enter(name, pushed=pushed)
         if rests:
             self.delivery.consumers.end_call(name, self.now_ms)
+            self.leader.calling.discard(name)
 
     @rule(name=names, lost=st.booleans())
     def leave(self, name: str, lost: bool) -> None:
@@ -95,9 +96,7 @@ class ConsumersMachine(RuleBasedStateMachine):
     def _expire(self) -> None:
         self.delivery.expire(self.now_ms)
         self.leader.expire(self.now_ms)
-        self.leader.consumers = [
-            name for name in self.leader.consumers if name in self.delivery.consumers.names
-        ]
+        self.leader.keep_consumers(self.delivery.consumers.names)
 
     # -- delivering ------------------------------------------------------------------------------
 
@@ -333,8 +332,7 @@ class ConsumersMachine(RuleBasedStateMachine):
             return
         with contextlib.suppress(InvalidRequest):
             self.delivery.ack_through(position)
-            for event in self.leader.open():
-                if event.position <= position and event.taken and (event.aside or not event.replay):
-                    self.leader.receive(event, self.now_ms)
-                    self.leader.settle(event)
-                    self.ever_settled.add(event.position)
+            for event in self.leader.acked_through(position):
+                self.leader.receive(event, self.now_ms)
+                self.leader.settle(event)
+                self.ever_settled.add(event.position)

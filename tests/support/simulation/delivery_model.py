@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
 from dataclasses import dataclass, field
 from typing import Any
 
@@ -41,6 +42,8 @@ class Event:
     aside: bool = False
     blamed: bool = False
     nacked: bool = False
+    held: bool = False
+    former: str = ""
     reached: bool = False
     lease: Any = None
     leases: list[Any] = field(default_factory=list)
@@ -66,6 +69,9 @@ class Leader:
     stopped: set[str] = field(default_factory=set)
     now_ms: int = 0
     entered: int = 0
+    active: str | None = None
+    calling: set[str] = field(default_factory=set)
+    finished: list[Event] = field(default_factory=list)
     last_activity: dict[str, tuple[int, int]] = field(default_factory=dict)
 
     # -- queries ---------------------------------------------------------------------------------
@@ -86,7 +92,7 @@ class Leader:
         return event.maybe_poison and (event.failures > 0 or self.options.max_retries == 0)
 
     def is_active(self, consumer: str) -> bool:
-        first = self.consumers[:1] if self.options.strategy == "single" else self.consumers
+        first = [self.active] if self.options.strategy == "single" else self.consumers
         return consumer in first
 
     def due(self, consumer: str, now_ms: int) -> list[Event]:
@@ -113,10 +119,33 @@ class Leader:
 
     def enter(self, consumer: str, *, pushed: bool) -> None:
         self.entered += 1
+        self.calling.add(consumer)
+        self.active = self.active or consumer
         self.calls[consumer] = Call(consumer, self.entered, pushed)
         if consumer not in self.consumers:
             self.consumers.append(consumer)
             self.last_activity.pop(consumer, None)
+
+    def keep_consumers(self, names: Collection[str]) -> None:
+        self.consumers = [name for name in self.consumers if name in names]
+        if self.active not in self.consumers:
+            self.active = next((name for name in self.consumers if name in self.calling), None)
+
+    def acked_through(self, position: int) -> list[Event]:
+        known = [
+            each
+            for each in (*self.finished, *self.events.values())
+            if each.taken and each.position <= position
+        ]
+        if not known:
+            return []
+        last = max(reversed(known), key=lambda each: each.position)
+        found = [each for each in self.open() if each in known and (each.aside or not each.replay)]
+        if any(each.lease and each.consumer == last.former for each in found):
+            return []
+        return [
+            each for each in found if each.consumer == last.consumer and not each.nacked and not each.held
+        ]
 
     def refuses(self, consumer: str) -> bool:
         """Whether the consumer must get no more events, because it is overdue in acking the events pushed to it."""
@@ -125,13 +154,14 @@ class Leader:
     def deliver(self, event: Event, consumer: str, lease: Any, now_ms: int) -> None:
         call = self.calls[consumer]
         event.leases = [*event.leases, lease] if event.consumer == consumer else [lease]
+        event.former = event.former if event.consumer == consumer else event.consumer
         event.taken = event.again = True
         event.pause_ms = 0
         self.assign(event, call, lease, now_ms)
 
     def assign(self, event: Event, call: Call, lease: Any, now_ms: int) -> None:
         event.lease, event.call, event.holder = lease, call, call.consumer
-        event.reached = event.nacked = False
+        event.reached = event.nacked = event.held = False
         call.sent.append(event)
         if call.at is None:
             self.resume(call, now_ms)
@@ -211,6 +241,8 @@ class Leader:
             self.put_aside(event)
             return
         event.nacked = True
+        for each in self.stream(event.stream_id):
+            each.held |= self.options.ordered and each.position > event.position
         was_leased = event.lease
         self.requeue(event)
         if was_leased:
@@ -284,7 +316,7 @@ class Leader:
     def leave(self, consumer: str, now_ms: int, *, lost: bool) -> None:
         self.now_ms = now_ms
         mine = [event for event in self.open() if event.lease and event.consumer == consumer]
-        self.consumers.remove(consumer)
+        self.keep_consumers({*self.consumers} - {consumer})
         if lost and mine:
             mine[0].blamed = True
         self.requeue_all(mine, now_ms)
@@ -309,7 +341,9 @@ class Leader:
 
     def decided(self, positions: list[int]) -> None:
         for position in positions:
-            del self.events[position]
+            self.finished.append(self.events.pop(position))
+        if not self.events:
+            self.finished.clear()
 
     def undone(self, positions: list[int], leases: dict[int, Any], now_ms: int) -> None:
         """Undoes the settling (ack, skip or park) of events, because the log entry that recorded it was not committed.

@@ -172,7 +172,8 @@ class EventName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 class Acks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Acknowledges processed events. Send exactly one of the fields.
 
-    `position` acknowledges all delivered events up to that position.
+    `position` acknowledges the events up to that position of the consumer that got the last of them, except those that
+    wait for a requested retry or behind one.
     """
 
     leases: _Leases | UnsetType = UNSET

@@ -33,12 +33,13 @@ class Consumers:
 
     def __init__(self) -> None:
         self._known: dict[str, _Consumer] = {}
+        self._active: str | None = None
         self._calls = 0
 
     @property
     def names(self) -> list[str]:
-        """The names of all registered consumers."""
-        return list(self._known)
+        """The names of all registered consumers, beginning with the active one."""
+        return sorted(self._known, key=lambda name: name != self._active)
 
     @property
     def count(self) -> int:
@@ -63,6 +64,8 @@ class Consumers:
                 f"consumer {name!r} is already pulling or connected; give each consumer a unique name",
                 consumer=name,
             )
+        if self._active is None:
+            self._active = name
         consumer.busy = True
         consumer.seen_ms = now_ms
         self._calls += 1
@@ -120,11 +123,14 @@ class Consumers:
     def leave(self, name: str) -> list[int]:
         """Remove a consumer. Returns the positions that it had leased."""
         consumer = self._known.pop(name, None)
+        if name == self._active:
+            # A consumer without an open call may be gone too. If none has one, the next call gets the turn.
+            self._active = next((other for other, each in self._known.items() if each.busy), None)
         return [] if consumer is None else sorted(consumer.leased)
 
     def active(self) -> str | None:
-        """Return the consumer that registered first. With strategy `single`, it receives all events."""
-        return next(iter(self._known), None)
+        """Return the consumer whose turn it is. With strategy `single`, it receives all events."""
+        return self._active
 
     def is_active(self, name: str, options: SubscriptionOptions) -> bool:
         """Return whether the consumer is registered and may receive events."""
@@ -178,6 +184,7 @@ class Consumers:
     def without_leases(self) -> Consumers:
         """A copy with the same consumers and no leases."""
         new = Consumers()
+        new._active = self._active
         for name, consumer in self._known.items():
             again = new._known[name] = _Consumer()
             again.busy, again.seen_ms = consumer.busy, consumer.seen_ms

@@ -62,7 +62,6 @@ class Delivery:
         """Whether parked events are due for replay but have not been loaded yet."""
         self._missed_replays = False
         self._now_ms = 0
-        self._overtaken: dict[int, Item] = {}
         self._window = Window()
         self._ready_queues = ReadyQueues(self.options)
         self._changes = UnreplicatedChanges(state.checkpoint, state.settled)
@@ -355,7 +354,7 @@ class Delivery:
         item.taken = True
         item.attempt += 1
         if item.consumer != grant.consumer:
-            item.since = item.attempt
+            item.since, item.former = item.attempt, item.consumer
         self._lease(item, grant)
         if not item.replay and item.position > self._highest:
             self._highest = item.position
@@ -538,15 +537,14 @@ class Delivery:
                 self._fail(item, reason or "nacked by its consumer", pause_ms)
 
     def ack_through(self, position: int) -> None:
-        """Acknowledge all delivered events up to `position`. Raises InvalidRequest if it is beyond the last one."""
+        """Acknowledge one consumer's events up to `position`. Raises InvalidRequest if it is beyond the last one."""
         if position > max(self.checkpoint, self._highest):
             raise InvalidRequest(
                 f"position {position} is beyond the last delivered position ({self._highest or 'none'})",
                 pointer="position",
             )
         self._split_ranges()
-        aside = [item for item in self._overtaken.values() if item.position <= position]
-        self._settle_all(item for item in [*aside, *self._window.through(position)] if item.taken)
+        self._settle_all(self._window.in_acked_range(position))
 
     def ack_items(self, items: Sequence[Item]) -> None:
         """Acknowledge delivered events atomically, regardless of which consumer holds them. Raises LeaseExpired."""
@@ -568,6 +566,8 @@ class Delivery:
             self._park_stream_from(item, reason)
             return
         item.nacked = True
+        for behind in item.later():
+            behind.held = True
         self._record(item, item.failures, reason, replaying=True)
         if pause_ms:
             self._pause(item, self._now_ms + pause_ms)
@@ -594,7 +594,7 @@ class Delivery:
     def _lease(self, item: Item, grant: Grant) -> None:
         """Lease a ready event to the consumer of `grant`, and append it to the events sent to that consumer."""
         item.grant, item.state = grant, LEASED
-        item.reached = item.nacked = False
+        item.reached = item.nacked = item.held = False
         self._ready_queues.lease(item)
         self.consumers.add_leases(grant.consumer, (item.position,))
         self.in_flight += 1
@@ -708,7 +708,7 @@ class Delivery:
                     self._parked.parked(item, joins=True)
                     self._parked.replayed(item)
                 item.replay = True
-                self._overtaken[item.position] = item
+                self._window.overtaken[item.position] = item
                 self._record(item, item.failures, OVERTAKEN, replaying=True)
 
     def expect_skipped(self, streams: Mapping[int, str]) -> None:
@@ -754,7 +754,6 @@ class Delivery:
                     self._ready_queues.free(item)
                 self._ready_queues.remove(item)
                 self._window.remove(item)
-                self._overtaken.pop(position, None)
         if any(each.replaying and each.position in settlement.before for each in settlement.park):
             self.replays_wanted = True
 

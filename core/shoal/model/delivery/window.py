@@ -6,6 +6,7 @@ from bisect import insort
 from collections import deque
 from collections.abc import Collection, Iterable, Iterator
 from heapq import heapify, heappop, heappush
+from operator import itemgetter
 from typing import Final
 
 from shoal.model.rows import Row
@@ -21,6 +22,8 @@ SETTLING: Final = 3
 
 SPARE_DEADLINES: Final = 256
 """The deadline heap is rebuilt when it has more than `2 * len(items) + SPARE_DEADLINES` entries."""
+REMOVED_ITEMS: Final = 4_096
+"""For how many settled events a window remembers the consumer."""
 
 
 class Grant:
@@ -69,6 +72,7 @@ class Item:
     - `grant` and `call` identify the consumer's request and the batch in which the event was last leased.
     - `before` and `after` are the event's neighbours in its stream, in an ordered subscription.
     - `reached`: the consumer has worked its way up to this event. `nacked`: the consumer has nacked it.
+    - `held`: it waits behind a nacked event of its stream. `former` is the consumer that had it before the last one.
     - `taken`: the event was leased from this window. `sent`: it was sent at least once.
     - `queued`: the event is in the redelivery queue.
     - `replay`: the event is parked and is being redelivered. It does not hold back the checkpoint.
@@ -83,7 +87,9 @@ class Item:
         "call",
         "due_ms",
         "failures",
+        "former",
         "grant",
+        "held",
         "maybe_poison",
         "nacked",
         "pending_failure",
@@ -113,7 +119,8 @@ class Item:
         self.since = failures + 1
         self.due_ms = 0
         self.reached = False
-        self.nacked = False
+        self.nacked = self.held = False
+        self.former = ""
         self.pending_failure = ""
         self.taken = False
         self.sent = False
@@ -162,6 +169,10 @@ class Window:
         self._order: deque[int] = deque()
         self._due: list[tuple[int, int]] = []
         self._last: dict[str, Item] = {}
+        self._removed: deque[tuple[int, str, str]] = deque(maxlen=REMOVED_ITEMS)
+        """The position, `consumer` and `former` of the delivered items that have left since the window was empty."""
+        self.overtaken: dict[int, Item] = {}
+        """The unsettled items that the checkpoint has passed."""
 
     def __len__(self) -> int:
         return len(self._items)
@@ -192,6 +203,26 @@ class Window:
             item = self._items.get(each)
             if item is not None:
                 yield item
+
+    def in_acked_range(self, position: int) -> list[Item]:
+        """Return the items that an acknowledgement of the range up to `position` settles.
+
+        Such a call names no consumer, so it counts as coming from the one that got the last event of the range.
+        """
+        delivered = [
+            (each.position, each.consumer, each.former) for each in self._items.values() if each.taken
+        ]
+        within = (each for each in (*delivered, *reversed(self._removed)) if each[0] <= position)
+        _, consumer, former = max(within, key=itemgetter(0), default=(0, "", ""))
+        items = [each for each in self.overtaken.values() if each.position <= position]
+        items += self.through(position)
+        if any(each.state == LEASED and each.consumer == former for each in items):
+            return []  # Either consumer may be calling, and a repeated delivery is better than a lost one.
+        return [
+            each
+            for each in items
+            if each.taken and each.consumer == consumer and not (each.nacked or each.held)
+        ]
 
     # -- adding and removing ---------------------------------------------------------------------
 
@@ -234,6 +265,11 @@ class Window:
     def remove(self, item: Item) -> None:
         """Remove an item that is durably acknowledged, skipped or parked."""
         del self._items[item.position]
+        self.overtaken.pop(item.position, None)
+        if not self._items:
+            self._removed.clear()
+        elif item.taken:
+            self._removed.append((item.position, item.consumer, item.former))
         before, after = item.before, item.after
         if before is not None:
             before.after = after

@@ -173,9 +173,10 @@ class Subscriptions(Protocol):
         """
 
     async def ack_through(self, name: str, position: int) -> int:
-        """Acknowledge every delivered event up to `position`, and return the checkpoint.
+        """Acknowledge the events up to `position` of the consumer that got the last of them. Returns the checkpoint.
 
-        Raises InvalidRequest if the position is beyond the delivered events.
+        Events that wait for a requested retry, or behind one, are left out. Raises InvalidRequest if the position is
+        beyond the delivered events.
         """
 
     async def ack_events(self, name: str, events: Sequence[tuple[str, int]]) -> int:

@@ -176,6 +176,7 @@ class Dispatcher:
         """Handle expired leases and retry delays, and remove the consumers that have timed out."""
         for consumer in self.delivery.expire(self._context.now_ms()):
             self._calls.end(consumer, timed_out=True)
+            self._wake()  # the turn may have passed to a consumer that waits
         item, timeout_ms = self.delivery.last_expired, self.delivery.options.ack_timeout_ms
         if item is not None and not self._logged_overdue:
             # Warn only once: leases will keep expiring until the user changes the timeout or the consumer.
@@ -546,7 +547,7 @@ class Dispatcher:
         self._set_timer()
 
     async def ack_through(self, position: int) -> int:
-        """Acknowledge all delivered events up to a position."""
+        """Acknowledge one consumer's events up to a position."""
         self._begin_request()
         self.delivery.ack_through(position)
         return await self._settle()

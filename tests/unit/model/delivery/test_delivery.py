@@ -332,7 +332,6 @@ def test_consumer_names_are_unique_and_their_number_is_limited() -> None:
 def test_ack_through_settles_delivered_events_up_to_the_position() -> None:
     bench = Bench("aaaa")
     bench.lease(count=3)
-    bench.nack(1, delay_ms=1_000)
     bench.delivery.ack_through(2)
     assert bench.settle().checkpoint == 2
     assert bench.delivery.in_flight == 1
@@ -346,9 +345,67 @@ def test_ack_through_does_not_settle_undelivered_events() -> None:
     bench = Bench("aab", "one", "two", strategy="by_stream")
     bench.lease("one", 1)
     assert bench.lease("two", 1) == [3]
+    bench.ack(1)
     bench.delivery.ack_through(3)
     assert bench.settle().checkpoint == 1
     assert bench.lease("one") == [2]
+
+
+@pytest.mark.parametrize("delay_ms", [0, 500])
+@pytest.mark.parametrize(("ordered", "again"), [(False, [1]), (True, [1, 3])])
+def test_ack_through_leaves_out_a_retry_and_what_it_holds(ordered, again, delay_ms) -> None:
+    bench = Bench("abab", ordered=ordered)
+    bench.lease()
+    bench.nack(1, delay_ms=delay_ms)
+    bench.delivery.ack_through(4)
+    bench.settle()
+    bench.later(500)
+    for position in again:
+        assert bench.lease(count=1) == [position]
+        bench.delivery.ack_through(4)
+        bench.settle()
+    assert bench.delivery.checkpoint == 4
+
+
+@pytest.mark.parametrize("has_crashed", [False, True])
+@pytest.mark.parametrize("last", [None, "skip", "park"])
+def test_even_a_repeated_ack_through_leaves_out_the_events_of_another_consumer(last, has_crashed) -> None:
+    bench = Bench("abcdefgh", "one", "two", strategy="round_robin")
+    assert (bench.lease("one", 2), bench.lease("two", 2)) == ([1, 2], [3, 4])
+    if has_crashed:
+        bench.delivery.leave("one", 0, lost=True)
+    if last:
+        bench.nack(4, action=last)
+        bench.settle()
+    for _ in range(2):
+        bench.delivery.ack_through(4)
+        bench.settle()
+        assert (bench.replica.state.checkpoint, bench.replica.state.settled) == (0, (3, 4))
+
+
+def test_ack_through_does_not_settle_a_retry_that_another_consumer_has_taken() -> None:
+    bench = Bench("abcd", "one", "two", strategy="round_robin")
+    bench.lease("one", 2)
+    bench.nack(2, delay_ms=0)
+    assert bench.lease("two", 1) == [2]
+    bench.delivery.ack_through(2)
+    assert not bench.delivery.is_settled(2)
+
+
+@pytest.mark.parametrize("times_out", [False, True])
+@pytest.mark.parametrize("is_waiting", [False, True])
+def test_the_turn_goes_to_a_consumer_that_waits_or_asks_next(is_waiting, times_out) -> None:
+    bench = Bench("a", "first", "gone", *["next"] * is_waiting, consumer_timeout_ms=1_000)
+    bench.delivery.consumers.end_call("first", 0)
+    bench.delivery.consumers.end_call("gone", 900)
+    if times_out:
+        bench.later(1_000)
+    else:
+        bench.delivery.leave("first", 900, lost=False)
+    if not is_waiting:
+        bench.enter("next")
+    assert (bench.lease("gone"), bench.lease("next")) == ([], [1])
+    assert bench.delivery.consumers.names == ["next", "gone"]
 
 
 def test_a_replay_does_not_raise_the_limit_of_ack_through() -> None:
