@@ -510,11 +510,12 @@ class InternalError(ShoalError):
     title = "Internal error"
 
 
-def not_processed(name: str, position: int, timeout_ms: int) -> Timeout:
+def not_processed(name: str, position: int, timeout_ms: int, failure: str | None = None) -> Timeout:
     """Return the error for a subscription that has not reached a position in time."""
+    advice = "check that its consumer is running and that no failed event awaits its retry, or wait longer"
     return Timeout(
         f"subscription {name!r} has not processed the events up to position {position} within {timeout_ms} ms: "
-        "check that its consumer is running and that no failed event awaits its retry, or wait longer",
+        f"{failure or advice}",
         subscription=name,
         position=position,
     )
@@ -563,6 +564,10 @@ class SampledSeriesWarning(UserWarning):
 
 class UnreadableDataWarning(UserWarning):
     """An instance is about to be stored that `data_as` cannot read back with the instance's own class."""
+
+
+class SubscriptionWarning(UserWarning):
+    """A selector, or the stream of a `wait_for`, is valid but probably matches nothing."""
 
 
 class TruncatedReadWarning(UserWarning):

@@ -34,6 +34,7 @@ from shoal.model.machine.subscriptions import subscription_differs
 from shoal.store.api import Consumer, Subscriptions
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.checks import check_events, check_range
+from shoal.store.common.subscription_warnings import warn_of_removed, warn_of_selector, warn_of_unknown_stream
 from shoal.store.consumer.any_selector import despite_selector
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.types import (
@@ -200,16 +201,17 @@ class RemoteSubscriptions(Subscriptions):
         started = {} if start_from is None else {"start_from": start_from}
         fields = {"type": type, "selector": selector} | started | named
         request = _with_body("PUT", _path(name), Effect.KEYED, fields, needs_history=_is_position(start_from))
-        return await self._subscription(request)
+        return warn_of_selector(await self._subscription(request))
 
     async def update(self, name: str, **options: Any) -> Subscription:
         # Effect.ONCE, because a retry could overwrite changes that other clients made in the meantime.
         try:
-            return await self._subscription(_with_body("PATCH", _path(name), Effect.ONCE, options))
+            changed = await self._subscription(_with_body("PATCH", _path(name), Effect.ONCE, options))
         except InvalidRequest as error:
             if "selector" in options and lacks(error, "selector-changes"):
                 raise _too_old("change a selector", "/selector") from error
             raise
+        return warn_of_selector(changed) if "selector" in options else changed
 
     async def unsubscribe(self, *key: str) -> None:
         name, kind = _key(key)
@@ -338,9 +340,12 @@ class RemoteSubscriptions(Subscriptions):
             "POST", f"{_path(name)}/reset", Effect.ONCE, {"to": to}, needs_history=_is_position(to)
         )
         try:
-            return await self._subscription(request)
+            found = await self._transport.fetch(request, wire.ReadSubscription)
         finally:  # Even a call that fails may have reset the subscription.
             self._resets += 1
+        if found.events_removed:
+            warn_of_removed(name)
+        return found.subscription()
 
     async def wait_for(
         self, name: str, position: int, timeout_ms: int = 30_000, *, stream_id: str | None = None
@@ -354,9 +359,12 @@ class RemoteSubscriptions(Subscriptions):
             try:
                 # The limit keeps the retries of one request from outlasting the caller's timeout by much.
                 async with asyncio.timeout((left_ms + options.attempt_ms) / 1_000):
-                    if await self._processed(name, position, slice_ms, stream_id):
-                        return
-                failure: ShoalError = not_processed(name, position, timeout_ms)
+                    found = await self._processed(name, position, slice_ms, stream_id)
+                if found.unknown_stream:
+                    warn_of_unknown_stream(stream_id)
+                if found.processed:
+                    return
+                failure: ShoalError = not_processed(name, position, timeout_ms, found.failure)
             except (Unavailable, TimeoutError) as error:
                 failure = Timeout(
                     f"the progress of subscription {name!r} is unknown after {timeout_ms} ms: "
@@ -367,14 +375,16 @@ class RemoteSubscriptions(Subscriptions):
             if left_ms <= 0:
                 raise failure
 
-    async def _processed(self, name: str, position: int, wait_ms: int, stream_id: str | None) -> bool:
+    async def _processed(
+        self, name: str, position: int, wait_ms: int, stream_id: str | None
+    ) -> response_json.Processed:
         of_stream = {} if stream_id is None else {"stream_id": stream_id}
         body = wire.plain_body({"position": position, "wait_ms": wait_ms, **of_stream})
         request = Request(
             "POST", f"{_path(name)}/wait", Effect.KEYED, body=body, wait_ms=wait_ms, needs_history=True
         )
         try:
-            return (await self._transport.fetch(request, response_json.Processed)).processed
+            return await self._transport.fetch(request, response_json.Processed)
         except NotFound as error:
             if "subscription" in error.facts:
                 raise

@@ -128,6 +128,7 @@ class ReadSubscription(SubscriptionOptions, frozen=True, kw_only=True, forbid_un
     start_from: Beginning | int
     checkpoint: int
     created: datetime
+    events_removed: bool = False
 
     def subscription(self) -> Subscription:
         """Convert to a `Subscription`."""

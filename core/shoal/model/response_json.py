@@ -31,10 +31,15 @@ class Checkpoint(msgspec.Struct, frozen=True):
     checkpoint: int
 
 
-class Processed(msgspec.Struct, frozen=True):
-    """Whether the subscription has processed its events up to the position. If not, the wait has ended first."""
+class Processed(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Whether the subscription has processed its events up to the position. If not, the wait has ended first.
+
+    `failure` says why one of the events awaits a retry. `unknown_stream` says that `stream_id` has never existed.
+    """
 
     processed: bool
+    failure: str | None = None
+    unknown_stream: bool = False
 
 
 class Replayed(msgspec.Struct, frozen=True):

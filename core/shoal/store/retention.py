@@ -553,8 +553,9 @@ class LocalRetention(Retention):
             head = await live_head(context, stream_id)
             end, reports = max(end, head.visible_from), self._streams.roll_up_reports
             # A policy never skips roll-ups, not even on a full disk.
+            how = Options(ignore_holds=force, policy=policy)
             done = await remove_before(
-                context, reports, stream_id, head, end, Options(ignore_holds=force, policy=policy)
+                context, reports, stream_id, head, end, how, losses=self._streams.losses
             )
         except (StreamNotFound, StreamTombstoned, RollUpsOutdated):  # another call has changed the stream
             return 0

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import sys
+import warnings as python_warnings
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 
@@ -30,6 +31,14 @@ def warning_of(warnings: Sequence[str], *, as_json: bool) -> Iterator[None]:
     warn(() if as_json else warnings)
     yield
     warn(warnings if as_json else ())
+
+
+@contextmanager
+def showing(category: type[Warning]) -> Iterator[None]:
+    """Print the client library's warnings of this category as the command's own, as soon as they occur."""
+    with python_warnings.catch_warnings(action="always", category=category):
+        python_warnings.showwarning = lambda message, *_, **__: warn([str(message)])
+        yield
 
 
 def warn_and_ask(warnings: Sequence[str], question: str) -> None:

@@ -14,6 +14,7 @@ import msgspec
 
 from shoal.errors import NotFound, ShoalError
 from shoal.http import Connections, Service
+from shoal.model.response_json import Processed
 from shoal.security.tokens import TokenFile
 from shoal.server.features import FEATURES
 from shoal.store.api import SubscriptionCheck
@@ -181,10 +182,12 @@ class ScriptedSubscriptions:
         self._record("skip_parked", name, position)
         return 1
 
-    async def reset(self, name: str, to: str | int, check: SubscriptionCheck | None = None) -> Subscription:
+    async def restart(
+        self, name: str, to: str | int, check: SubscriptionCheck | None
+    ) -> tuple[Subscription, bool]:
         await self._run_check(name, check)
         self._record("reset", name, to)
-        return await self.get(name)
+        return await self.get(name), False
 
     async def processed(
         self,
@@ -194,10 +197,10 @@ class ScriptedSubscriptions:
         check: SubscriptionCheck | None,
         *,
         stream_id: str | None,
-    ) -> bool:
+    ) -> Processed:
         await self._run_check(name, check)
         self._record("processed", name, position, wait_ms, stream_id)
-        return True
+        return Processed(processed=True)
 
     async def stats(self, name: str) -> SubscriptionStats:
         self._record("stats", name)

@@ -26,7 +26,8 @@ from shoal.model import event_json
 from shoal.model.delivery.definitions import MAX_BACKOFFS, OPTION_RANGES
 from shoal.model.encoding.names import check_stream_id, check_text
 from shoal.model.event_json import RecordedEvent
-from shoal.store.subscriptions.subscriptions import MAX_DELAY_MS, MAX_LEASES
+from shoal.store.subscriptions.requests import MAX_LEASES
+from shoal.store.subscriptions.subscriptions import MAX_DELAY_MS
 from shoal.types import (
     MAX_VERSION,
     AckDurability,
@@ -275,6 +276,16 @@ def stored(subscription: Subscription) -> StoredSubscription:
         checkpoint=subscription.checkpoint,
         created=timestamp(subscription.created_us),
     )
+
+
+class RestartedSubscription(StoredSubscription, frozen=True, kw_only=True, omit_defaults=True):
+    """A subscription after a reset.
+
+    `events_removed` says that it starts at the beginning, but retention or scavenging has removed events that it could
+    have selected.
+    """
+
+    events_removed: bool = False
 
 
 class SubscriptionList(msgspec.Struct, frozen=True):

@@ -46,6 +46,11 @@ class Consumers:
         """How many consumers are registered."""
         return len(self._known)
 
+    @property
+    def has_calls(self) -> bool:
+        """Whether a call is open."""
+        return any(each.busy for each in self._known.values())
+
     def begin_call(self, name: str, now_ms: int, *, pushed: bool = False) -> None:
         """Register the start of a pull request or, if `pushed`, of a push connection.
 

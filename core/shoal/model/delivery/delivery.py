@@ -171,9 +171,15 @@ class Delivery:
         self._split_ranges()
         return {item.position for item in self._window}
 
-    def holds(self, position: int) -> bool:
-        """Whether the event at `position` is tracked individually, as every replayed event is until it is settled."""
-        return self._window.get(position) is not None
+    @property
+    def window(self) -> Window:
+        """The events that are tracked individually, as every failed or replayed one is. Callers only read it."""
+        return self._window
+
+    def handed_out(self) -> set[int]:
+        """The positions of the events that are in flight, or whose ack or skip is not replicated yet."""
+        self._split_ranges()
+        return {item.position for item in self._window if item.state == LEASED} | self._changes.finished()
 
     def is_settled(self, position: int) -> bool:
         """Whether the event at `position` is acknowledged, skipped or parked, even if not yet durably."""
@@ -202,7 +208,7 @@ class Delivery:
             if position in self._changes.early:
                 self._changes.early.discard(position)
                 self._settle(self._admit(row))
-            elif not (self._changes.is_settled(position) or self.holds(position)):
+            elif not (self._changes.is_settled(position) or position in self._window):
                 self._offer(row)
         self.scanned = max(self.scanned, scanned)
         if self._extended:
@@ -351,10 +357,7 @@ class Delivery:
         return False
 
     def _take(self, item: Item, grant: Grant) -> None:
-        item.taken = True
-        item.attempt += 1
-        if item.consumer != grant.consumer:
-            item.since, item.former = item.attempt, item.consumer
+        item.count_attempt(grant.consumer)
         self._lease(item, grant)
         if not item.replay and item.position > self._highest:
             self._highest = item.position
@@ -565,9 +568,7 @@ class Delivery:
         if item.failures > self.options.max_retries:
             self._park_stream_from(item, reason)
             return
-        item.nacked = True
-        for behind in item.later():
-            behind.held = True
+        item.mark_nacked(reason)
         self._record(item, item.failures, reason, replaying=True)
         if pause_ms:
             self._pause(item, self._now_ms + pause_ms)
@@ -722,7 +723,7 @@ class Delivery:
     def unparked(self, positions: Iterable[int]) -> None:
         """Record that parked events were skipped. An event that is being redelivered keeps blocking its stream."""
         for position in positions:
-            self._parked.skipped(position, is_replayed=self.holds(position))
+            self._parked.skipped(position, is_replayed=position in self._window)
 
     def unblock(self, stream_id: str) -> None:
         """Forget a deleted stream's parked events, so that they no longer block delivery for that stream id."""

@@ -77,6 +77,13 @@ class UnreplicatedChanges:
             if state == LEASED
         }
 
+    def finished(self) -> set[int]:
+        """Return the positions of the events whose ack or skip is not replicated yet."""
+        found = self.early | (self._pending.keys() - self.park.keys())
+        if self._in_flight is not None:
+            found |= self._in_flight.before.keys() - {each.position for each in self._in_flight.park}
+        return found
+
     def settle(self, item: Item, state: int, due_ms: int) -> None:
         """Record that `item` was acknowledged, skipped or parked.
 

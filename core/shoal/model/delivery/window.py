@@ -22,6 +22,7 @@ SETTLING: Final = 3
 
 SPARE_DEADLINES: Final = 256
 """The deadline heap is rebuilt when it has more than `2 * len(items) + SPARE_DEADLINES` entries."""
+NACK_REASON_CHARS: Final = 300
 REMOVED_ITEMS: Final = 4_096
 """For how many settled events a window remembers the consumer."""
 
@@ -66,7 +67,7 @@ NO_GRANT: Final = Grant("")
 class Item:
     """One event in the window: its position, its state, and its row until it is delivered.
 
-    - `failures` counts the failed deliveries.
+    - `failures` counts the failed deliveries, and `reason` is that of the last nack.
     - `pending_failure` is the reason for a failure that will be counted only if the event is redelivered.
     - `attempt` is the number of the latest delivery. All attempts from number `since` on went to the same consumer.
     - `grant` and `call` identify the consumer's request and the batch in which the event was last leased.
@@ -96,6 +97,7 @@ class Item:
         "position",
         "queued",
         "reached",
+        "reason",
         "replay",
         "row",
         "sent",
@@ -120,7 +122,7 @@ class Item:
         self.due_ms = 0
         self.reached = False
         self.nacked = self.held = False
-        self.former = ""
+        self.former = self.reason = ""
         self.pending_failure = ""
         self.taken = False
         self.sent = False
@@ -139,6 +141,19 @@ class Item:
     def consumer(self) -> str:
         """The consumer that has leased the event, or was the last to lease it."""
         return self.grant.consumer
+
+    def count_attempt(self, consumer: str) -> None:
+        """Note that the event is about to be leased to `consumer`."""
+        self.taken = True
+        self.attempt += 1
+        if self.consumer != consumer:
+            self.since, self.former = self.attempt, self.consumer
+
+    def mark_nacked(self, reason: str) -> None:
+        """Note that a consumer has asked for a retry."""
+        self.nacked, self.reason = True, reason[:NACK_REASON_CHARS]
+        for behind in self.later():
+            behind.held = True
 
     def unsettled_before(self) -> Item | None:
         """Return the nearest earlier item of the same stream that still needs an ack.
@@ -180,6 +195,22 @@ class Window:
     def __iter__(self) -> Iterator[Item]:
         """All items, by position."""
         return iter(sorted(self._items.values()))
+
+    def __contains__(self, position: int) -> bool:
+        return position in self._items
+
+    def due(self) -> Iterator[Item]:
+        """Yield the items that are in flight, or wait neither for a retry delay nor for an earlier event."""
+        for item in self._items.values():
+            if item.state == LEASED or (item.state == READY and item.unsettled_before() is None):
+                yield item
+
+    def last_failure(self, position: int, stream_id: str | None) -> str | None:
+        """Say why the first unsettled event up to `position` that was nacked has last failed."""
+        for item in self:
+            if item.reason and item.position <= position and stream_id in (None, item.stream_id):
+                return f"the event at position {item.position} last failed with: {item.reason}"
+        return None
 
     def get(self, position: int) -> Item | None:
         """The item at a position."""

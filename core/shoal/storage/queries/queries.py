@@ -59,6 +59,7 @@ from shoal.storage.queries.placeholders import is_placeholder as is_placeholder 
 from shoal.storage.queries.places import Places, places_of
 from shoal.storage.queries.places import first_possible as first_possible  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - re-exported for Queries
+from shoal.storage.queries.retention import has_cut as has_cut  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.retention import has_expired as has_expired  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.retention import misdated_streams as misdated_streams  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.retention import near_limits as near_limits  # noqa: PLC0414 - a part of Queries
@@ -663,14 +664,22 @@ def parked_count(connection: apsw.Connection, name: str) -> int:
 
 
 @reads(no_payloads)
-def parked_below(connection: apsw.Connection, name: str, stream_id: str, end: int) -> int:
-    """Count the events of a stream, with versions below `end`, that the subscription `name` has parked."""
-    count: int = connection.execute(
-        "SELECT count(*) FROM parked p INDEXED BY parked_by_stream JOIN event e ON e.position = p.position "
-        "WHERE p.subscription = ? AND p.stream = ? AND e.version < ?",
-        (name, stream_id, end),
-    ).get
-    return count
+def parked_between(connection: apsw.Connection, stream_id: str, first: int, end: int) -> dict[str, int]:
+    """Count each subscription's parked events among a stream's versions from `first` to `end - 1`."""
+    sql = (
+        "SELECT p.subscription, count(*) FROM parked p INDEXED BY parked_by_stream CROSS JOIN event e "
+        "ON e.position = p.position WHERE p.stream = ? AND e.version >= ? AND e.version < ? GROUP BY 1"
+    )
+    return dict(connection.execute(sql, (stream_id, first, end)))
+
+
+@reads(no_payloads)
+def parked_among(connection: apsw.Connection, name: str, positions: Sequence[int]) -> list[int]:
+    """Return those of `positions` that the subscription `name` has parked."""
+    sql = (
+        "SELECT position FROM parked WHERE subscription = ? AND position IN (SELECT value FROM json_each(?))"
+    )
+    return [position for (position,) in connection.execute(sql, (name, json.dumps(positions)))]
 
 
 @reads(no_payloads)

@@ -4,18 +4,23 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Final
 
 import apsw
 
+from shoal.model.delivery.selectors import compile_selector
 from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.machine.commands import Definition
+from shoal.model.machine.removed_positions import last_match
 from shoal.model.time.timestamps import Span
 from shoal.storage.extents import no_payloads, reads
 from shoal.storage.filters import glob, happened_at, literal_start
+from shoal.storage.tables.deletions_db import has_deletions, last_removed
 from shoal.storage.tables.sizes_db import BLOCK
 from shoal.storage.tables.time_index import CLOCK_US, SCAN_POSITIONS, candidate_ranges
 from shoal.store.common.ports import NearLimit
-from shoal.types import LOST_MARK, RetentionPolicy, StreamInfo
+from shoal.types import LOST_MARK, Query, QueryItem, RetentionPolicy, StreamInfo
 
 PAGE_STREAMS: Final = 2_000
 """How many streams one query looks at. Appends wait for the writer thread meanwhile."""
@@ -128,3 +133,19 @@ def misdated_streams(
         if (left := left - max(0, high + 1 - begin)) <= 0:
             return [*found], high
     return [*found], None
+
+
+@reads(no_payloads)
+def has_cut(connection: apsw.Connection, definition: Definition) -> bool:
+    """Return whether retention or scavenging has removed events that a subscription could have selected."""
+    selector = compile_selector(definition)
+    selection, stream_id = selector.selection, selector.stream_id
+    groups = [(tag,) for tag in selection.tags] if selection.tags_match == "any" else [selection.tags]
+    query = Query(tuple(QueryItem(selection.types, tags) for tags in groups or [()]))
+    if not (has_deletions(connection) and last_match(query, partial(last_removed, connection))):
+        return False
+    sql = (
+        "SELECT 1 FROM deletion d JOIN stream s ON s.id = d.stream WHERE d.life_from < s.visible_from AND "  # noqa: S608 - constants
+        f"{_GOVERNED if stream_id is None else 's.name = :name AND NOT s.tombstoned'} LIMIT 1"
+    )
+    return bool(connection.execute(sql, _bindings(selection.stream_pattern or "*") | {"name": stream_id}).get)

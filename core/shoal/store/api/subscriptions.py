@@ -199,7 +199,10 @@ class Subscriptions(Protocol):
         """Remove a consumer, whose leased events are delivered again at once. An unknown consumer is ignored."""
 
     async def reset(self, name: str, to: Beginning | int) -> Subscription:
-        """Restart delivery after position `to`. All leases end, and the parked events after `to` are unparked."""
+        """Restart delivery after position `to`. All leases end, and the parked events after `to` are unparked.
+
+        A reset to the beginning issues RemovedEventsWarning if retention or scavenging may have removed its events.
+        """
 
     async def wait_for(
         self, name: str, position: int, timeout_ms: int = 30_000, *, stream_id: str | None = None

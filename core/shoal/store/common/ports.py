@@ -9,7 +9,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar, TypeVarTuple
 import msgspec
 
 from shoal.model.delivery.selectors import Selector
-from shoal.model.machine.commands import CatalogCommand, RollUpRow
+from shoal.model.machine.commands import CatalogCommand, Definition, RollUpRow
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import Change, StoreState
 from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed
@@ -567,8 +567,14 @@ class Queries(Protocol):
     def parked_count(self, connection: Any, name: str) -> int:
         """Return the number of events that a subscription has parked."""
 
-    def parked_below(self, connection: Any, name: str, stream_id: str, end: int) -> int:
-        """Return how many events the subscription `name` has parked in this stream with versions below `end`."""
+    def has_cut(self, connection: Any, definition: Definition) -> bool:
+        """Return whether retention or scavenging has removed events that a subscription could have selected."""
+
+    def parked_between(self, connection: Any, stream_id: str, first: int, end: int) -> dict[str, int]:
+        """Count each subscription's parked events among a stream's versions from `first` to `end - 1`."""
+
+    def parked_among(self, connection: Any, name: str, positions: Sequence[int]) -> list[int]:
+        """Return those of `positions` that the subscription `name` has parked."""
 
     def parked_streams(self, connection: Any, name: str) -> dict[str, int]:
         """Map each stream id to the number of its events that the subscription has parked."""

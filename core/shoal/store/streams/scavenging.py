@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager
+from functools import partial
 from itertools import filterfalse
 from typing import Final, NamedTuple
 
@@ -22,18 +23,12 @@ from shoal.store.common.archives import Archived
 from shoal.store.common.copying import copying
 from shoal.store.common.ports import Bounds, Removable
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.retention_holds import (
-    SCAN_LIMIT,
-    Backlog,
-    backlogs,
-    record_losses,
-    warn_of_parked,
-    with_parked,
-)
+from shoal.store.reads.retention_holds import SCAN_LIMIT, backlogs
 from shoal.store.reads.stream_reads import live_head, read_page
 from shoal.store.series import rolling_up
 from shoal.store.series.roll_up_reports import LEFT_OUT, SKIPPED, RollUpReports, left_out_note
 from shoal.store.series.rolling_up import NAMES_BYTES
+from shoal.store.streams.losses import Losses
 from shoal.store.streams.removals import first_recent, require_cover
 from shoal.types import RetentionPolicy, Scavenged
 
@@ -111,7 +106,14 @@ class Options(NamedTuple):
 
 
 async def remove_before(
-    context: StoreContext, reports: RollUpReports, stream_id: str, head: Head, wanted: int, how: Options
+    context: StoreContext,
+    reports: RollUpReports,
+    stream_id: str,
+    head: Head,
+    wanted: int,
+    how: Options,
+    *,
+    losses: Losses,
 ) -> Scavenged:
     """Remove a stream's events before version `wanted`, as far as its subscriptions and the limit allow."""
     first = head.visible_from
@@ -125,8 +127,9 @@ async def remove_before(
     archives = sorted(
         archives_of(context.memory.state.policies, stream_id).union(filter(None, [how.archive]))
     )
+    announce = partial(losses.announce, stream_id, behind={each.subscription for each in unsettled})
     removal = _Removal(
-        context, reports, stream_id, head, archives=archives, unsettled=unsettled, may_skip=how.may_skip
+        context, reports, stream_id, head, archives=archives, announce=announce, may_skip=how.may_skip
     )
     if how.dry_run:
         await removal.preview(stop)
@@ -149,8 +152,8 @@ async def remove_before(
 class _Removal:
     """One removal of a stream's oldest events, which first stores them in `archives` and in the stream's roll-ups.
 
-    `unsettled` are the subscriptions that may lose events. With `may_skip`, events go even if their roll-ups cannot be
-    written.
+    `announce` records what subscriptions lose with a range of versions. With `may_skip`, events go even if their
+    roll-ups cannot be written.
     """
 
     def __init__(
@@ -161,11 +164,11 @@ class _Removal:
         head: Head,
         *,
         archives: Sequence[str],
-        unsettled: Sequence[Backlog],
+        announce: Callable[[int, int], Awaitable[None]],
         may_skip: bool,
     ) -> None:
         self._context, self._reports, self._stream_id, self._head = context, reports, stream_id, head
-        self._archives, self._unsettled, self._may_skip = archives, unsettled, may_skip
+        self._archives, self._announce_range, self._may_skip = archives, announce, may_skip
         self.first = head.visible_from
         """The first version that remains."""
         self.bytes = 0
@@ -286,13 +289,8 @@ class _Removal:
 
     async def _announce(self, end: int) -> None:
         """Record and log, once, what subscriptions lose when the events before version `end` go."""
-        context, stream_id, start = self._context, self._stream_id, max(self.first, self._announced)
-        if start < end:
-            lost = [
-                each._replace(first=max(each.first, start)) for each in self._unsettled if each.first < end
-            ]
-            await record_losses(context, stream_id, await with_parked(context, stream_id, lost, end), end)
-            await warn_of_parked(context, stream_id, end)
+        if (start := max(self.first, self._announced)) < end:
+            await self._announce_range(start, end)
             self._announced = end
 
     async def _cut(self, end: int, command: type[CutStream]) -> None:

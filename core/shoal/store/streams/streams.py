@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import logging
 import time
 from collections.abc import (
     AsyncGenerator,
@@ -30,7 +29,6 @@ from shoal.errors import (
     ShoalError,
     StreamNotFound,
     StreamTombstoned,
-    Unavailable,
 )
 from shoal.model.encoding.names import (
     SYSTEM_PREFIX,
@@ -80,10 +78,10 @@ from shoal.store.common.ports import IdRow
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads import store_reads, stream_reads
-from shoal.store.reads.retention_holds import backlogs, output_subscriptions, record_losses, with_parked
 from shoal.store.series.roll_up_reports import RollUpReports
 from shoal.store.series.rolling_up import remove_roll_ups
 from shoal.store.streams import removals, scavenging
+from shoal.store.streams.losses import Losses
 from shoal.store.streams.removals import check_removal, check_roll_up_removal, end_of_removal
 from shoal.types import (
     ANY_VERSION,
@@ -110,7 +108,6 @@ from shoal.types import (
 
 EVENT_OVERHEAD = 128
 
-_log = logging.getLogger("shoal.store")
 
 _APPEND_EVENTS = telemetry.STREAM_WRITE | {telemetry.APPEND_ENDED}
 
@@ -124,6 +121,7 @@ class LocalStreams(Streams):
         self._ids = context.ids
         self._context = context
         self.roll_up_reports = RollUpReports(context)
+        self.losses = Losses(context)
         self.on_hard_delete: Callable[[str], Awaitable[None]] | None = None
 
     async def append(
@@ -369,28 +367,9 @@ class LocalStreams(Streams):
         check_writable_stream_id(stream_id, self._context.limits)
         check_expected_version(expected_version)
         hard = flag("hard", hard)
-        context = self._context
-        lost, end = [], 0
-        if output_subscriptions(context):
-            await context.read_barrier(None)
-            if (head := await stream_reads.find_head(context, stream_id)) is not None and head.live:
-                end = head.version + 1
-                unsent = await backlogs(context, stream_id, head.visible_from, end, only_outputs=True)
-                lost = await with_parked(context, stream_id, unsent, end)
-        await context.submit(
-            DeleteStream(context.name, stream_id, expected_version, hard), stream_id, EVENT_OVERHEAD
+        await self.losses.delete(
+            DeleteStream(self._context.name, stream_id, expected_version, hard), EVENT_OVERHEAD
         )
-        # Record which of the deleted events the output connectors had not sent yet. This must follow the delete,
-        # because a refused delete loses nothing. If recording fails, only warn: the delete has succeeded.
-        try:
-            await record_losses(context, stream_id, lost, end)
-        except Unavailable as error:
-            _log.warning(
-                "deleting %r removed events that outputs had not sent yet, "
-                "which is a loss that could not be recorded: %s",
-                stream_id,
-                error,
-            )
         if hard and self.on_hard_delete is not None:
             await self.on_hard_delete(stream_id)
 
@@ -438,7 +417,9 @@ class LocalStreams(Streams):
         )
         end = end_of_removal(head, before_version, retained, keep_versions)
         how = scavenging.Options(require_snapshot, force, force, limit, dry_run, archive)
-        return await scavenging.remove_before(context, self.roll_up_reports, stream_id, head, end, how)
+        return await scavenging.remove_before(
+            context, self.roll_up_reports, stream_id, head, end, how, losses=self.losses
+        )
 
     def _check_archive(self, name: str | None) -> None:
         if name is not None:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections import Counter
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from typing import Any
 
@@ -22,6 +21,7 @@ from shoal.model.rows import POSITION, VERSION, Row
 from shoal.store.common.loop import Timer
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES, AckWriter
+from shoal.store.subscriptions.activity import Activity
 from shoal.store.subscriptions.open_calls import OpenCall, OpenCalls
 from shoal.store.subscriptions.parked import REPLAY_ROWS, blocked_streams
 from shoal.store.subscriptions.source import AHEAD_BYTES, Source
@@ -62,7 +62,7 @@ class Dispatcher:
         self._lock = asyncio.Lock()
         self._loop = context.loop
         self._calls = OpenCalls()
-        self._keep_alives: Counter[str] = Counter()
+        self.activity = Activity(context.now_ms())
         self._timer: Timer | None = None
         self._timer_ms: int | None = None
         self._end_error: ShoalError | None = None
@@ -91,6 +91,7 @@ class Dispatcher:
         """Begin to read the events after the checkpoint that the subscription's selector matches."""
         self._definition, self._selector = state.definition, compile_selector(state.definition)
         self._source = Source(self._context, self._wakeups, self._selector, self.delivery.checkpoint)
+        self.activity.progress_ms = self._context.now_ms()
         self._met_damage = False
         """Whether the source has reached damage. Consumers learn of it once no earlier event waits for delivery."""
 
@@ -111,6 +112,7 @@ class Dispatcher:
                 self.leave(consumer)  # the pull was cancelled, and the consumer holds no leases
             raise
         finally:
+            self.activity.called_ms = self._context.now_ms()
             if not call.left:
                 self._calls.end(consumer)
                 self.delivery.consumers.end_call(consumer, self._context.now_ms())
@@ -123,17 +125,18 @@ class Dispatcher:
         keep-alive call open.
         """
         self._require_running()
-        self._keep_alives[consumer] += 1
+        self.activity.begin_call(self.delivery, self._context.now_ms())
+        self.activity.keep_alives[consumer] += 1
         try:
             await asyncio.sleep(wait_ms / 1_000)
         except asyncio.CancelledError:
-            if self._keep_alives[consumer] == 1 and self._end_error is None:
+            if self.activity.keep_alives[consumer] == 1 and self._end_error is None:
                 self.leave(consumer, lost=True)
             raise
         finally:
-            self._keep_alives[consumer] -= 1
-            if not self._keep_alives[consumer]:
-                del self._keep_alives[consumer]
+            self.activity.keep_alives[consumer] -= 1
+            if not self.activity.keep_alives[consumer]:
+                del self.activity.keep_alives[consumer]
         return self.delivery.consumers.active() if self.delivery.options.strategy == "single" else None
 
     async def push(self, consumer: str, prefetch: int) -> AsyncGenerator[list[Delivered], None]:
@@ -153,6 +156,7 @@ class Dispatcher:
                 else:
                     await self._wait(call, None, listen=False)
         finally:
+            self.activity.called_ms = self._context.now_ms()
             if not call.left:
                 self.leave(consumer, lost=True)
         if call.timed_out:
@@ -164,6 +168,7 @@ class Dispatcher:
 
     def _enter(self, consumer: str, *, pushed: bool = False) -> OpenCall:
         self._begin_request()
+        self.activity.begin_call(self.delivery, self._context.now_ms())
         self.delivery.consumers.begin_call(consumer, self._context.now_ms(), pushed=pushed)
         return self._calls.begin(consumer)
 
@@ -174,6 +179,7 @@ class Dispatcher:
 
     def _expire(self) -> None:
         """Handle expired leases and retry delays, and remove the consumers that have timed out."""
+        self.activity.sample(self.delivery, self._context.now_ms())
         for consumer in self.delivery.expire(self._context.now_ms()):
             self._calls.end(consumer, timed_out=True)
             self._wake()  # the turn may have passed to a consumer that waits
@@ -489,7 +495,8 @@ class Dispatcher:
     @property
     def idle(self) -> bool:
         """Whether the dispatcher can be dropped: it has no consumers, and all its changes are stored."""
-        return self.delivery.is_idle and not self._is_replicating and not self._lock.locked()
+        is_used = self._is_replicating or self._lock.locked() or self.activity.keep_alives
+        return self.delivery.is_idle and not is_used
 
     # -- settling --------------------------------------------------------------------------------
 
@@ -515,7 +522,7 @@ class Dispatcher:
         self._begin_request()
         now_ms, head = self._context.now_ms(), self._context.memory.state.position
         self.delivery.nack(leases, action, now_ms, head, delay_ms=delay_ms, reason=reason)
-        return await self._settle()
+        return await self._settle(is_progress=action != "retry")
 
     async def extend(self, leases: Sequence[Lease]) -> int:
         """Extend leases, and replicate the extension so that a new leader honours it.
@@ -525,6 +532,7 @@ class Dispatcher:
         self._begin_request()
         context, delivery = self._context, self.delivery
         delivery.extend(leases, context.now_ms(), context.memory.state.position)
+        self.activity.progress_ms = context.now_ms()
         # An overdue lease stops deliveries to its consumer, and extending the lease lets them resume.
         self._wake()
         self._set_timer()
@@ -598,8 +606,10 @@ class Dispatcher:
                 skipped, after = skipped + len(streams), max(found)
         return skipped
 
-    async def _settle(self) -> int:
+    async def _settle(self, *, is_progress: bool = True) -> int:
         delivery = self.delivery
+        if is_progress and delivery.unreplicated:
+            self.activity.progress_ms = self._context.now_ms()
         # Wake waiting consumers: settling events may have made space for more in flight, or unblocked a stream.
         self._wake()
         self._set_timer()

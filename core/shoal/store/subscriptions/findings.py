@@ -1,17 +1,20 @@
-"""What the owner must know about a store's subscriptions: parked events, long retries, and events left out."""
+"""What the owner must know about a store's subscriptions: parked events, long retries, stalls and losses."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
+from collections import Counter
 from collections.abc import Callable, Iterator
 from contextlib import suppress
+from functools import partial
 from math import inf
 from typing import Any
 
 from shoal.base.findings import Finding, command, label, parked_events
 from shoal.base.text import counted
 from shoal.errors import ShoalError
+from shoal.model.delivery.losses import Loss
 from shoal.model.delivery.selectors import compile_selector, selects
 from shoal.model.encoding.values import exact_value
 from shoal.model.machine.commands import Definition
@@ -22,13 +25,23 @@ from shoal.model.machine.subscriptions import (
     SubscriptionState,
     output_name,
 )
-from shoal.model.rows import POSITION
+from shoal.model.rows import CLOCK_US, POSITION
+from shoal.model.time.timestamps import Span
 from shoal.store.common.ports import Bounds
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.subscriptions.lag import PAYLOAD_BYTES, PAYLOAD_ROWS
+from shoal.store.reads.retention_holds import LOSSES, LOST
+from shoal.store.reads.stream_reads import read_page_within
+from shoal.store.subscriptions.activity import STALLED_MS
+from shoal.store.subscriptions.dispatcher import Dispatcher
+from shoal.store.subscriptions.lag import PAYLOAD_BYTES, PAYLOAD_ROWS, Lag
 from shoal.store.subscriptions.source import matching_rows
 
 APPLYING_SECONDS = 0.2
+READING_SECONDS = 1
+"""How long a finding waits for the database. What was read by then will do, since a report is needed most then."""
+STALL_SEARCHES = 4
+HOUR_US = 3_600_000_000
+LOSS_REPORTED_US = 24 * HOUR_US
 RETRYING_MS = 60_000
 """How long after its first failure an event that is still being retried is reported."""
 PASSED_POSITIONS = 10_000
@@ -100,6 +113,104 @@ class Retries:
                 remedy = f"see why in the log of its consumer, and check with {show} that one is running"
                 data = {"count": len(old), "position": position}
                 yield Finding("subscription-retrying", "warning", what, remedy, name, data).in_store(store)
+
+
+async def find_stall(context: StoreContext, name: str, dispatcher: Dispatcher, lag: Lag) -> list[Finding]:
+    """Report a subscription whose connected consumers have left due events alone for `STALLED_MS`."""
+    is_silent = partial(dispatcher.activity.is_silent, dispatcher.delivery, context.now_ms())
+    # A consumer may make progress while the events are read.
+    if not (is_silent() and await _has_overdue(context, dispatcher, lag) and is_silent()):
+        return []
+    what = (
+        f"{label(context.name, 'subscription', name)} has made no progress for more than five minutes, although "
+        "events are due and a consumer is connected"
+    )
+    remedy = (
+        "look for a stuck handler or a missing acknowledgement in its consumer, and restart that consumer"
+    )
+    return [Finding("subscription-stalled", "warning", what, remedy, name).in_store(context.name)]
+
+
+async def _has_overdue(context: StoreContext, dispatcher: Dispatcher, lag: Lag) -> bool:
+    delivery = dispatcher.delivery
+    with suppress(TimeoutError, ShoalError):
+        async with asyncio.timeout(READING_SECONDS):
+            await lag.count(STALL_SEARCHES, STALL_SEARCHES * PAYLOAD_ROWS)
+            if lag.knows_next and lag.reached >= delivery.scanned and not delivery.in_flight:
+                # No consumer has asked for this event, so only its age tells how long it has been due.
+                rows, _ = await context.read_applied(
+                    context.queries.events_at, [lag.reached + 1], PAYLOAD_BYTES
+                )
+                before_us = context.clock_state().reading.epoch_us - STALLED_MS * 1_000
+                if rows and rows[0][CLOCK_US] <= before_us:
+                    return True
+    # The lag passes over loaded events that were deleted since.
+    is_due = delivery.in_flight > 0 or any(
+        each.replay or each.position > lag.reached for each in delivery.window.due()
+    )
+    return is_due and context.now_ms() - dispatcher.activity.nothing_due_ms >= STALLED_MS
+
+
+class RecentLosses:
+    """Adds up the last day's records in `$retention`, which a new leader has too. Each record is read once."""
+
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+        self._version = 0
+        self._lock = asyncio.Lock()
+        self._hours: dict[tuple[int, int], tuple[int, int]] = {}
+        """Maps a subscription's `created_us` and an hour to the number of lost events, and the time of the last."""
+
+    async def findings(self, may_see: MaySee) -> list[Finding]:
+        """Report each subscription that has lost events, other than by an erasure."""
+        context, store = self._context, self._context.name
+        since_us = context.clock_state().reading.epoch_us - LOSS_REPORTED_US
+        if context.memory.subscriptions:
+            with suppress(TimeoutError, ShoalError):  # Usually the stream does not exist.
+                async with asyncio.timeout(READING_SECONDS), self._lock:
+                    await self._read(since_us)
+        self._hours = {key: lost for key, lost in self._hours.items() if lost[1] > since_us}
+        counts, found = Counter[int](), []
+        for (created_us, _), (count, _) in self._hours.items():
+            counts[created_us] += count
+        for name, state in context.memory.subscriptions.items():
+            if (count := counts[state.created_us]) and may_see(
+                state.definition.type, state.subscription.selector
+            ):
+                what = (
+                    f"{label(store, 'subscription', name)} has lost {counted(count, 'unprocessed event')} to a "
+                    "delete, scavenging or retention within the last day"
+                )
+                remedy = (
+                    f"see which with {command(store, 'read', LOSSES)}, and make up for that work. Wait for the "
+                    "subscription before you delete a stream, and replay parked events before they expire"
+                )
+                found.append(
+                    Finding("subscription-lost-events", "warning", what, remedy, name, {"count": count})
+                )
+        return [each.in_store(store) for each in found]
+
+    async def _read(self, since_us: int) -> None:
+        context = self._context
+        while True:
+            page = await read_page_within(
+                context,
+                LOSSES,
+                self._version,
+                PAYLOAD_ROWS,
+                PAYLOAD_BYTES,
+                when=Span(since_us),
+                backward=False,
+            )
+            for event in (each for each in page.events if each.event_type == LOST):
+                loss = Loss.decode(event.data_raw)
+                state = context.memory.subscriptions.get(loss.subscription)
+                if state is not None and event.epoch_us >= state.created_us and not loss.erased:
+                    key = state.created_us, event.clock_us // HOUR_US
+                    self._hours[key] = self._hours.get(key, (0, 0))[0] + loss.events, event.clock_us
+            self._version = page.version + 1 if page.next is None else page.next
+            if page.next is None:
+                return
 
 
 async def warn_of_passed_events(context: StoreContext, former: Definition, state: SubscriptionState) -> None:

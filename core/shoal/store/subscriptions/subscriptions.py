@@ -10,24 +10,26 @@ import builtins
 from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
+from itertools import chain
 from typing import Any
 
 from msgspec.structs import replace
 
 from shoal import telemetry
 from shoal.base.findings import Finding
+from shoal.base.text import escape_controls
 from shoal.errors import (
     DatabaseCorrupt,
     EventParked,
     InvalidRequest,
-    NoLeader,
     NotFound,
     ShoalError,
     StreamNotFound,
     StreamTombstoned,
     not_processed,
 )
-from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
+from shoal.model.delivery.definitions import join_options, make_definition, make_options
+from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.lease_tokens import read_lease
 from shoal.model.delivery.selectors import selects_stream
 from shoal.model.delivery.settlement import NODE_STOPPED
@@ -41,29 +43,37 @@ from shoal.model.machine.commands import (
     ResetSubscription,
     SubscriptionCommand,
 )
-from shoal.model.machine.feature_levels import SELECTORS_CHANGE, SELECTORS_EXACT, require_level
+from shoal.model.machine.feature_levels import SELECTORS_CHANGE, require_level
 from shoal.model.machine.subscriptions import (
     Owner,
     SubscriptionChange,
     SubscriptionDeleted,
     SubscriptionResult,
     SubscriptionState,
-    output_name,
     subscription_not_found,
 )
+from shoal.model.response_json import Processed
 from shoal.model.rows import Row
 from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.api import Subscriptions
 from shoal.store.common.arguments import plain_arguments
-from shoal.store.common.checks import check_each, check_events, check_range, page_size
+from shoal.store.common.checks import check_events, check_range, page_size
+from shoal.store.common.subscription_warnings import warn_of_removed, warn_of_selector, warn_of_unknown_stream
 from shoal.store.consumer.any_selector import despite_selector
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import hold_expired_us
 from shoal.store.streams.streams import LocalStreams
-from shoal.store.subscriptions import parked
+from shoal.store.subscriptions import parked, requests
 from shoal.store.subscriptions.dispatcher import Dispatcher
-from shoal.store.subscriptions.findings import MaySee, Retries, find_parked, warn_of_passed_events
+from shoal.store.subscriptions.findings import (
+    MaySee,
+    RecentLosses,
+    Retries,
+    find_parked,
+    find_stall,
+    warn_of_passed_events,
+)
 from shoal.store.subscriptions.lag import Lag
 from shoal.store.subscriptions.lease_extensions import LeaseExtensions
 from shoal.store.subscriptions.output_progress import OutputProgress
@@ -83,7 +93,6 @@ from shoal.types import (
 COMMAND_BYTES = 256
 MAX_WAIT_MS = 600_000
 MAX_DELAY_MS = 86_400_000
-MAX_LEASES = 10_000
 REASON_BYTES = 1_000
 CONSUMER_BYTES = 128
 SCAN_LIMIT = 100_000
@@ -117,6 +126,8 @@ class LocalSubscriptions(Subscriptions):
         self._drop_at = IDLE_DISPATCHERS
         memory = context.memory
         self._retries = Retries(context)
+        self._recent_losses = RecentLosses(context)
+        streams.losses.delivery_of = self._delivery
         self._resumed = set(memory.subscriptions)
         memory.feed = self
 
@@ -128,6 +139,7 @@ class LocalSubscriptions(Subscriptions):
 
     def deleted(self, stream_id: str) -> None:
         """Update the dispatchers and lag counters after a stream was deleted."""
+        self._streams.losses.deleted(stream_id)
         for dispatcher in self._dispatchers.values():
             dispatcher.unblock(stream_id)
         for lag in self._lags.values():
@@ -138,6 +150,7 @@ class LocalSubscriptions(Subscriptions):
     def changed(self, change: SubscriptionChange) -> None:
         """Update the local state after a subscription was changed or deleted."""
         self._retries.changed(change)
+        self._streams.losses.changed(change)
         if isinstance(change, SubscriptionDeleted):
             self._counts.pop(change.name, None)
             self._lags.pop(change.name, None)
@@ -176,7 +189,7 @@ class LocalSubscriptions(Subscriptions):
         fields = {"type": type, "selector": selector, **named}
         if start_from is not None:
             fields["start_from"] = start_from
-        return (await self.create_or_find(name, fields))[0]
+        return warn_of_selector((await self.create_or_find(name, fields))[0])
 
     async def create_or_find(self, name: str, fields: Mapping[str, Any]) -> tuple[Subscription, bool]:
         """Like `create`, but takes the fields as a mapping, and also returns whether the subscription is new."""
@@ -189,13 +202,13 @@ class LocalSubscriptions(Subscriptions):
         definition = make_definition(
             fields["type"], fields.get("selector"), fields.get("start_from"), context.limits
         )
-        definition = self._as_stored(name, definition)
+        definition = requests.as_stored(context, name, definition)
         given = {field: value for field, value in fields.items() if field not in Definition.__struct_fields__}
         options = make_options(given)
         names = [*sorted(given), *(["start_from"] if fields.get("start_from") is not None else [])]
         subscriptions = context.memory.subscriptions
         if name in subscriptions:
-            _refuse_output(subscriptions[name])
+            requests.refuse_output(subscriptions[name])
         elif len(subscriptions) >= context.limits.subscriptions:
             raise InvalidRequest(
                 f"the store has {len(subscriptions)} subscriptions, and the limit is {context.limits.subscriptions}; "
@@ -216,20 +229,9 @@ class LocalSubscriptions(Subscriptions):
             )
         return made, result.created
 
-    def _as_stored(self, name: str, definition: Definition) -> Definition:
-        """Return the subscription's definition as it will be stored.
-
-        At feature level 1, the numbers in the event selector are rounded. At later levels they stay exact. However, an
-        existing subscription that was created with rounded numbers keeps them.
-        """
-        rounded = round_numbers(definition)
-        known = self._context.memory.subscriptions.get(name)
-        if self._context.leadership.feature_level < SELECTORS_EXACT:
-            return rounded
-        return rounded if known is not None and known.definition.selector == rounded.selector else definition
-
     async def update(self, name: str, **options: Any) -> Subscription:
-        return await self.change(name, options)
+        changed = await self.change(name, options)
+        return warn_of_selector(changed) if "selector" in options else changed
 
     async def change(self, name: str, fields: Mapping[str, Any], check: Check | None = None) -> Subscription:
         """Like `update`, but takes the fields as a mapping."""
@@ -240,12 +242,12 @@ class LocalSubscriptions(Subscriptions):
             )
         given = {field: value for field, value in fields.items() if field != "selector"}
         context, options = self._context, make_options(given)
-        state = _refuse_output(await self._require_current(name, check))
+        state = requests.refuse_output(await self._require_current(name, check))
         arguments = context.name, name, options, list(given), state.created_us
         wanted = state.definition
         if "selector" in fields:
-            wanted = self._as_stored(
-                name, make_definition(wanted.type, fields["selector"], None, context.limits)
+            wanted = requests.as_stored(
+                context, name, make_definition(wanted.type, fields["selector"], None, context.limits)
             )
         if wanted.selector == state.definition.selector:
             return (await self._submit(ChangeSubscription(*arguments))).state.subscription
@@ -263,9 +265,9 @@ class LocalSubscriptions(Subscriptions):
         return changed.subscription
 
     async def unsubscribe(self, *key: str, check: Check | None = None) -> None:
-        self._check_key(key)
+        requests.check_key(key)
         await self._require_current(key[-1], check)
-        state = _refuse_output(self._find(key))
+        state = requests.refuse_output(self._find(key))
         of_type = state.definition.type if len(key) == 2 and key[0] else None
         await self._submit(DeleteSubscription(self._context.name, state.name, of_type, state.created_us))
         self._emit(telemetry.SUBSCRIPTION_DELETED, state.name)
@@ -291,22 +293,26 @@ class LocalSubscriptions(Subscriptions):
         )
 
     async def reset(self, name: str, to: Beginning | int, check: Check | None = None) -> Subscription:
+        changed, events_removed = await self.restart(name, to, check)
+        if events_removed:
+            warn_of_removed(name)
+        return changed
+
+    async def restart(self, name: str, to: Beginning | int, check: Check | None) -> tuple[Subscription, bool]:
+        """Like `reset`, but also returns whether the whole history is wanted and a part of it was removed."""
         if to not in ("beginning", "end"):
             if type(to) is not int:
                 raise InvalidRequest("`to` must be beginning, end or a position", pointer="/to")
             check_range("to", to, 0, MAX_VERSION)
-        created_us = _refuse_output(await self._require_current(name, check)).created_us
-        result = await self._submit(ResetSubscription(self._context.name, name, to, created_us))
-        return result.state.subscription
-
-    def _check_key(self, key: tuple[object, ...]) -> None:
-        if len(key) not in {1, 2} or not (isinstance(key[-1], str) and isinstance(key[0], str | None)):
-            raise InvalidRequest(
-                "identify a subscription by its name, or by its type and name", pointer="name"
-            )
+        context, state = self._context, requests.refuse_output(await self._require_current(name, check))
+        removed = to in ("beginning", 0) and await context.read_applied(
+            context.queries.has_cut, state.definition
+        )
+        result = await self._submit(ResetSubscription(context.name, name, to, state.created_us))
+        return result.state.subscription, removed
 
     def _find(self, key: tuple[str, ...]) -> SubscriptionState:
-        self._check_key(key)
+        requests.check_key(key)
         state = self._state(key[-1])
         if len(key) == 2 and key[0] not in (None, state.definition.type):
             raise subscription_not_found(key[-1])
@@ -420,7 +426,7 @@ class LocalSubscriptions(Subscriptions):
                 yield batch
 
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:
-        _check_leases(leases)
+        requests.check_leases(leases)
         return await (await self._dispatcher(name)).ack(leases)
 
     async def ack_through(self, name: str, position: int) -> int:
@@ -430,7 +436,7 @@ class LocalSubscriptions(Subscriptions):
         return await dispatcher.ack_through(position)
 
     async def ack_events(self, name: str, events: Sequence[tuple[str, int]]) -> int:
-        _check_count(events, "events")
+        requests.check_count(events, "events")
         check_events(events, self._context.limits)
         wanted = {(stream_id, version) for stream_id, version in events}
         positions: dict[tuple[str, int], int] = {}
@@ -463,7 +469,7 @@ class LocalSubscriptions(Subscriptions):
         delay_ms: int | None = None,
         reason: str = "",
     ) -> int:
-        _check_leases(leases)
+        requests.check_leases(leases)
         if action not in ("retry", "park", "skip"):
             raise InvalidRequest("`action` must be retry, park or skip", pointer="action")
         if delay_ms is not None:
@@ -475,7 +481,7 @@ class LocalSubscriptions(Subscriptions):
         )
 
     async def extend(self, name: str, leases: Sequence[str]) -> int:
-        _check_leases(leases)
+        requests.check_leases(leases)
         given = [read_lease(token) for token in leases]
         return await (await self._dispatcher(name)).extend(given)
 
@@ -505,7 +511,7 @@ class LocalSubscriptions(Subscriptions):
         This ends all event leases, which exist only in memory.
         """
         for dispatcher in self._dispatchers.values():
-            dispatcher.end(_not_leading(self._context))
+            dispatcher.end(requests.not_leading(self._context))
         self._dispatchers.clear()
         self._waiters.wake_all()
         if leading:
@@ -516,7 +522,7 @@ class LocalSubscriptions(Subscriptions):
         term = self._led_term()
         state = await self._await_state(name)
         if delivering:
-            _refuse_output(state)
+            requests.refuse_output(state)
         dispatcher = self._dispatchers.get(name)
         if dispatcher is not None:
             return dispatcher
@@ -528,7 +534,7 @@ class LocalSubscriptions(Subscriptions):
             raise self._context.closed_error()
         # The term changed while waiting, so another leader may have delivered events meanwhile.
         if self._led_term() != term:
-            raise _not_leading(self._context)
+            raise requests.not_leading(self._context)
         if name not in self._dispatchers:
             resumed = name in self._resumed
             self._resumed.discard(name)
@@ -543,11 +549,14 @@ class LocalSubscriptions(Subscriptions):
             )
         return self._dispatchers[name]
 
+    def _delivery(self, name: str) -> Delivery | None:
+        return self._dispatchers[name].delivery if name in self._dispatchers else None
+
     def _led_term(self) -> int:
         """Return the current term if this node is the leader. Raises NoLeader otherwise."""
         leadership = self._context.leadership
         if not leadership.serves:
-            raise _not_leading(self._context)
+            raise requests.not_leading(self._context)
         return leadership.term
 
     def _drop_idle(self) -> None:
@@ -593,13 +602,26 @@ class LocalSubscriptions(Subscriptions):
     async def wait_for(
         self, name: str, position: int, timeout_ms: int = 30_000, *, stream_id: str | None = None
     ) -> None:
-        if not await self.processed(name, position, timeout_ms, stream_id=stream_id):
-            raise not_processed(name, position, timeout_ms)
+        found = await self.processed(name, position, timeout_ms, stream_id=stream_id)
+        if not found.processed:
+            raise not_processed(name, position, timeout_ms, found.failure)
+        if found.unknown_stream:
+            warn_of_unknown_stream(stream_id)
 
     async def processed(
         self, name: str, position: int, timeout_ms: int, check: Check | None = None, *, stream_id: str | None
-    ) -> bool:
+    ) -> Processed:
         """Like `wait_for`, but returns whether the events were processed in time."""
+        if await self._wait(name, position, timeout_ms, check, stream_id):
+            is_known = stream_id is None or await self._streams.had_event(stream_id, 0)
+            return Processed(processed=True, unknown_stream=not is_known)
+        delivery = self._delivery(name)
+        failure = None if delivery is None else delivery.window.last_failure(position, stream_id)
+        return Processed(processed=False, failure=failure and escape_controls(failure))
+
+    async def _wait(
+        self, name: str, position: int, timeout_ms: int, check: Check | None, stream_id: str | None
+    ) -> bool:
         check_range("position", position, 0, MAX_VERSION)
         check_range("timeout_ms", timeout_ms, 0, MAX_VERSION)
         if stream_id is not None:
@@ -644,8 +666,7 @@ class LocalSubscriptions(Subscriptions):
         if events and (event := events[0]).position == first and not event.replaying:
             # A new leader records a replayed event as parked while it delivers it, in case the event crashes the node.
             # Only that leader can tell such an event from one that is parked for good.
-            dispatcher = self._dispatchers.get(name)
-            in_flight = dispatcher is not None and dispatcher.delivery.holds(first)
+            in_flight = (delivery := self._delivery(name)) is not None and first in delivery.window
             if not in_flight and (context.leadership.serves or event.reason != NODE_STOPPED):
                 raise EventParked(name, first, event.reason)
         return replaying is not None or first is not None
@@ -663,7 +684,7 @@ class LocalSubscriptions(Subscriptions):
         lag = self._lag(state)
         reached = lag.reached
         delivered, redeliveries = self._delivered(name)
-        delivery = self._dispatchers[name].delivery if name in self._dispatchers else None
+        delivery = self._delivery(name)
         kept = hold_expired_us(context, state) is None and reached < head
         stats = SubscriptionStats(
             name=name,
@@ -729,8 +750,14 @@ class LocalSubscriptions(Subscriptions):
         return delivered, redeliveries
 
     async def findings(self, may_see: MaySee) -> builtins.list[Finding]:
-        """Report the parked and the retried events of the subscriptions and outputs that pass `may_see`."""
-        found = await find_parked(self._context, may_see)
+        """Report the problems of the subscriptions and outputs that pass `may_see`."""
+        found = await find_parked(self._context, may_see) + await self._recent_losses.findings(may_see)
+        stalls = [
+            find_stall(self._context, name, self._dispatchers[name], self._lag(state))
+            for name, state in self._context.memory.subscriptions.items()
+            if name in self._dispatchers and may_see(state.definition.type, state.subscription.selector)
+        ]
+        found += chain(*await asyncio.gather(*stalls))
         return [*found, *self._retries.findings(may_see, lambda state: self._lag(state).reached)]
 
     def metrics(self) -> Iterator[tuple[str, float]]:
@@ -763,30 +790,4 @@ class LocalSubscriptions(Subscriptions):
                 # be redelivered.
                 raise outcome
         self._dispatchers.clear()
-
-
-def _not_leading(context: StoreContext) -> NoLeader:
-    leader = context.leadership.leader
-    where = "there is no leader now" if leader is None else f"the leader is {leader}"
-    return NoLeader(f"only the leader delivers events, and {where}", leader=leader)
-
-
-def _refuse_output(state: SubscriptionState) -> SubscriptionState:
-    """Return `state`. Raises InvalidRequest if the subscription is managed by an output connector."""
-    if state.owner is Owner.OUTPUT:
-        output = output_name(state)
-        raise InvalidRequest(
-            f"this subscription holds the progress of the output {output!r}: use `shoal output` to change it",
-            pointer="name",
-        )
-    return state
-
-
-def _check_count(values: Any, pointer: str) -> None:
-    if not isinstance(values, (list, tuple)) or not 1 <= len(values) <= MAX_LEASES:
-        raise InvalidRequest(f"{pointer} must be a list of 1 to {MAX_LEASES} items", pointer=pointer)
-
-
-def _check_leases(leases: Any) -> None:
-    _check_count(leases, "leases")
-    check_each(leases, str, "leases")
+        await self._streams.losses.close()

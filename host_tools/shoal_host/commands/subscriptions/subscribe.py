@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from shoal.base.portable.signals import forget_signal, on_signal
-from shoal.errors import LeaseExpired, NotFound
+from shoal.errors import LeaseExpired, NotFound, SubscriptionWarning
 from shoal.model.event_json import event_fields
 from shoal.store.api import Consumer, Store
 from shoal.types import Delivered, SubscriptionType
@@ -23,6 +23,7 @@ from shoal_host.arguments.positions import after_option, chosen_start, from_opti
 from shoal_host.arguments.selection import any_tag_option, pattern_option, tag_option, type_option
 from shoal_host.terminal.exits import one_line, visible
 from shoal_host.terminal.output import note, note_connection, print_event, print_json
+from shoal_host.terminal.risks import showing
 
 Selection = tuple[SubscriptionType, Any]
 
@@ -121,7 +122,7 @@ def subscribe(
         if len(tags) > 1 and not (any_tag or all_tags):
             selector = await _tag_selector(store, name, tags, as_json=as_json)
         subscription = store.subscriptions.subscribe(kind, selector, name, consumer=consumer, **given)
-        with _until_sigterm():
+        with _until_sigterm(), showing(SubscriptionWarning):
             async with subscription:
                 if not as_json:
                     await _note_others(store, name, consumer)

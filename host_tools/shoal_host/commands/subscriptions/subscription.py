@@ -7,6 +7,7 @@ from typing import Any, Final
 import click
 import msgspec
 
+from shoal.errors import RemovedEventsWarning, SubscriptionWarning
 from shoal.model.event_json import event_fields
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.store.api import Store
@@ -32,6 +33,7 @@ from shoal_host.terminal.output import (
     print_table,
     value_text,
 )
+from shoal_host.terminal.risks import showing
 
 _OPTIONS: Final = ("selector", *SubscriptionOptions.__struct_fields__)
 
@@ -114,7 +116,8 @@ def set_(target: Target, name: str, settings: tuple[str, ...], *, as_json: bool)
     options = dict(_setting(text) for text in settings)
     if len(options) < len(settings):
         raise click.UsageError("an option is given twice")
-    changed = with_store(target, lambda store: store.subscriptions.update(name, **options))
+    with showing(SubscriptionWarning):
+        changed = with_store(target, lambda store: store.subscriptions.update(name, **options))
     described = ", ".join(f"{key} is {value_text(value)}" for key, value in options.items())
     if "selector" in options:
         described += f"; the selector applies to the events after position {changed.checkpoint}"
@@ -225,7 +228,8 @@ def reset(target: Target, name: str, to: Any, *, as_json: bool) -> None:
     TO is `beginning`, `end` or a position. All events after TO are delivered again. Any of them that were parked are no
     longer parked. If you also discard the results of the consumers, stop the consumers first.
     """
-    changed = with_store(target, lambda store: store.subscriptions.reset(name, to))
+    with showing(RemovedEventsWarning):
+        changed = with_store(target, lambda store: store.subscriptions.reset(name, to))
     print_result(
         _fields(changed), f"{visible(name)} continues after position {changed.checkpoint}", as_json=as_json
     )

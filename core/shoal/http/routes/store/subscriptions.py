@@ -11,6 +11,7 @@ from typing import Any, Final
 
 from aiohttp import web
 from msgspec import UNSET
+from msgspec.structs import asdict
 
 from shoal.errors import (
     AlreadyExists,
@@ -385,14 +386,15 @@ async def skip(call: Call, query: bodies.Skip) -> web.StreamResponse:
     f"{_ONE}/reset",
     "append",
     "Restart a subscription after a given position",
-    _STORED,
+    Response("The subscription", bodies.RestartedSubscription),
     Body(bodies.SentReset),
 )
 async def reset(call: Call, query: NoQuery) -> web.StreamResponse:
     """Restart the subscription's delivery from the given position."""
     sent = await call.decoded(bodies.SentReset)
+    changed, removed = await call.store.subscriptions.restart(call.subscription, sent.to, _check_of(call))
     return call.respond(
-        bodies.stored(await call.store.subscriptions.reset(call.subscription, sent.to, _check_of(call)))
+        bodies.RestartedSubscription(**asdict(bodies.stored(changed)), events_removed=removed)
     )
 
 
@@ -427,7 +429,7 @@ async def wait(call: Call, query: NoQuery) -> web.StreamResponse:
     waiting = call.store.subscriptions.processed(
         call.subscription, sent.position, sent.wait_ms, _check_of(call), stream_id=sent.stream_id
     )
-    return call.respond(Processed(await cancellation.run(call, waiting, default=False)))
+    return call.respond(await cancellation.run(call, waiting, Processed(processed=False)))
 
 
 async def own_names(call: Call) -> set[str]:

@@ -1,0 +1,65 @@
+"""The record of events that were removed although a subscription still needed them."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+NAMED_STREAMS: Final = 1_000
+
+
+class Loss(msgspec.Struct, omit_defaults=True):
+    """The data of such a record. The reference on retention explains the fields."""
+
+    subscription: str
+    stream_id: str
+    first_version: int
+    last_version: int
+    parked: int = 0
+    events: int = 0
+    other_streams: list[str] = []
+    estimated: bool = False
+    erased: bool = False
+
+    @classmethod
+    def decode(cls, data: bytes) -> Loss:
+        """Read a record, and fill in `events`."""
+        loss = msgspec.json.decode(data, type=cls)
+        loss.events = loss.events or loss._implied
+        return loss
+
+    def encode(self) -> bytes:
+        """Return the record, without `events` if the other fields imply it."""
+        return msgspec.json.encode(
+            msgspec.structs.replace(self, events=0) if self.events == self._implied else self
+        )
+
+    @property
+    def _implied(self) -> int:
+        return self.last_version + 1 - self.first_version + self.parked
+
+    def add_parked(self, count: int) -> None:
+        """Add parked events, which are no part of the range of versions."""
+        self.parked += count
+        self.events += count
+
+    def add_versions(self, first: int, last: int) -> None:
+        """Add the events from version `first` to `last`."""
+        self._widen(first, last)
+        self.events += last + 1 - first
+
+    def merge(self, other: Loss) -> None:
+        """Add another loss of the same subscription."""
+        if other.stream_id == self.stream_id and other.first_version <= other.last_version:
+            self._widen(other.first_version, other.last_version)
+        names = dict.fromkeys((self.stream_id, *self.other_streams, other.stream_id, *other.other_streams))
+        self.other_streams = [*names][1 : NAMED_STREAMS + 1]
+        self.parked += other.parked
+        self.events += other.events
+        self.estimated |= other.estimated
+
+    def _widen(self, first: int, last: int) -> None:
+        if self.first_version <= self.last_version:
+            first, last = min(first, self.first_version), max(last, self.last_version)
+        self.first_version, self.last_version = first, last

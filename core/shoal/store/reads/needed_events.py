@@ -1,0 +1,112 @@
+"""Counts the events that subscriptions still need among those that are about to be removed."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
+from typing import Final
+
+from shoal.errors import DatabaseCorrupt
+from shoal.model.delivery.delivery import Delivery
+from shoal.model.delivery.losses import Loss
+from shoal.model.delivery.selectors import compile_selector, selects
+from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.model.rows import POSITION, VERSION, Row
+from shoal.store.common.ports import Bounds
+from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.retention_holds import backlogs
+
+PAGE: Final = Bounds(0, 0, "forward", 500, 256 * 1024)
+COUNTING_MS: Final = 2_000
+"""How long a removal may wait for the exact count. The rest is estimated."""
+UNDECIDED_EVENTS: Final = 1_000
+
+
+class Needed:
+    """The events of one stream that one subscription needs.
+
+    Consumers keep working during the count, so the first `UNDECIDED_EVENTS` are judged only at the removal.
+    """
+
+    def __init__(
+        self, state: SubscriptionState, stream_id: str, delivery_of: Callable[[str], Delivery | None]
+    ) -> None:
+        self.state, self.selector = state, compile_selector(state.definition)
+        self.parked: set[int] = set()
+        """The positions of the undecided events that are parked."""
+        self.loss = Loss(state.name, stream_id, 0, -1)
+        self._delivery_of = delivery_of
+        self._undecided: list[tuple[int, int]] = []
+
+    @property
+    def reached(self) -> int:
+        """The position up to which the subscription needs only its parked events."""
+        delivery = self._delivery_of(self.state.name)
+        return max(self.state.checkpoint, 0 if delivery is None else delivery.reached)
+
+    def offer(self, rows: Iterable[Row]) -> None:
+        """Take the stream's next rows."""
+        reached = self.reached
+        unsettled = (row for row in rows if row[POSITION] > reached or row[POSITION] in self.parked)
+        self._undecided += [(row[POSITION], row[VERSION]) for row in unsettled if selects(self.selector, row)]
+        self.decide(UNDECIDED_EVENTS)
+
+    def decide(self, keep: int = 0) -> Loss:
+        """Add the needed ones among the undecided events to the loss, except for the first `keep`."""
+        if events := self._undecided[keep:]:
+            del self._undecided[keep:]
+            delivery, reached, settled = (
+                self._delivery_of(self.state.name),
+                self.reached,
+                {*self.state.settled},
+            )
+            handed_out = set() if delivery is None else delivery.handed_out()
+            for position, version in events:
+                if position in self.parked:
+                    self.parked.remove(position)
+                    self.loss.add_parked(position not in handed_out)
+                elif position > reached and position not in settled and position not in handed_out:
+                    self.loss.add_versions(version, version)
+        return self.loss
+
+
+async def count_needed(
+    context: StoreContext, counts: Sequence[Needed], stream_id: str, first: int, end: int
+) -> None:
+    """Offer the versions from `first` to `end - 1` to each of `counts`, which reads only what one of them may need."""
+    read, queries, deadline_ms = context.read_applied, context.queries, context.now_ms() + COUNTING_MS
+    parked = await read(queries.parked_between, stream_id, first, end)
+    reached = min(0 if each.state.name in parked else each.reached for each in counts)
+    at = max(first, await read(queries.version_after, stream_id, reached) or 0)
+    with suppress(DatabaseCorrupt):  # Damage is a finding of its own, and damaged events must be removable.
+        while at < end and context.now_ms() < deadline_ms:
+            if not (rows := await read(queries.stream_rows, stream_id, at, end - 1, PAGE)):
+                return  # another call has removed them
+            for each in counts:
+                if each.state.name in parked:
+                    positions = [row[POSITION] for row in rows]
+                    each.parked.update(await read(queries.parked_among, each.state.name, positions))
+                each.offer(rows)
+                await asyncio.sleep(0)
+            at = rows[-1][VERSION] + 1
+    if at < end:
+        await _estimate(context, counts, stream_id, at, end)
+
+
+async def _estimate(
+    context: StoreContext, counts: Sequence[Needed], stream_id: str, first: int, end: int
+) -> None:
+    """Count all these versions as needed, unless a subscription has passed them or selects other types or tags."""
+    read, queries = context.read_applied, context.queries
+    behind = {each.state.name for each in counts}
+    with suppress(TimeoutError, DatabaseCorrupt):
+        async with asyncio.timeout(COUNTING_MS / 1_000):
+            behind = {each.subscription for each in await backlogs(context, stream_id, first, end)}
+    parked = await read(queries.parked_between, stream_id, first, end)
+    for each in counts:
+        each.loss.add_parked(parked.get(each.state.name, 0))
+        begin = max(first, await read(queries.version_after, stream_id, each.reached) or 0)
+        if begin < end and each.state.name in behind:
+            each.loss.add_versions(begin, end - 1)
+            each.loss.estimated = True

@@ -1,0 +1,234 @@
+"""Records in `$retention` which events were removed although a subscription still needed them."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable, Collection, Iterable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any, Final
+
+import msgspec
+
+from shoal.errors import ShoalError
+from shoal.model.delivery.delivery import Delivery
+from shoal.model.delivery.losses import NAMED_STREAMS, Loss
+from shoal.model.delivery.selectors import selects_stream
+from shoal.model.machine.commands import Append, DeleteStream, ProposedEvent, Write
+from shoal.model.machine.subscriptions import Owner, SubscriptionChange, SubscriptionDeleted, output_name
+from shoal.store.common.loop import Timer
+from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.needed_events import Needed, count_needed
+from shoal.store.reads.retention_holds import LOSSES, LOST
+from shoal.store.reads.stream_reads import find_head
+from shoal.types import ANY_VERSION, MAX_VERSION
+
+SINGLE_RECORDS: Final = 10
+"""How many losses of a subscription get a record each. Later ones are coalesced, until none occurs for `QUIET_MS`."""
+QUIET_MS: Final = 3_600_000
+MAX_DELAY_S: Final = 60
+
+_log = logging.getLogger("shoal.store")
+
+
+@dataclass(eq=False)
+class _Deletion:
+    """A delete in progress. Its `counts` are complete up to version `end`, and `losses` is their result."""
+
+    stream_id: str
+    counts: dict[str, Needed]
+    end: int | None = None
+    losses: Collection[Loss] = ()
+
+
+@dataclass
+class _Repeats:
+    """The recent losses of one subscription. `pending` is the sum of those that `timer` will record."""
+
+    last_ms: int = 0
+    records: int = 0
+    pending: Loss | None = None
+    timer: Timer | None = None
+
+
+class Losses:
+    """Counts and records the losses of one store's subscriptions."""
+
+    delivery_of: Callable[[str], Delivery | None]
+    """Returns the leases of a subscription, if this node has any. The store's subscriptions set this."""
+
+    def __init__(self, context: StoreContext) -> None:
+        self._context = context
+        self._deletions: list[_Deletion] = []
+        self._repeats: dict[tuple[str, bool], _Repeats] = {}
+        self._closed = False
+
+    async def announce(self, stream_id: str, first: int, end: int, behind: Collection[str]) -> None:
+        """Record what subscriptions lose with the versions from `first` to `end - 1`, which must stay if this raises.
+
+        Only the subscriptions in `behind` need more than their parked events.
+        """
+        context = self._context
+        parked = await context.read_applied(context.queries.parked_between, stream_id, first, end)
+        if counts := [*self._counts(stream_id, {*behind, *parked}).values()]:
+            await count_needed(context, counts, stream_id, first, end)
+            await asyncio.gather(*map(self._write, self._coalesce(each.decide() for each in counts)))
+
+    async def delete(self, command: DeleteStream, size: int) -> None:
+        """Submit a delete, and then record its losses, because a refused delete loses nothing."""
+        context, stream_id = self._context, command.stream_id
+        deletion = _Deletion(stream_id, self._counts(stream_id, context.memory.subscriptions))
+        writes: list[asyncio.Future[Any]] = []
+
+        def record(_: object) -> None:
+            self._deletions.remove(deletion)
+            writes.extend(map(self._write_or_postpone, self._coalesce(deletion.losses)))
+
+        self._deletions.append(deletion)
+        try:
+            if deletion.counts:
+                await context.read_barrier("leader")
+                await self._count(deletion)
+            deleting = context.submit(command, stream_id, size)
+        except BaseException:
+            self._deletions.remove(deletion)
+            raise
+        deleting.add_done_callback(record)  # also if the caller stops waiting
+        await asyncio.shield(deleting)
+        if writes:
+            await asyncio.wait(writes)
+
+    def _counts(self, stream_id: str, names: Collection[str]) -> dict[str, Needed]:
+        # There may be thousands of subscriptions of other streams, whose selectors need not be compiled.
+        own, known = msgspec.json.encode(stream_id), self._context.memory.subscriptions.values()
+        states = (
+            each for each in known if each.definition.type != "stream" or each.definition.selector == own
+        )
+        counts = (Needed(each, stream_id, self.delivery_of) for each in states if each.name in names)
+        return {each.state.name: each for each in counts if selects_stream(each.selector, stream_id)}
+
+    async def _count(self, deletion: _Deletion) -> None:
+        context, stream_id, end = self._context, deletion.stream_id, 0
+        try:
+            if (head := await find_head(context, stream_id)) is not None:
+                end = head.version + 1
+                if head.live and (counts := [*deletion.counts.values()]):
+                    await count_needed(context, counts, stream_id, head.visible_from, end)
+        except ShoalError as error:
+            _log.warning("cannot count the events that subscriptions lose with %r: %s", stream_id, error)
+        deletion.end = end
+
+    def changed(self, change: SubscriptionChange) -> None:
+        """Follow a decided change of a subscription."""
+        if isinstance(change, SubscriptionDeleted):
+            for deletion in self._deletions:
+                deletion.counts.pop(change.name, None)
+            for erased in (False, True):
+                if (repeats := self._repeats.pop((change.name, erased), None)) is not None:
+                    self._context.loop.call_soon(self._flush, repeats)
+            return
+        for deletion in self._deletions:
+            if (count := deletion.counts.get(change.state.name)) is not None:
+                count.state = change.state
+                count.parked.update(each.position for each in change.park)
+                count.parked.difference_update(change.unpark)
+
+    def deleted(self, stream_id: str) -> None:
+        """Finish the counts at the moment at which a delete is decided."""
+        deletions = [each for each in self._deletions if each.stream_id == stream_id and each.counts]
+        if not deletions or not self._context.is_open:
+            return
+        memory = self._context.memory
+        if (head := memory.heads[stream_id]) is None or head.live:
+            return
+        for deletion in deletions:
+            if deletion.end is not None:
+                newer = memory.tail.of_stream(
+                    stream_id, deletion.end, head.version, MAX_VERSION, backward=False
+                )
+                for count in deletion.counts.values():
+                    count.offer(newer)
+                    count.loss.erased = head.tombstoned
+                deletion.losses = [count.decide() for count in deletion.counts.values()]
+                break
+        for deletion in deletions:  # Concurrent deletes have counted the same events.
+            deletion.counts = {}
+
+    def _coalesce(self, losses: Iterable[Loss]) -> list[Loss]:
+        """Return the losses to record at once, and postpone the others."""
+        now_ms, single = self._context.now_ms(), []
+        for loss in (each for each in losses if each.events):
+            repeats = self._repeats_of(loss)
+            if now_ms - repeats.last_ms >= QUIET_MS:
+                repeats.records = 0
+            repeats.last_ms = now_ms
+            # Earlier releases add up an output's records, and would misread a coalesced one.
+            if repeats.records < SINGLE_RECORDS or self._output_of(loss) is not None:
+                single.append(loss)
+                repeats.records += 1
+            elif len(self._postpone(loss).other_streams) == NAMED_STREAMS:
+                self._flush(repeats)
+        return single
+
+    def _repeats_of(self, loss: Loss) -> _Repeats:
+        return self._repeats.setdefault((loss.subscription, loss.erased), _Repeats())
+
+    def _output_of(self, loss: Loss) -> str | None:
+        state = self._context.memory.subscriptions.get(loss.subscription) if self._context.is_open else None
+        return output_name(state) if state is not None and state.owner is Owner.OUTPUT else None
+
+    def _postpone(self, loss: Loss) -> Loss:
+        repeats = self._repeats_of(loss)
+        if repeats.pending is None:
+            delay_s = min(MAX_DELAY_S, 1 + max(0, repeats.records - SINGLE_RECORDS) ** 2)
+            repeats.pending = loss
+            repeats.timer = self._context.loop.call_later(delay_s, partial(self._flush, repeats))
+        else:
+            repeats.pending.merge(loss)
+        return repeats.pending
+
+    def _flush(self, repeats: _Repeats) -> asyncio.Future[Any] | None:
+        if repeats.pending is None or repeats.timer is None:
+            return None
+        repeats.timer.cancel()
+        repeats.records += 1
+        loss, repeats.pending = repeats.pending, None
+        return self._write_or_postpone(loss)
+
+    def _write_or_postpone(self, loss: Loss) -> asyncio.Future[Any]:
+        def check(written: asyncio.Future[Any]) -> None:
+            if not written.cancelled() and (error := written.exception()) is not None:
+                _log.warning("the loss of %r is not recorded in %s: %s", loss.subscription, LOSSES, error)
+                if self._context.is_open and not self._closed:
+                    self._postpone(loss)
+
+        writing = self._write(loss)
+        writing.add_done_callback(check)
+        return writing
+
+    def _write(self, loss: Loss) -> asyncio.Future[Any]:
+        """Log a loss and append its record, which may use the disk's reserve. The result carries any error."""
+        context, data = self._context, loss.encode()
+        if (output := self._output_of(loss)) is not None:
+            what = f"output {output!r} loses {loss.events} unsent"
+        else:
+            kind = "parked" if loss.parked == loss.events else "unprocessed"
+            what = f"subscription {loss.subscription!r} loses {loss.events} {kind}"
+        others = " and other streams" if loss.other_streams else ""
+        _log.warning("%s events, which are removed from %r%s", what, loss.stream_id, others)
+        event = ProposedEvent(context.ids.take(1)[0], own_id=False, event_type=LOST, data=data)
+        try:
+            return context.submit(
+                Append(context.name, [Write(LOSSES, ANY_VERSION, [event])]), LOSSES, len(data)
+            )
+        except ShoalError as error:
+            refused = context.loop.create_future()
+            refused.set_exception(error)
+            return refused
+
+    async def close(self) -> None:
+        """Record the postponed losses."""
+        self._closed = True
+        if writes := [*filter(None, map(self._flush, self._repeats.values()))]:
+            await asyncio.wait(writes)
