@@ -27,7 +27,7 @@ from shoal.http.protocol.context import CLIENT, HISTORY, Call
 from shoal.http.protocol.negotiation import SSE
 from shoal.http.protocol.pacing import LARGE_BYTES, disconnect
 from shoal.http.protocol.routing import request_target
-from shoal.model.capabilities import PULL_ID, SUPPORTS
+from shoal.model.capabilities import SUPPORTS
 from shoal.system.aiohttp_private import write_without_waiting
 
 CONNECT_S: Final = 3.0
@@ -40,7 +40,7 @@ STALLED_AFTER_S: Final = 1.0
 STALLED_BYTES: Final = 1024 * 1024
 """The size of the buffers of a forwarded response whose client has stopped reading."""
 _PIECE_BYTES: Final = 32 * 1024
-_TO_LEADER: Final = ("Content-Type", "Accept", "Last-Event-ID", HISTORY, PULL_ID)
+_TO_LEADER: Final = ("Content-Type", "Accept", "Last-Event-ID", HISTORY)
 _FROM_LEADER: Final = (
     *("Content-Type", "Content-Encoding", "Content-Length", "Link", "Location", "ETag", "Retry-After"),
     *("Cache-Control", "Vary", "X-Accel-Buffering", HISTORY, "Shoal-Position", "Shoal-Node", "Shoal-Role"),
@@ -200,6 +200,11 @@ class LeaderProxy:
     async def _copy(self, call: Call, body: bytes, node_id: str, address: str) -> web.StreamResponse:
         request = call.request
         headers = {name: request.headers[name] for name in _TO_LEADER if name in request.headers}
+        headers |= {
+            name: ", ".join(request.headers.getall(name))
+            for name in call.route.headers
+            if name in request.headers
+        }
         headers[ACCESS] = encode_access(call.access)
         if call.client_address:
             headers[CLIENT] = call.client_address

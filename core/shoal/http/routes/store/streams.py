@@ -294,6 +294,7 @@ def _listed(call: Call, query: StreamListing) -> str | None:
     Response("The stream is deleted, or did not exist"),
     problems=(WrongExpectedVersion, StreamTombstoned),
     headers=_CONDITIONS,
+    by_leader=True,  # only the leader knows which events are in flight, and so are not lost to a subscription
 )
 async def delete(call: Call, query: Deletion) -> web.StreamResponse:
     """Delete the stream. Also succeeds if it does not exist."""
