@@ -512,10 +512,10 @@ class InternalError(ShoalError):
 
 def not_processed(name: str, position: int, timeout_ms: int, failure: str | None = None) -> Timeout:
     """Return the error for a subscription that has not reached a position in time."""
-    advice = "check that its consumer is running and that no failed event awaits its retry, or wait longer"
     return Timeout(
         f"subscription {name!r} has not processed the events up to position {position} within {timeout_ms} ms: "
-        f"{failure or advice}",
+        "check that its consumer is running and that no failed event awaits its retry, or wait longer"
+        + (f". {failure}" if failure else ""),
         subscription=name,
         position=position,
     )

@@ -116,6 +116,7 @@ class DeliveryMachine(ConsumersMachine):
         self._lead(new, maybe_poison_through=0)
         for name in before.consumers:
             self.leader.enter(name, pushed=before.calls[name].pushed)
+        self.leader.active, self.leader.calling = before.active, before.calling
         if proposal_in_flight is not None:
             old.revert(self.now_ms)  # Reverting the old `Delivery` must not affect the new one.
 

@@ -143,7 +143,7 @@ async def test_deleted_events_are_not_delivered(store):
     await store.subscriptions.create("all", None, "sub")
     await store.streams.delete("gone")
     await append(store, 3, stream_id="gone")
-    assert positions(await pull(store, 2)) == [2, 3]
+    assert positions(await pull(store, 2)) == [2, 4]  # the record of the loss has a position too
     assert await nothing(store)
 
 

@@ -6,7 +6,7 @@ import asyncio
 
 import pytest
 
-from shoal.errors import EventParked, InvalidRequest, NotFound, Timeout
+from shoal.errors import EventParked, InvalidRequest, NotFound, SubscriptionWarning, Timeout
 from tests.support.fixtures.consumers import LONG_MS, SHORT_MS, append, leases, pull
 
 
@@ -132,7 +132,8 @@ async def test_a_wait_for_one_stream_ignores_what_happens_to_the_others(store, f
     assert not task.done()
     await store.subscriptions.ack_leases("sub", [first])
     await task
-    await store.subscriptions.wait_for("sub", 5, 0, stream_id="without events")
+    with pytest.warns(SubscriptionWarning, match="never existed"):
+        await store.subscriptions.wait_for("sub", 5, 0, stream_id="without events")
     with pytest.raises(EventParked if failure == "park" else Timeout):
         await store.subscriptions.wait_for("sub", 4, 0, stream_id="other")
 

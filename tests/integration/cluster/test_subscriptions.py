@@ -295,3 +295,22 @@ async def test_a_wait_through_a_follower_outlasts_a_change_of_leader(cluster: In
         assert not any(each.done() for each in waits)
         await subscriptions.ack_leases("sub", held)
         await asyncio.gather(*waits)
+
+
+@pytest.mark.slow
+async def test_a_delete_at_a_follower_counts_no_event_in_flight_and_the_next_leader_reports_the_loss(
+    cluster: InProcessCluster,
+) -> None:
+    leader = await cluster.grow()
+    follower = next(each for each in cluster.up.values() if each is not leader).http
+    await follower.call("PUT", ONE, ALL)
+    await follower.append("cart", 1, 2, 3)
+    await follower.call("POST", f"{ONE}/pull", {"count": 2, "wait_ms": 5_000})
+    for version, status in ((1, 412), (2, 204)):
+        assert (
+            await follower.call("DELETE", "/v1/streams/cart", headers={"If-Match": f'"{version}"'})
+        ).status == status
+    await cluster.stop("n1")
+    store = (await cluster.leader()).node.node.store("main")
+    await store.read_barrier(None)
+    assert [each.data["count"] for each in await store.subscriptions.findings(lambda *_: True)] == [1]

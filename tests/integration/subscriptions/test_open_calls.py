@@ -343,7 +343,7 @@ async def test_a_stream_deleted_while_the_first_consumer_joins_is_not_blocked(
         return found
 
     monkeypatch.setattr(subscriptions._context, "read_applied", slow)
-    assert places(await subscriptions.pull("sub")) == [3]
+    assert places(await subscriptions.pull("sub")) == [4]  # the record of the loss has a position too
 
 
 async def test_a_reset_while_the_parked_streams_are_read_unblocks_them(node, subscriptions, monkeypatch):

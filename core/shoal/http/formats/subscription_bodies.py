@@ -26,8 +26,7 @@ from shoal.model import event_json
 from shoal.model.delivery.definitions import MAX_BACKOFFS, OPTION_RANGES
 from shoal.model.encoding.names import check_stream_id, check_text
 from shoal.model.event_json import RecordedEvent
-from shoal.store.subscriptions.requests import MAX_LEASES
-from shoal.store.subscriptions.subscriptions import MAX_DELAY_MS
+from shoal.store.subscriptions.requests import MAX_DELAY_MS, MAX_LEASES
 from shoal.types import (
     MAX_VERSION,
     AckDurability,

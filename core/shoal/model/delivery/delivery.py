@@ -287,7 +287,7 @@ class Delivery:
                 break  # `rescan` may still find events that must be delivered before this one.
             if item.pending_failure and self._count_failure(item):
                 continue
-            if item.maybe_poison and self.in_flight and self._needs_isolation(item):
+            if item.maybe_poison and self.in_flight and item.needs_isolation(self.options.max_retries):
                 self.blocked_by_isolation = not taken
                 # This possible poison event must wait until no other event is in flight. Stop here, so that later
                 # events do not overtake it.
@@ -342,10 +342,6 @@ class Delivery:
             first.grant.ahead.extend(leased[1:])
             self._window.set_deadline(first, LEASED, first.due_ms)
 
-    def _needs_isolation(self, item: Item) -> bool:
-        """Whether the event must be delivered alone, so that a crash of the node counts against no other event."""
-        return item.maybe_poison and (item.failures > 0 or not self.options.max_retries)
-
     def _count_failure(self, item: Item) -> bool:
         """Count the failure in `item.pending_failure`. If no retries are left, park the event and return True."""
         reason, item.pending_failure = item.pending_failure, ""
@@ -363,7 +359,7 @@ class Delivery:
             self._highest = item.position
         if item.maybe_poison:
             self._record(item, item.failures + 1, NODE_STOPPED, replaying=False)
-            if self._needs_isolation(item):
+            if item.needs_isolation(self.options.max_retries):
                 self._isolated = item
 
     def mark_sent(self, items: Iterable[Item]) -> None:

@@ -26,17 +26,18 @@ class Loss(msgspec.Struct, omit_defaults=True):
     def decode(cls, data: bytes) -> Loss:
         """Read a record, and fill in `events`."""
         loss = msgspec.json.decode(data, type=cls)
-        loss.events = loss.events or loss._implied
+        loss.events = loss.events or loss.implied
         return loss
 
     def encode(self) -> bytes:
         """Return the record, without `events` if the other fields imply it."""
         return msgspec.json.encode(
-            msgspec.structs.replace(self, events=0) if self.events == self._implied else self
+            msgspec.structs.replace(self, events=0) if self.events == self.implied else self
         )
 
     @property
-    def _implied(self) -> int:
+    def implied(self) -> int:
+        """The number of events in the range of versions, plus the parked ones."""
         return self.last_version + 1 - self.first_version + self.parked
 
     def add_parked(self, count: int) -> None:

@@ -149,6 +149,10 @@ class Item:
         if self.consumer != consumer:
             self.since, self.former = self.attempt, self.consumer
 
+    def needs_isolation(self, max_retries: int) -> bool:
+        """Whether the event must be delivered alone, so that a crash of the node counts against no other event."""
+        return self.maybe_poison and (self.failures > 0 or not max_retries)
+
     def mark_nacked(self, reason: str) -> None:
         """Note that a consumer has asked for a retry."""
         self.nacked, self.reason = True, reason[:NACK_REASON_CHARS]
@@ -209,7 +213,7 @@ class Window:
         """Say why the first unsettled event up to `position` that was nacked has last failed."""
         for item in self:
             if item.reason and item.position <= position and stream_id in (None, item.stream_id):
-                return f"the event at position {item.position} last failed with: {item.reason}"
+                return f"The event at position {item.position} last failed with: {item.reason}"
         return None
 
     def get(self, position: int) -> Item | None:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from typing import Final
 
-from shoal.errors import DatabaseCorrupt
+from shoal.errors import DatabaseCorrupt, Timeout
 from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.losses import Loss
 from shoal.model.delivery.selectors import compile_selector, selects
@@ -79,7 +79,7 @@ async def count_needed(
     parked = await read(queries.parked_between, stream_id, first, end)
     reached = min(0 if each.state.name in parked else each.reached for each in counts)
     at = max(first, await read(queries.version_after, stream_id, reached) or 0)
-    with suppress(DatabaseCorrupt):  # Damage is a finding of its own, and damaged events must be removable.
+    with suppress(DatabaseCorrupt, Timeout):  # Unreadable events must be removable.
         while at < end and context.now_ms() < deadline_ms:
             if not (rows := await read(queries.stream_rows, stream_id, at, end - 1, PAGE)):
                 return  # another call has removed them
@@ -100,7 +100,7 @@ async def _estimate(
     """Count all these versions as needed, unless a subscription has passed them or selects other types or tags."""
     read, queries = context.read_applied, context.queries
     behind = {each.state.name for each in counts}
-    with suppress(TimeoutError, DatabaseCorrupt):
+    with suppress(TimeoutError, Timeout, DatabaseCorrupt):
         async with asyncio.timeout(COUNTING_MS / 1_000):
             behind = {each.subscription for each in await backlogs(context, stream_id, first, end)}
     parked = await read(queries.parked_between, stream_id, first, end)

@@ -9,6 +9,7 @@ from shoal.errors import (
     NoLeader,
 )
 from shoal.model.delivery.definitions import round_numbers
+from shoal.model.encoding.names import check_text
 from shoal.model.machine.commands import (
     Definition,
 )
@@ -18,9 +19,11 @@ from shoal.model.machine.subscriptions import (
     SubscriptionState,
     output_name,
 )
-from shoal.store.common.checks import check_each
+from shoal.store.common.checks import check_each, check_range
 from shoal.store.pipeline.context import StoreContext
 
+MAX_DELAY_MS = 86_400_000
+REASON_BYTES = 1_000
 MAX_LEASES = 10_000
 
 
@@ -71,3 +74,13 @@ def check_leases(leases: Any) -> None:
     """Raise InvalidRequest unless `leases` is a permitted list of texts."""
     check_count(leases, "leases")
     check_each(leases, str, "leases")
+
+
+def check_nack(action: str, delay_ms: int | None, reason: str) -> None:
+    """Raise InvalidRequest unless these are valid arguments of a nack."""
+    if action not in ("retry", "park", "skip"):
+        raise InvalidRequest("`action` must be retry, park or skip", pointer="action")
+    if delay_ms is not None:
+        check_range("delay_ms", delay_ms, 0, MAX_DELAY_MS)
+    if reason:
+        check_text(reason, REASON_BYTES, "reason")

@@ -92,8 +92,6 @@ from shoal.types import (
 
 COMMAND_BYTES = 256
 MAX_WAIT_MS = 600_000
-MAX_DELAY_MS = 86_400_000
-REASON_BYTES = 1_000
 CONSUMER_BYTES = 128
 SCAN_LIMIT = 100_000
 """The maximum number of payloads that one call inspects while counting subscription lag."""
@@ -470,12 +468,7 @@ class LocalSubscriptions(Subscriptions):
         reason: str = "",
     ) -> int:
         requests.check_leases(leases)
-        if action not in ("retry", "park", "skip"):
-            raise InvalidRequest("`action` must be retry, park or skip", pointer="action")
-        if delay_ms is not None:
-            check_range("delay_ms", delay_ms, 0, MAX_DELAY_MS)
-        if reason:
-            check_text(reason, REASON_BYTES, "reason")
+        requests.check_nack(action, delay_ms, reason)
         return await (await self._dispatcher(name)).nack(
             [read_lease(token) for token in leases], action, delay_ms, reason
         )

@@ -330,3 +330,12 @@ def test_parked_events_are_listed_and_replayed(tmp_path: Path) -> None:
     assert shell.json("subscription", "replay", "sub", "--position", "1") == {"replayed": 0}
     assert shell.json("subscription", "skip", "sub", "--position", "1") == {"skipped": 0}
     assert shell("subscription", "skip", "sub").stdout == "skipped 1 parked event of sub\n"
+
+
+def test_a_reset_behind_removed_events_and_a_wildcard_in_a_name_warn_on_stderr(shoal: Shell) -> None:
+    shoal("append", "a*", "counted", "{}")
+    assert "--pattern" in shoal("subscribe", "sub", "a*", "--count", "1").stderr
+    assert "--all" in shoal("subscription", "set", "sub", "selector=$all").stderr
+    assert not shoal("subscription", "set", "sub", "selector=a").stderr
+    shoal("scavenge", "a", "--before-version", "2", "--no-snapshot", "--yes")
+    assert shoal("subscription", "reset", "sub", "beginning").stderr.startswith("warning: subscription 'sub'")
