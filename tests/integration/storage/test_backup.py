@@ -18,7 +18,7 @@ async def test_a_restored_node_has_all_data_and_accepts_appends(tmp_path):
     async with opened(await restored([whole], tmp_path / "new")) as again:
         assert await everything(again) == was
         appended = await again.store("main").streams.append("a", 4, events(1))
-        assert appended.position == 21
+        assert appended.position == 23  # after 20 events and two records of losses
 
 
 @pytest.mark.slow
