@@ -151,7 +151,7 @@ async def test_the_release_reopens_its_data_with_everything_that_was_added(
     before, after = events_of(expected_responses), events_of(with_more)
     left = {position: event for position, event in before.items() if event["stream_id"] not in DELETED_TODAY}
     assert list(lost(left, {position: after.get(position) for position in left})) == []
-    assert len(after) == len(left) + 6
+    assert len(after) == len(left) + 6 + 11  # the deletes have also left records of losses
 
     # The node was killed, so some journal entries are not in SQLite yet.
     assert (await verified(data_dir)).pending > 0

@@ -101,9 +101,13 @@ class AppendAttempts:
 class History:
     """The operations of a test run, and the events that the store held at the end, in the order they were read."""
 
-    def __init__(self, operations: Iterable[Operation], final: Iterable[HistoryEvent]) -> None:
+    def __init__(
+        self, operations: Iterable[Operation], final: Iterable[HistoryEvent], system: Iterable[int] = ()
+    ) -> None:
         self.operations = sorted(operations, key=lambda operation: (operation.invoked_us, operation.number))
         self.final = list(final)
+        self.system = set(system)
+        """The positions of the events that the store wrote itself."""
 
     @cached_property
     def appends(self) -> list[Operation]:

@@ -289,7 +289,7 @@ def _gaps(history: History) -> Iterator[str]:
     """Yield a violation for each missing position that the deletion of a stream cannot explain."""
     if not history.final:
         return
-    gone = {
+    gone = history.system | {
         event.position
         for operation in history.appends
         if operation.applied

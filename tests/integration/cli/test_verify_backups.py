@@ -85,12 +85,12 @@ def rewrite(path: Path, bodies: list[Body], **foot: Any) -> None:
 
 @pytest.mark.slow
 def test_a_chain_is_counted_as_it_would_be_restored(monday: Path, tuesday: Path) -> None:
-    assert "the backup is intact: 2 stores, 8 streams, 20 events" in verify(monday, code=0).output
+    assert "the backup is intact: 2 stores, 10 streams, 24 events" in verify(monday, code=0).output
     for given in ((monday, tuesday), (tuesday,)):
         document = json.loads(verify(*given, "--json", code=0).stdout)
         assert (document["ok"], document["events"], document["files"]) == (
             True,
-            18,
+            23,
             [str(monday), str(tuesday)],
         )
 

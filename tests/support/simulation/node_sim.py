@@ -317,7 +317,10 @@ class Simulation:
                 assert found == tables[0][table], (
                     f"{node.name} has another table {table}: {found} {tables[0][table]}"
                 )
-        violations = check(History(self.client_network.operations, final[0]))
+        losses = await self._everything(self.nodes[0], "$retention")
+        violations = check(
+            History(self.client_network.operations, final[0], [each.position for each in losses])
+        )
         assert not violations, "\n".join(violations)
         missing = [
             event.position
@@ -338,12 +341,15 @@ class Simulation:
         commits = {node.node.driver.commit_index if node.node else -2 for node in self.nodes}
         return indexes == commits and len(indexes) == 1
 
-    async def _everything(self, host: SimNode) -> list[HistoryEvent]:
+    async def _everything(self, host: SimNode, system_stream: str | None = None) -> list[HistoryEvent]:
         async def read(node: Node) -> list[Any]:
             events: list[Any] = []
             while True:
                 page = await node.store(STORE).streams.read_events(
-                    EventFilter(), events[-1].position if events else 0, 1_000, consistency="local"
+                    EventFilter(stream_pattern=system_stream, system=system_stream is not None),
+                    events[-1].position if events else 0,
+                    1_000,
+                    consistency="local",
                 )
                 events += page.events
                 if not page.events:
