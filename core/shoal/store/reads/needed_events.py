@@ -78,7 +78,8 @@ async def count_needed(
     read, queries, deadline_ms = context.read_applied, context.queries, context.now_ms() + COUNTING_MS
     parked = await read(queries.parked_between, stream_id, first, end)
     reached = min(0 if each.state.name in parked else each.reached for each in counts)
-    at = max(first, await read(queries.version_after, stream_id, reached) or 0)
+    after = await read(queries.version_after, stream_id, reached)
+    at = max(first, after or 0)
     with suppress(DatabaseCorrupt, Timeout):  # Unreadable events must be removable.
         while at < end and context.now_ms() < deadline_ms:
             if not (rows := await read(queries.stream_rows, stream_id, at, end - 1, PAGE)):
@@ -106,7 +107,8 @@ async def _estimate(
     parked = await read(queries.parked_between, stream_id, first, end)
     for each in counts:
         each.loss.add_parked(parked.get(each.state.name, 0))
-        begin = max(first, await read(queries.version_after, stream_id, each.reached) or 0)
+        after = await read(queries.version_after, stream_id, each.reached)
+        begin = max(first, after or 0)
         if begin < end and each.state.name in behind:
             each.loss.add_versions(begin, end - 1)
             each.loss.estimated = True

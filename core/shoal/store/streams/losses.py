@@ -11,6 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.base.futures import fail
 from shoal.errors import ShoalError
 from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.losses import NAMED_STREAMS, Loss
@@ -224,7 +225,7 @@ class Losses:
             )
         except ShoalError as error:
             refused = context.loop.create_future()
-            refused.set_exception(error)
+            fail(refused, error)
             return refused
 
     async def close(self) -> None:
