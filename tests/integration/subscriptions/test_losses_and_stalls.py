@@ -229,3 +229,13 @@ async def test_a_nightly_job_is_no_stall(store, clock):
         taken = leases(await store.subscriptions.pull("sub", 1))
         assert not await stalls(store)
         await store.subscriptions.ack_leases("sub", taken)
+
+
+async def test_a_consumer_that_returns_to_old_work_gets_five_minutes(store, clock):
+    await append(store)
+    for _ in range(2):
+        await store.subscriptions.pull("sub")
+        assert not await stalls(store)
+        await store.subscriptions.leave("sub", "default")
+        clock.advance(10 * MINUTE_MS)
+        assert not await stalls(store)
