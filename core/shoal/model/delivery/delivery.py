@@ -124,8 +124,9 @@ class Delivery:
         is_stuck = self.scanned < self._rescan_through and not any(self._window.through(self.scanned))
         return max(int(is_stuck), self.options.max_in_flight + AHEAD_ITEMS - known)
 
-    def ready(self, consumer: str) -> int:
-        """Return how many events are ready for the consumer, including those queued behind a delayed retry."""
+    def ready(self, consumer: str, busy_streams: frozenset[str] = frozenset()) -> int:
+        """Prepare to lease without `busy_streams`, and count the ready events, also those behind a delayed retry."""
+        self._ready_queues.pass_over(consumer, busy_streams)
         return sum(self._ready_queues.ready(consumer))
 
     @property
@@ -135,8 +136,10 @@ class Delivery:
 
     @property
     def is_full(self) -> bool:
-        """Whether no more events can be loaded for delivery until an earlier event is acknowledged."""
-        return not self.capacity() and self._window.first_unsettled() is not None
+        """Whether no more events can be loaded until an earlier one is acknowledged, and no stream is busy."""
+        return not (self.capacity() or self._ready_queues.busy_streams) and bool(
+            self._window.first_unsettled()
+        )
 
     @property
     def waiting(self) -> int:
@@ -698,7 +701,7 @@ class Delivery:
         are stored as parked and marked for redelivery. They keep their leases and retry delays.
         """
         for item in list(self._window.through(through)):
-            if item.state == READY and item.attempt == item.failures:
+            if item.state == READY and item.attempt == item.failures and (item.taken or not item.queued):
                 self._park(item, OVERTAKEN, joins=True)
             elif item.state != SETTLING:
                 if self.options.ordered:

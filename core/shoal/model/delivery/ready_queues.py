@@ -12,7 +12,7 @@ from collections import deque
 from heapq import heapify, heappop, heappush
 from typing import Final
 
-from shoal.model.delivery.window import LEASED, READY, SETTLING, Item, Window
+from shoal.model.delivery.window import LEASED, PASSED_OVER_MS, READY, SETTLING, WAITING, Item, Window
 from shoal.types import SubscriptionOptions
 
 ANY_CONSUMER: Final = ""
@@ -91,6 +91,8 @@ class ReadyQueues:
         self._queues: dict[str, list[SortKey]] = {}
         self._ready: dict[str, int] = {}
         self._call = 0
+        self.busy_streams: frozenset[str] = frozenset()
+        self._passed_over: dict[str, list[Item]] = {}
 
     @classmethod
     def of(cls, options: SubscriptionOptions, window: Window, held: set[int]) -> ReadyQueues:
@@ -105,7 +107,7 @@ class ReadyQueues:
             # numbering.
             item.call = 0
             queues.add(item)
-            if item.state == READY and again:
+            if (item.state == READY and again) or item.is_passed_over:
                 queues.add_redelivery(item)
             elif item.state == READY:
                 queues.add_new(item)
@@ -140,8 +142,25 @@ class ReadyQueues:
         """
         self._call += 1
 
+    def pass_over(self, consumer: str, busy_streams: frozenset[str]) -> None:
+        """Make `first` leave out these streams, and queue again what it has left out of others."""
+        self.busy_streams = busy_streams
+        for stream_id in self._passed_over.keys() - busy_streams:
+            lane = self._lanes.get(stream_id)
+            if lane is None or lane.owner() in {ANY_CONSUMER, consumer}:
+                for item in self._passed_over.pop(stream_id):
+                    if item.is_passed_over:
+                        self.add_redelivery(item)
+
     def first(self, consumer: str) -> Item | None:
         """The item that the consumer gets next."""
+        while (item := self._first(consumer)) is not None and item.stream_id in self.busy_streams:
+            item.state, item.due_ms = WAITING, PASSED_OVER_MS
+            self.drop(item, ready=True)
+            self._passed_over.setdefault(item.stream_id, []).append(item)
+        return item
+
+    def _first(self, consumer: str) -> Item | None:
         if not self._by_stream:
             lane = self._lanes.get(ANY_CONSUMER)
             return None if lane is None else lane.first()

@@ -20,6 +20,9 @@ LEASED: Final = 2
 SETTLING: Final = 3
 """The event was acknowledged, skipped or parked on this node, but that change is not replicated yet."""
 
+PASSED_OVER_MS: Final = 2**53
+"""The deadline of an event that waits until a consumer is free for its stream, and not for a time."""
+
 SPARE_DEADLINES: Final = 256
 """The deadline heap is rebuilt when it has more than `2 * len(items) + SPARE_DEADLINES` entries."""
 NACK_REASON_CHARS: Final = 300
@@ -134,6 +137,11 @@ class Item:
         self.before: Item | None = None
         self.after: Item | None = None
 
+    @property
+    def is_passed_over(self) -> bool:
+        """Whether the event was ready, but a consumer was busy with its stream."""
+        return self.state == WAITING and self.due_ms == PASSED_OVER_MS
+
     def __lt__(self, other: Item) -> bool:
         return self.position < other.position
 
@@ -206,7 +214,8 @@ class Window:
     def due(self) -> Iterator[Item]:
         """Yield the items that are in flight, or wait neither for a retry delay nor for an earlier event."""
         for item in self._items.values():
-            if item.state == LEASED or (item.state == READY and item.unsettled_before() is None):
+            is_ready = item.state == READY or item.is_passed_over
+            if item.state == LEASED or (is_ready and item.unsettled_before() is None):
                 yield item
 
     def last_failure(self, position: int, stream_id: str | None) -> str | None:

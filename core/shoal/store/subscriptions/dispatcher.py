@@ -97,10 +97,13 @@ class Dispatcher:
 
     # -- delivering ------------------------------------------------------------------------------
 
-    async def pull(self, consumer: str, count: int, wait_ms: int, key: str = "") -> list[Delivered]:
+    async def pull(
+        self, consumer: str, count: int, wait_ms: int, key: str = "", busy_streams: Sequence[str] = ()
+    ) -> list[Delivered]:
         """Lease up to `count` events, waiting up to `wait_ms` for the first. Returns [] if the consumer has left."""
         previous = self.delivery.consumers.latest_grant(consumer)
         call = self._enter(consumer)
+        call.busy_streams = frozenset(busy_streams)
         try:
             self.delivery.consumers.latest_grant(consumer).key = key
             if key and key == previous.key:  # The response to the previous pull was lost.
@@ -205,7 +208,7 @@ class Dispatcher:
         deadline_ms = None if wait_ms is None else self._context.now_ms() + wait_ms
         while True:
             self._require_running()
-            batch = await self._lease(call.consumer, count)
+            batch = await self._lease(call.consumer, count, call.busy_streams)
             # Stopping the dispatcher releases all leases, so `batch` would be invalid.
             self._require_running()
             if call.left:
@@ -215,11 +218,11 @@ class Dispatcher:
             if not await self._wait(call, deadline_ms, listen=True):
                 return []
 
-    async def _lease(self, consumer: str, count: int) -> list[Delivered]:
+    async def _lease(self, consumer: str, count: int, busy: frozenset[str]) -> list[Delivered]:
         async with self._lock:
             try:
                 self._expire()
-                batch = await self._next_batch(consumer, count)
+                batch = await self._next_batch(consumer, count, busy)
             finally:  # Wake the other waiting consumers even if this call failed or was cancelled.
                 # Redelivering an event may have increased its failure count, so replicate any such change.
                 self._replicate()
@@ -256,7 +259,7 @@ class Dispatcher:
 
     # -- making batches -----------------------------------------------------------------------------
 
-    async def _next_batch(self, consumer: str, count: int) -> list[Delivered]:
+    async def _next_batch(self, consumer: str, count: int, busy: frozenset[str]) -> list[Delivered]:
         """Lease up to `count` events to a consumer, without waiting for new ones."""
         await self._load_blocked()
         delivery = self.delivery
@@ -279,7 +282,7 @@ class Dispatcher:
                 break
             if delivery.replays_wanted:
                 await self._load_replays(delivery)
-            batch, items = await self._lease_next(delivery, consumer, count)
+            batch, items = await self._lease_next(delivery, consumer, count, busy)
             if batch:
                 break
             if not items:
@@ -292,14 +295,14 @@ class Dispatcher:
         return batch
 
     async def _lease_next(
-        self, delivery: Delivery, consumer: str, count: int
+        self, delivery: Delivery, consumer: str, count: int, busy: frozenset[str]
     ) -> tuple[list[Delivered], list[Item]]:
         """Read events until some can be leased to `consumer`, and lease them.
 
         Returns two lists: the events leased in bulk as one range of positions, and the events leased individually. Both
         are empty if no events are left, or if too many are unsettled.
         """
-        wanted = count - delivery.ready(consumer)
+        wanted = count - delivery.ready(consumer, busy)
         while True:
             if wanted > 0 and self._can_read(delivery):
                 source = self._source
@@ -313,7 +316,7 @@ class Dispatcher:
                     return [], []
                 if source is not self._source:  # the selector was changed meanwhile
                     continue
-                tokens = delivery.lease_range(consumer, rows, self._context.now_ms())
+                tokens = [] if busy else delivery.lease_range(consumer, rows, self._context.now_ms())
                 delivery.offer(() if tokens else rows, source.scanned)
                 self._advance(delivery)
                 if tokens:

@@ -14,10 +14,11 @@ class OpenCall:
     consumer was removed for inactivity.
     """
 
-    __slots__ = ("consumer", "left", "timed_out", "woken")
+    __slots__ = ("busy_streams", "consumer", "left", "timed_out", "woken")
 
     def __init__(self, consumer: str) -> None:
         self.consumer = consumer
+        self.busy_streams: frozenset[str] = frozenset()
         self.left = False
         self.timed_out = False
         self.woken: asyncio.Future[None] | None = None
