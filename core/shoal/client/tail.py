@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncGenerator, Awaitable, Callable
 
 from shoal.base import timeouts
 from shoal.client import wire
@@ -46,16 +46,17 @@ class RemoteTail:
         self._connecting_ms = 0
         """The time spent on first connections that timed out."""
 
-    def run(self, after: int | None) -> AsyncIterator[Event | CaughtUp]:
+    def run(self, after: int | None) -> BatchedTail:
         """Yield the events after position `after`, or only new events if `after` is None.
 
         Yields one CaughtUp between the events that were already stored and the new events.
         """
-        return BatchedTail(self._batches(after))
+        return BatchedTail(self._batches(after), asks_start=after is None)
 
     async def _batches(self, after: int | None) -> AsyncGenerator[Batch, None]:
         if after is None:
             after = await self._head() if self._since is None else 0
+            yield ()
         self._position = require_int(after, "after")
         options, nodes = self._transport.options, self._transport.nodes
         connected, failures = False, 0

@@ -188,6 +188,11 @@ class LoopThread:
             raise failure
 
     @property
+    def is_usable(self) -> bool:
+        """Whether this thread's calls would be accepted."""
+        return not (self._stopping.is_set() or self.is_inherited or works_for(self._loop))
+
+    @property
     def is_inherited(self) -> bool:
         """Whether this process is a forked child."""
         notice_fork()

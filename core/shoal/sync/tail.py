@@ -3,9 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from typing import Any, Self
 
+from shoal.errors import ShoalError
+from shoal.store.common.tails import BatchedTail
 from shoal.sync.link import Runner, thread_of
 from shoal.types import CaughtUp, Event
 
@@ -16,26 +19,41 @@ class Tail(Iterator[Event | CaughtUp]):
     def __init__(self, loop: Runner, events: AsyncIterator[Event | CaughtUp]) -> None:
         self._runner = loop  # keeps the store open
         self._loop = thread_of(loop)
-        self._ready: list[Event | CaughtUp] = []
-        """The next item. It waits here, so that it is not lost if Ctrl-C interrupts the call that has read it."""
+        self._ready: deque[Event | CaughtUp] = deque()
+        """The next items. They wait here, so that none is lost if Ctrl-C interrupts the call that has read them."""
         self._events = events
         self._waiting: asyncio.Task[Any] | None = None
         self._closed = False
+        self._failure: ShoalError | None = None
+        if isinstance(events, BatchedTail) and events.asks_start:
+            try:
+                self._loop.call(events.__aenter__())
+            except ShoalError as error:  # Programs expect a tail's errors from its iteration.
+                self._failure = error
 
     def __next__(self) -> Event | CaughtUp:
-        try:
-            while not self._ready:
+        while True:
+            if self._loop.is_usable:
+                try:
+                    return self._ready.popleft()
+                except IndexError:  # Checking first would race with a `close` in another thread.
+                    pass
+            try:
                 self._loop.call(self._read())
-        except StopAsyncIteration:
-            raise StopIteration from None
-        return self._ready.pop(0)
+            except StopAsyncIteration:
+                raise StopIteration from None
 
     async def _read(self) -> None:
         if self._closed:
             raise StopAsyncIteration
+        failure, self._failure = self._failure, None
+        if failure is not None:
+            raise failure
         self._waiting = asyncio.current_task()
         try:
             self._ready.append(await anext(self._events))
+            if isinstance(self._events, BatchedTail):
+                self._ready += self._events.rest_of_batch()
         except asyncio.CancelledError:
             if self._closed:
                 raise StopAsyncIteration from None

@@ -86,3 +86,14 @@ async def test_a_plain_with_on_an_awaited_store_names_the_blocking_api(shoald, t
         for awaited in (remote, shoal.open("main", tmp_path)):
             with pytest.raises(TypeError, match=r"use shoal\.sync\.open or shoal\.sync\.connect"), awaited:
                 pass
+
+
+async def test_a_blocking_tail_starts_at_the_call(blocking):
+    def script(store):
+        store.streams.append("s", NO_STREAM, [NewEvent("e", 1)])
+        tail = store.streams.tail(EventFilter())
+        store.streams.append("s", 0, [NewEvent("e", 2)])
+        with tail:
+            assert next(tail).data == 2
+
+    await blocking(script)

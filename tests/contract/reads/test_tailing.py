@@ -185,3 +185,11 @@ async def test_the_filter_also_applies_to_the_tail_of_one_stream(store, selectio
         await append(store, 3)
         await append(store, 4, event_type="kept")
         assert await take(tail, 1) == [4]
+
+
+async def test_an_entered_tail_gets_what_is_appended_before_its_first_read(store):
+    await append(store, 1)
+    async with store.streams.tail(ALL) as tail:
+        await append(store, 2)
+        assert await take(tail, 1) == [2]
+    assert [item async for item in tail] == []

@@ -24,7 +24,7 @@ from shoal.store.api.retention import Retention
 from shoal.store.api.series import Series, SeriesPoint
 from shoal.store.api.snapshots import Snapshots
 from shoal.store.api.store import Store, documented_by
-from shoal.store.api.streams import Streams
+from shoal.store.api.streams import Streams, Tail
 from shoal.store.api.subscriptions import MAX_WORK_MS, Consumer, SubscriptionCheck, Subscriptions
 from shoal.store.common.causation_api import Causation
 from shoal.types import ANY_VERSION, NO_STREAM
@@ -45,6 +45,7 @@ __all__ = [
     "Streams",
     "SubscriptionCheck",
     "Subscriptions",
+    "Tail",
     "builtins",
     "documented_by",
 ]

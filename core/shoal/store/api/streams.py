@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
-from typing import Any, Literal, Protocol
+from typing import Any, Literal, Protocol, Self
 
 from shoal.base.caller_warnings import warn_caller
 from shoal.errors import BeginningRemoved, RemovedEventsWarning, TruncatedReadWarning
@@ -33,6 +33,17 @@ from shoal.types import (
     StreamsPage,
     StreamWrite,
 )
+
+
+class Tail(Protocol):
+    """The result of `Streams.tail`. `async with` fixes where it starts, and closes it at the end."""
+
+    def __aiter__(self) -> AsyncIterator[Event | CaughtUp]: ...
+    async def __anext__(self) -> Event | CaughtUp: ...
+    async def __aenter__(self) -> Self: ...
+    async def __aexit__(self, *exc: object) -> None: ...
+    async def aclose(self) -> None:
+        """End the tail and its connection."""
 
 
 class Streams(Protocol):
@@ -279,7 +290,7 @@ class Streams(Protocol):
         stream_id: str | None = None,
         *,
         history: str | None = None,
-    ) -> AsyncIterator[Event | CaughtUp]:
+    ) -> Tail:
         """Yield the stored events after position `after`, and then new events as they are appended.
 
         If `after` is None, reading begins at `selection.since`, or with the next new event if that is not set. No
@@ -287,6 +298,9 @@ class Streams(Protocol):
         event. With `stream_id`, only events of that stream are yielded, and StreamTombstoned is raised if the stream is
         deleted permanently. `history` works as in `read_events`. After a wait that was cancelled or timed out, the
         iteration continues with the next event.
+
+        An event is new if it is appended after this call. Only `shoal.connect` with `await` cannot ask its node during
+        the call. Write `async with store.streams.tail(...) as events` there, or the tail starts at the first `anext`.
         """
 
     async def find_event(

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable
 from contextlib import aclosing
 from typing import Any, Final, TypeVar
 
@@ -72,7 +72,7 @@ def following(page: EventsPage, direction: Direction) -> int | None:
     return None if done else page.next
 
 
-def events_of(pages: AsyncGenerator[tuple[list[Event], int | None], None]) -> AsyncIterator[Event | CaughtUp]:
+def events_of(pages: AsyncGenerator[tuple[list[Event], int | None], None]) -> BatchedTail:
     """Yield each event in `pages`. Yield CaughtUp once, after the first page that reaches the end of the store."""
 
     async def batches() -> AsyncGenerator[Batch, None]:

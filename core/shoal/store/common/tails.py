@@ -7,7 +7,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import aclosing
 from functools import partial
-from typing import Any
+from typing import Any, Self
 
 from shoal.base.futures import cancel_and_wait, fail, run_detached
 from shoal.base.processes import Home
@@ -23,15 +23,26 @@ class BatchedTail(AsyncIterator[Event | CaughtUp]):
 
     Cancellation would end a generator, so a task of its own reads each batch on request. When that task is cancelled,
     as at the end of `asyncio.run`, it closes the generator and thereby the connection.
+
+    With `asks_start`, the first batch is empty, and comes once the tail knows the position at which it starts.
     """
 
-    def __init__(self, batches: AsyncGenerator[Batch, None]) -> None:
+    def __init__(self, batches: AsyncGenerator[Batch, None], *, asks_start: bool = False) -> None:
         self._batches = batches
+        self.asks_start = asks_start
         self._ready: deque[Event | CaughtUp] = deque()
         self._requests: asyncio.Queue[_Reply] = asyncio.Queue(1)
         self._reply: _Reply | None = None
         self._reader: tuple[Home, asyncio.Task[None]] | None = None
         self._closed = False
+
+    async def __aenter__(self) -> Self:
+        if self.asks_start and self._reader is None and not self._closed:
+            await self._read()
+        return self
+
+    async def __aexit__(self, *exc: object) -> None:
+        await self.aclose()
 
     async def __anext__(self) -> Event | CaughtUp:
         while not self._ready:
@@ -39,6 +50,11 @@ class BatchedTail(AsyncIterator[Event | CaughtUp]):
                 raise StopAsyncIteration
             await self._read()
         return self._ready.popleft()
+
+    def rest_of_batch(self) -> Batch:
+        """Take the items that have already been read."""
+        rest, self._ready = self._ready, deque()
+        return rest
 
     async def _read(self) -> None:
         if self._reader is None:

@@ -149,6 +149,11 @@ class StoreContext:
         return memory
 
     @property
+    def memory_if_open(self) -> StoreMemory | None:
+        """Like `memory`, but None in place of an error. Any thread may read a single number from it."""
+        return None if self._closed else self.sequencer.decider.stores.get(self.name)
+
+    @property
     def loop(self) -> Loop:
         """Schedules the store's callbacks and timers."""
         return self.sequencer.loop

@@ -56,7 +56,7 @@ from shoal.model.reads.query import (
     scope_of,
 )
 from shoal.model.time.timestamps import beginning_of, between, parse_timestamp
-from shoal.store.api import Streams
+from shoal.store.api import Streams, Tail
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.causation_walk import only_row
 from shoal.store.common.checks import (
@@ -89,7 +89,6 @@ from shoal.types import (
     NO_STREAM,
     Appended,
     AppendedMany,
-    CaughtUp,
     Condition,
     Consistency,
     Direction,
@@ -163,7 +162,10 @@ class LocalStreams(Streams):
         stream_id: str | None = None,
         *,
         history: str | None = None,
-    ) -> AsyncIterator[Event | CaughtUp]:
+    ) -> Tail:
+        only_new = after is None and getattr(selection, "since", None) is None  # The filter is checked later.
+        if only_new and (memory := self._context.memory_if_open):
+            after = memory.state.position
         return events_of(self.tail_pages(selection, after, stream_id, history=history))
 
     async def read_event(
