@@ -23,6 +23,7 @@ import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextvars import ContextVar
+from functools import partial
 from types import MappingProxyType
 from typing import Any, Final, Literal, Self
 
@@ -31,6 +32,7 @@ from shoal.client import RemoteStore, connect
 from shoal.client.remote import check_store_name
 from shoal.errors import InvalidRequest, NotFound
 from shoal.store.api import Consumer
+from shoal.store.consumer.any_selector import despite_pool_size
 from shoal.types import (
     ANY_VERSION,
     NO_STREAM,
@@ -232,12 +234,14 @@ class Gateway:
                 "subscriber must be an `async def` function or an asyncio.Queue", pointer="subscriber"
             )
         subscriptions = self.store(store_id).subscriptions
-        saved = await subscriptions.create(
-            type, selector, subscription_name, start_from=start_from, **options
-        )
+        create = partial(subscriptions.create, type, selector, subscription_name, start_from=start_from)
+        saved = await (create(**options) if handle is None else despite_pool_size(create, options))
         if handle is not None:
             await self._stop_serving(store_id, subscription_name)
-            consumer = subscriptions.subscribe(type, selector, subscription_name)
+            # `create` has already refused another selector, unless the caller has passed `any_selector`.
+            consumer = subscriptions.subscribe(
+                type, selector, subscription_name, any_selector=True, pool_size=saved.options.pool_size
+            )
             serving = asyncio.create_task(_serve(consumer, handle), name=f"serve {subscription_name}")
             self._serving[store_id, subscription_name] = serving
         return saved

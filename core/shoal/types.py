@@ -619,7 +619,7 @@ class SubscriptionOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     - `ordered`: whether the events of each stream must be processed in order, even if one of them fails.
     - `ack_durability`: with `lazy`, an ack returns before it is durable, and is stored every `checkpoint_interval_ms`.
     - `consumer_timeout_ms`: how long a consumer may be inactive before it is removed.
-    - `pool_size`: the number of workers in `Consumer.run`.
+    - `pool_size`: the number of workers in `Consumer.run`, for consumers that do not give their own.
     - `retention_hold_max_ms`: how long unprocessed events are protected from removal (None: 30 days).
     """
 

@@ -270,6 +270,7 @@ _VALUES = {
     "since until before": _TIMES,
     "consistency": ("leader", "linearizable", Name.local),
     "skip_known system force dry_run finalize exact increase time_mean roll_ups": (True, False),
+    "busy_streams": ([], ["a"], "a", [1]),
     "hard": (False, False, False, True),
     "require_snapshot": (False, False, True),
     "match": ("any", Name.all),

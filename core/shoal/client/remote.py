@@ -286,7 +286,7 @@ def connect(
     - `connect_timeout_ms`: the time limit for connecting. By default, 1 s, or 10 s if no other node is left to try.
     - `heartbeat_timeout_ms`: a live read (`tail`) reconnects if it receives nothing for this long.
     - `retry`: the policy for retrying failed requests.
-    - `on_tail`: called with the error when a live read loses its connection, and with None when it has reconnected.
+    - `on_tail`: called with the error when a tail or a consumer loses its node, and with None once it has reconnected.
     - `clock`, `sleep`, `random`: replace time and randomness in tests.
     """
     if not urls:

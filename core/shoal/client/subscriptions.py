@@ -11,10 +11,11 @@ from itertools import chain, repeat
 from typing import Any
 from uuid import uuid4
 
+from shoal.base.text import escape_controls
 from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import UNLIMITED, path_segment, require_int
-from shoal.client.support import lacks
+from shoal.client.support import lacks, lacks_field
 from shoal.client.transport import HttpTransport, Options, Request
 from shoal.errors import (
     AlreadyExists,
@@ -33,9 +34,9 @@ from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import subscription_differs
 from shoal.store.api import Consumer, Subscriptions
 from shoal.store.common.arguments import plain_arguments
-from shoal.store.common.checks import check_events, check_range
+from shoal.store.common.checks import check_busy_streams, check_events, check_range
 from shoal.store.common.subscription_warnings import warn_of_removed, warn_of_selector, warn_of_unknown_stream
-from shoal.store.consumer.any_selector import despite_selector
+from shoal.store.consumer.any_selector import despite_pool_size, despite_selector
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.types import (
     MAX_VERSION,
@@ -65,9 +66,10 @@ _log = logging.getLogger(__name__)
 
 
 class _RetryDelay:
-    """Applies backoff to a consumer's retries. Calls `options.on_tail` when an outage begins and when it ends."""
+    """Applies backoff to a consumer's retries. Reports the start and end of an outage to the log and `on_tail`."""
 
-    def __init__(self, options: Options) -> None:
+    def __init__(self, options: Options, name: str) -> None:
+        self._name = name
         self._options = options
         self._failures = 0
 
@@ -76,10 +78,16 @@ class _RetryDelay:
         if error is None:
             if self._failures:
                 self._failures = 0
+                _log.warning("subscription %r: the consumer has reached a node again", self._name)
                 self._options.on_tail(None)
             return
         self._failures += 1
         if self._failures == 1:
+            _log.warning(
+                "subscription %r: the consumer has lost its node, and keeps trying: %s",
+                self._name,
+                escape_controls(str(error)),
+            )
             self._options.on_tail(error)
         await self._options.sleep(self._options.retry.pause_ms(self._failures, self._options.random) / 1000)
 
@@ -108,15 +116,19 @@ class RemoteSubscriptions(Subscriptions):
         if options is not None:
             joined = join_options(options, consumer=consumer, start_from=start_from, **named)
             return self.subscribe(type, selector, name, **{"any_selector": any_selector, **joined})
-        create = partial(self._create_or_use, type, selector, name, start_from, named)
+
+        async def create(**given: Any) -> Subscription:
+            creating = self._create_or_use(type, selector, name, start_from, given)
+            return await (despite_selector(creating, self) if any_selector else creating)
+
         return PullingConsumer(
             self,
-            (lambda: despite_selector(create(), self)) if any_selector else create,
+            partial(despite_pool_size, create, named),
             name,
             unique_consumer_name() if consumer is None else consumer,
             store_id=self._store_id,
             now_ms=self._transport.options.clock.monotonic_ms,
-            on_attempt=_RetryDelay(self._transport.options).on_attempt,
+            on_attempt=_RetryDelay(self._transport.options, name).on_attempt,
             keep_alive=self._keep_alive,
             resets=lambda: self._resets,
         )
@@ -249,15 +261,30 @@ class RemoteSubscriptions(Subscriptions):
     # -- delivery --------------------------------------------------------------------------------
 
     async def pull(
-        self, name: str, count: int = 100, wait_ms: int = 0, consumer: str = "default"
+        self,
+        name: str,
+        count: int = 100,
+        wait_ms: int = 0,
+        consumer: str = "default",
+        *,
+        busy_streams: Sequence[str] = (),
     ) -> builtins.list[Delivered]:
         wait_ms = require_int(wait_ms, "wait_ms")
         fields = {"count": require_int(count, "count"), "consumer": consumer}
+        check_busy_streams(busy_streams)
         while True:
             # With several nodes, split the wait into short requests, to detect a failed node early.
             slice_ms = min(wait_ms, PULL_SLICE_MS) if self._transport.has_several_nodes else wait_ms
             wait_ms -= slice_ms
-            events = await self._pull_slice(name, fields | {"wait_ms": slice_ms})
+            fields["wait_ms"] = slice_ms
+            try:
+                events = await self._pull_slice(
+                    name, fields | ({"busy_streams": busy_streams} if busy_streams else {})
+                )
+            except InvalidRequest as error:
+                if not lacks_field(error, "busy_streams"):
+                    raise
+                events = await self._pull_slice(name, fields)
             if events or wait_ms <= 0:
                 return events
 

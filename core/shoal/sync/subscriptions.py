@@ -89,9 +89,17 @@ class Subscriptions:
         return self._loop.call(self._subscriptions.list())
 
     def pull(
-        self, name: str, count: int = 100, wait_ms: int = 0, consumer: str = "default"
+        self,
+        name: str,
+        count: int = 100,
+        wait_ms: int = 0,
+        consumer: str = "default",
+        *,
+        busy_streams: Sequence[str] = (),
     ) -> builtins.list[Delivered]:
-        return self._loop.call(self._subscriptions.pull(name, count, wait_ms, consumer))
+        return self._loop.call(
+            self._subscriptions.pull(name, count, wait_ms, consumer, busy_streams=busy_streams)
+        )
 
     def ack(self, stream_id: str, name: str, event_number: int) -> int:
         return self._loop.call(self._subscriptions.ack(stream_id, name, event_number))

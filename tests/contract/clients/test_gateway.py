@@ -315,3 +315,13 @@ async def test_a_subscriber_can_replace_itself_and_remove_its_subscription(
     await gateway.save_subscription(STORE, "stream", "once", "sub", 0, replace)
     await asyncio.wait_for(removed.wait(), 8)
     assert await embedded_store.subscriptions.list() == []
+
+
+async def test_a_subscriber_may_accept_another_selector_and_pool_size(
+    gateway: Gateway, embedded_store: Store
+) -> None:
+    got = asyncio.Queue[Event]()
+    await embedded_store.subscriptions.create("stream", "s", "sub")
+    await embedded_store.streams.append("s", -1, sent(0))
+    await gateway.save_subscription(STORE, "stream", "t", "sub", None, got, any_selector=True, pool_size=2)
+    assert (await asyncio.wait_for(got.get(), 10)).data == 0

@@ -430,7 +430,7 @@ async def test_a_long_poll_is_not_retried_after_its_deadline(clients):
         assert len(node.seen) == 1
 
 
-async def test_a_consumer_waits_for_an_unavailable_node_and_reports_it_once(clients):
+async def test_a_consumer_waits_for_an_unavailable_node_and_reports_it_once(clients, caplog):
     reported: list[ShoalError | None] = []
     came = json_response({"events": [EVENT | {"lease": "l-1", "attempt": 1}]})
     script = [
@@ -449,6 +449,14 @@ async def test_a_consumer_waits_for_an_unavailable_node_and_reports_it_once(clie
         assert [path for _, path, _ in sent(node)][1:5] == ["/sub/pull"] * 4
     assert [type(error) for error in reported] == [Unreachable, type(None)]
     assert clients.pauses.ms == [100, 200, 400]
+    assert caplog.text.count("has lost its node") == caplog.text.count("has reached a node again") == 1
+
+
+async def test_a_node_that_does_not_know_busy_streams_is_asked_without_them(clients):
+    refused = problem(400, "invalid-request", detail="Object contains unknown field `busy_streams`")
+    async with ScriptedNode(refused, json_response({"events": []})) as node:
+        assert await clients.connect(node).pull("sub", busy_streams=["a"]) == []
+        assert ["busy_streams" in body for *_, body in sent(node)] == [True, False]
 
 
 async def test_a_read_only_token_can_use_an_existing_subscription(clients):

@@ -26,6 +26,7 @@ from shoal.model import event_json
 from shoal.model.delivery.definitions import MAX_BACKOFFS, OPTION_RANGES
 from shoal.model.encoding.names import check_stream_id, check_text
 from shoal.model.event_json import RecordedEvent
+from shoal.store.common.checks import MAX_BUSY_STREAMS
 from shoal.store.subscriptions.requests import MAX_DELAY_MS, MAX_LEASES
 from shoal.types import (
     MAX_VERSION,
@@ -155,11 +156,15 @@ class SentSubscription(_Options, frozen=True, kw_only=True, forbid_unknown_field
 
 
 class SentPull(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """A consumer's request for up to `count` events. If no event is available, the server waits up to `wait_ms`."""
+    """A consumer's request for up to `count` events. If no event is available, the server waits up to `wait_ms`.
+
+    The events of `busy_streams` are left for a later pull.
+    """
 
     count: PageLimit | None = None
     wait_ms: _Wait = 0
     consumer: Text = DEFAULT_CONSUMER
+    busy_streams: Annotated[list[Text], msgspec.Meta(max_length=MAX_BUSY_STREAMS)] = []
 
 
 class EventName(msgspec.Struct, frozen=True, forbid_unknown_fields=True):

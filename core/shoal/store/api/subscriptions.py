@@ -68,12 +68,14 @@ class Consumer(Protocol):
     async def run(
         self, handler: Callable[[Delivered], Awaitable[None]], *, max_work_ms: int = MAX_WORK_MS
     ) -> None:
-        """Call `handler` for each event, with `pool_size` workers. Events of one stream go to one worker, in order.
+        """Call `handler` for each event, with `pool_size` workers. Each stream's events are handled in order.
 
         An event is acknowledged when the handler returns. If the handler raises an exception, the event is retried,
         with the exception as the reason. The lease is extended while the handler runs, but for at most `max_work_ms`,
         so that other consumers get the event if the handler hangs. After a reset of the subscription, `run` drops the
         events that it had fetched as soon as it learns of the reset, and continues from the new position.
+
+        A slow handler blocks only its worker and its stream. After `max_work_ms` it is logged, but not cancelled.
         """
 
     def stop(self) -> None:
@@ -110,7 +112,8 @@ class Subscriptions(Protocol):
 
         `type` and `selector` choose the events. `consumer` names the consumer (default: a new unique name). The fields
         of SubscriptionOptions are given as keyword arguments or in the mapping `options`, which may also contain
-        `consumer` and `start_from`. `any_selector` works as in `create`.
+        `consumer` and `start_from`. `any_selector` works as in `create`. The consumer uses its own `pool_size`, even if
+        the subscription has stored another.
         """
 
     async def create(
@@ -150,12 +153,20 @@ class Subscriptions(Protocol):
         """Return all subscriptions, sorted by name."""
 
     async def pull(
-        self, name: str, count: int = 100, wait_ms: int = 0, consumer: str = "default"
+        self,
+        name: str,
+        count: int = 100,
+        wait_ms: int = 0,
+        consumer: str = "default",
+        *,
+        busy_streams: Sequence[str] = (),
     ) -> builtins.list[Delivered]:
         """Lease and return up to `count` events. If none is available, wait up to `wait_ms` for the first event.
 
         With the strategy `single`, the first consumer receives all events until that consumer leaves. Raises NotFound,
         InvalidRequest, and AlreadyExists if a consumer with the same name has another call in flight.
+
+        The events of `busy_streams` are left for a later pull, unless the node runs an earlier release.
         """
 
     async def ack(self, stream_id: str, name: str, event_number: int) -> int:

@@ -170,3 +170,16 @@ def plain_version(value: V) -> V | int:
     if isinstance(value, Appended):
         return value.version
     return int(value) if isinstance(value, int) and not isinstance(value, bool) else value
+
+
+MAX_BUSY_STREAMS = 256
+"""One for each worker of the largest pool."""
+
+
+def check_busy_streams(streams: object) -> None:
+    """Raise InvalidRequest unless `streams` is a list of stream ids."""
+    if not isinstance(streams, list | tuple) or len(streams) > MAX_BUSY_STREAMS:
+        raise InvalidRequest(
+            f"busy_streams must be a list of up to {MAX_BUSY_STREAMS} stream ids", pointer="busy_streams"
+        )
+    check_each(streams, str, "busy_streams")

@@ -57,9 +57,9 @@ from shoal.model.rows import Row
 from shoal.store.api import SubscriptionCheck as Check
 from shoal.store.api import Subscriptions
 from shoal.store.common.arguments import plain_arguments
-from shoal.store.common.checks import check_events, check_range, page_size
+from shoal.store.common.checks import check_busy_streams, check_events, check_range, page_size
 from shoal.store.common.subscription_warnings import warn_of_removed, warn_of_selector, warn_of_unknown_stream
-from shoal.store.consumer.any_selector import despite_selector
+from shoal.store.consumer.any_selector import despite_pool_size, despite_selector
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import hold_expired_us
@@ -380,10 +380,10 @@ class LocalSubscriptions(Subscriptions):
         if options is not None:
             joined = join_options(options, consumer=consumer, start_from=start_from, **named)
             return self.subscribe(type, selector, name, **joined)
-        create = partial(self.create, type, selector, name, start_from=start_from, **named)
+        create = partial(self.create, type, selector, name, start_from=start_from)
         return PullingConsumer(
             self,
-            create,
+            partial(despite_pool_size, create, named),
             name,
             unique_consumer_name() if consumer is None else consumer,
             now_ms=self._context.now_ms,
@@ -393,16 +393,24 @@ class LocalSubscriptions(Subscriptions):
 
     def _generation(self, name: str) -> int:
         """Return a number that each reset changes, or 0 if the subscription or the store is gone."""
-        state = self._context.memory.subscriptions.get(name) if self._context.is_open else None
+        state = memory.subscriptions.get(name) if (memory := self._context.memory_if_open) else None
         return 0 if state is None else state.generation
 
     async def pull(
-        self, name: str, count: int = 100, wait_ms: int = 0, consumer: str = "default", key: str = ""
+        self,
+        name: str,
+        count: int = 100,
+        wait_ms: int = 0,
+        consumer: str = "default",
+        key: str = "",
+        *,
+        busy_streams: Sequence[str] = (),
     ) -> builtins.list[Delivered]:
         count = page_size("count", count, self._context.limits)
         check_range("wait_ms", wait_ms, 0, MAX_WAIT_MS)
         check_text(consumer, CONSUMER_BYTES, "consumer")
-        return await (await self._dispatcher(name)).pull(consumer, count, wait_ms, key)
+        check_busy_streams(busy_streams)
+        return await (await self._dispatcher(name)).pull(consumer, count, wait_ms, key, busy_streams)
 
     async def push(
         self, name: str, consumer: str, prefetch: int | None = None, check: Check | None = None

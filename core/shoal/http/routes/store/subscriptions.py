@@ -162,11 +162,14 @@ async def pull(call: Call, query: NoQuery) -> web.StreamResponse:
 async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
     """Lease events, or return an empty list if the server shuts down first. Raises the errors of `cancellation.run`."""
     count, key = call.page_limit(sent.count), call.header(PULL_ID) or ""
+    busy = {"busy_streams": sent.busy_streams} if sent.busy_streams else {}
 
     # One coroutine does both the access check and the pull, so the subscription cannot be replaced between them.
     async def pulled() -> list[Delivered]:
         with charged_to(call.reads):
-            events = await (await _own(call)).pull(call.subscription, count, sent.wait_ms, sent.consumer, key)
+            events = await (await _own(call)).pull(
+                call.subscription, count, sent.wait_ms, sent.consumer, key, **busy
+            )
         await _check_streams(call, events)
         # Pass the memory of the read on to the response. If that fails, encoding the response reports it.
         if (size := sum(len(event.data_raw) for event in events)) > LARGE_BYTES:
