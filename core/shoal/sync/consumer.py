@@ -3,42 +3,75 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+import sys
+from collections.abc import Callable, Coroutine, Iterator
 from functools import partial
 from inspect import iscoroutine, iscoroutinefunction
+from traceback import walk_stack
+from types import FrameType
 from typing import Any, NamedTuple, Self, cast
 
-from shoal.base.futures import resolve
+from shoal.base.futures import fail, resolve
 from shoal.base.processes import inherited_error
 from shoal.store import api
 from shoal.store.consumer.consumer import PullingConsumer
+from shoal.store.consumer.worker_pool import Lane, Pool
 from shoal.sync.link import Runner, thread_of
-from shoal.sync.loop import LoopCall
+from shoal.sync.loop import LoopCall, LoopThread
 from shoal.sync.mailbox import Mailbox, new_mailbox
+from shoal.system.own_threads import active_gevent, unpatched
 from shoal.types import Delivered, NackAction
 
 _NOT_PLAIN = "shoal.sync needs a plain function as handler; for `async def`, use shoal.open or shoal.connect"
 
 
 class _Job(NamedTuple):
-    """An event to handle on the caller's thread. The future `failure` gets the handler's exception, or None."""
+    """A batch to handle on the caller's thread. `work` blocks and never suspends, so it needs no event loop."""
 
-    event: Delivered
-    failure: asyncio.Future[Exception | None]
+    work: Callable[[], Coroutine[Any, Any, None]]
+    done: asyncio.Future[None]
 
 
-def _failure_of(handler: Callable[[Delivered], object], event: Delivered) -> Exception | None:
-    """Call the handler, and return its exception or None."""
-    try:
-        result = handler(event)
-    except Exception as error:  # noqa: BLE001 - any error means that the event has failed
-        return error
-    # An async handler has only returned a coroutine, which nothing here awaits. Raise, so that the unprocessed event is
-    # not acknowledged.
-    if iscoroutine(result):
-        result.close()
-        raise TypeError(_NOT_PLAIN)
-    return None
+class _Caller:
+    """The thread or greenlet that has called `run`."""
+
+    def __init__(self) -> None:
+        self.jobs: Mailbox[_Job | None] = new_mailbox()
+        self._thread = unpatched("get_ident")()
+        self._greenlet = (gevent := active_gevent()) and gevent.getcurrent()
+
+    def frame(self) -> FrameType | None:
+        """Return its innermost frame."""
+        return getattr(self._greenlet, "gr_frame", None) or sys._current_frames().get(self._thread)  # noqa: SLF001 - documented
+
+
+class _CallersPool(Pool):
+    """A pool whose one worker is the caller, which turns to the loop's thread only when the store must be called."""
+
+    _awaits_handler = False
+
+    def __init__(self, loop: LoopThread, caller: _Caller, *rest: Any) -> None:
+        super().__init__(*rest)
+        self._loop = loop
+        self._caller = caller
+
+    async def _drain(self, lane: Lane) -> None:
+        self._caller.jobs.put(job := _Job(partial(super()._drain, lane), asyncio.Future()))
+        await job.done
+
+    async def _on_loop(self, call: Coroutine[Any, Any, None]) -> None:
+        self._loop.call(call)
+
+    def _queue_ack(self, event: Delivered) -> bool:
+        return self._loop.is_usable and super()._queue_ack(event)
+
+    def _check_result(self, result: object, /) -> None:
+        if iscoroutine(result):  # The event is unprocessed, and must not be acknowledged.
+            result.close()
+            raise TypeError(_NOT_PLAIN)
+
+    def _frames(self, _handling: Any, /) -> Iterator[FrameType]:
+        return reversed([frame for frame, _ in walk_stack(self._caller.frame())])
 
 
 @api.documented_by(api.Consumer)
@@ -48,7 +81,7 @@ class Consumer(Iterator[Delivered]):
     def __init__(self, loop: Runner, consumer: api.Consumer) -> None:
         self._runner = loop  # keeps the store open
         self._loop = thread_of(loop)
-        self._consumer = consumer
+        self._consumer = cast("PullingConsumer", consumer)
 
     def __enter__(self) -> Self:
         self._loop.call(self._consumer.__aenter__())
@@ -58,6 +91,8 @@ class Consumer(Iterator[Delivered]):
         self._loop.call_to_close(self._consumer.__aexit__(*exc))
 
     def __next__(self) -> Delivered:
+        if self._loop.is_usable and (event := self._consumer.next_buffered()) is not None:
+            return event
         try:
             return self._loop.call(self._next())
         except StopAsyncIteration:
@@ -67,7 +102,11 @@ class Consumer(Iterator[Delivered]):
         return await anext(self._consumer)
 
     def ack(self, event: Delivered) -> None:
-        self._loop.call(self._consumer.ack(event))
+        # Queue first and check afterwards, or another thread could begin a long pull that leaves this ack waiting.
+        if not (
+            self._loop.is_usable and self._consumer.queue_ack(event) and self._consumer.is_between_events
+        ):
+            self._loop.call(self._consumer.ack(event))
 
     def nack(
         self, event: Delivered, action: NackAction = "retry", delay_ms: int | None = None, reason: str = ""
@@ -95,26 +134,21 @@ class Consumer(Iterator[Delivered]):
             raise TypeError(_NOT_PLAIN)
         if not callable(handler):
             raise TypeError(f"the handler must be a plain function, not {type(handler).__name__}")
-        jobs: Mailbox[_Job | None] = new_mailbox()
-
-        async def enqueue(event: Delivered) -> None:
-            job = _Job(event, asyncio.Future())
-            jobs.put(job)
-            failure = await job.failure
-            if failure is not None:
-                raise failure
+        caller = _Caller()
 
         def work() -> None:
-            while (job := jobs.get()) is not None:
-                if not job.failure.cancelled():
-                    self._loop.submit(partial(resolve, job.failure, _failure_of(handler, job.event)))
+            while (job := caller.jobs.get()) is not None:
+                try:
+                    job.work().send(None)
+                except StopIteration:
+                    self._loop.submit(partial(resolve, job.done, None))
+                except Exception as error:  # noqa: BLE001 - `outcome` raises it, once the pool has ended
+                    self._loop.submit(partial(fail, job.done, error))
                 if self._loop.is_inherited:  # the handler has forked, and this is its child
                     raise inherited_error("this consumer")
             call.outcome()
 
-        call = LoopCall(self._run(enqueue, max_work_ms), ended=partial(jobs.put, None))
+        pool = partial(_CallersPool, self._loop, caller)
+        running = self._consumer.run_workers(cast("Any", handler), max_work_ms, 1, pool)
+        call = LoopCall(running, ended=partial(caller.jobs.put, None))
         self._loop.run_while(call, work)
-
-    async def _run(self, handler: Callable[[Delivered], Any], max_work_ms: int) -> None:
-        # With more workers, events would queue for this thread, and be handled even after a stop or a reset.
-        await cast("PullingConsumer", self._consumer).run_workers(handler, max_work_ms, 1)

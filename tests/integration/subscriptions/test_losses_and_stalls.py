@@ -239,3 +239,25 @@ async def test_a_consumer_that_returns_to_old_work_gets_five_minutes(store, cloc
         await store.subscriptions.leave("sub", "default")
         clock.advance(10 * MINUTE_MS)
         assert not await stalls(store)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("connected")
+@pytest.mark.parametrize("workers", [1, 2])
+async def test_a_stuck_handler_is_a_stall_with_or_without_an_idle_worker(store, clock, workers):
+    began = asyncio.Event()
+
+    async def hang(event):
+        began.set()
+        await asyncio.Event().wait()
+
+    await append(store, "pp")
+    async with store.subscriptions.subscribe("event_type", "p", "sub", pool_size=workers) as consumer:
+        running = asyncio.create_task(consumer.run(hang, max_work_ms=0))
+        await began.wait()
+        for _ in range(3):
+            clock.advance(2 * MINUTE_MS)
+            await asyncio.sleep(0.15)  # An idle worker pulls in real time.
+        found = await stalls(store)
+        await cancel_and_wait(running)
+    assert found

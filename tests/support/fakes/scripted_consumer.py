@@ -59,8 +59,12 @@ class ScriptedSubscriptions:
         self.calls.append(("create",))
         return Subscription("sub", "all", None, "beginning", self.options, 0, 0)
 
-    async def pull(self, name: str, count: int, wait_ms: int, consumer: str) -> Sequence[Delivered]:
-        assert (name, wait_ms, consumer) == ("sub", 10_000, "me")
+    async def pull(
+        self, name: str, count: int, wait_ms: int, consumer: str, busy_streams: Sequence[str] = ()
+    ) -> Sequence[Delivered]:
+        assert (name, wait_ms, consumer) == ("sub", 0 if busy_streams else 10_000, "me")
+        if busy_streams and not self.batches:
+            return []
         self.calls.append(("pull", count))
         while not self.batches:
             self.more.clear()

@@ -180,6 +180,8 @@ class PullingConsumer(Consumer):
         self._state: Literal["new", "entered", "left"] = "new"
         self._iterating = False
         self._buffer: deque[Delivered] = deque()
+        self._revoked: set[str] = set()
+        """Leases that a nack has ended. Only the iterating caller changes the buffer, since it may be a thread."""
         self._current: Delivered | None = None
         self._last_lease = ""
         self._pulling: asyncio.Task[tuple[list[Delivered], int]] | None = None
@@ -262,7 +264,7 @@ class PullingConsumer(Consumer):
         try:
             if self._acks.due(self._now_ms()):
                 await self.flush()
-            if not self._buffer or self.is_overdue:
+            if not self._buffer or self._revoked or self.is_overdue:
                 await self._fill()
             if self.is_stopped:
                 await self.flush()
@@ -271,6 +273,19 @@ class PullingConsumer(Consumer):
             return self._current
         finally:
             self._iterating = False
+
+    def next_buffered(self) -> Delivered | None:
+        """Return the next event if that needs no call of the store. The iterating thread may call this directly."""
+        is_ready = self.is_between_events and self._buffer and not (self._revoked or self.is_stopped)
+        if not is_ready or self.is_overdue or self._acks.due(self._now_ms()):
+            return None
+        self._current = event = self._buffer.popleft()
+        return event
+
+    @property
+    def is_between_events(self) -> bool:
+        """Whether the consumer is entered and nobody waits for an event, so queued acks are sent before any pull."""
+        return self._state == "entered" and not self._iterating
 
     def _begin_iterating(self) -> None:
         self._require_home()
@@ -284,30 +299,33 @@ class PullingConsumer(Consumer):
             raise RuntimeError("another task is iterating over this consumer; subscribe once per task")
         self._iterating = True
 
-    async def _fill(self) -> None:
+    async def _fill(self, most: int = LARGEST_BATCH) -> None:
         """Wait until the buffer contains events whose leases this consumer still holds, or until `stop`."""
         if self._buffer and self.is_overdue:
-            leases = [event.lease for event in self._buffer]
+            leases = [event.lease for event in self._buffer if event.lease not in self._revoked]
             try:
                 lost = await self.extend_leases(leases)
             except NotFound:
                 # Either the node is too old to extend leases, or the subscription was deleted. Treat the leases as
                 # lost. If the subscription was deleted, the next pull will raise.
                 lost = set(leases)
-            self._buffer = deque(event for event in self._buffer if event.lease not in lost)
+            self._revoked |= lost
+        self._buffer = deque(event for event in self._buffer if event.lease not in self._revoked)
+        self._revoked.clear()
         while not self._buffer and not self.is_stopped:
             await self.flush()
-            await self._fetch()
+            await self._fetch(most)
 
-    async def _fetch(self) -> None:
+    async def _fetch(self, most: int, busy_streams: Sequence[str] = ()) -> None:
         """Pull events into the buffer.
 
         If the caller is cancelled, the pull continues in the background, and the next `_fetch` uses its result.
         """
         if self._pulling is None:
-            self._sizer.consumed(self._now_ms())
-            self._checked = self._doubts
-            self._pulling = asyncio.create_task(self._pull(), name=f"pull {self.name}")
+            if not busy_streams:  # Otherwise workers still have events of earlier pulls.
+                self._sizer.consumed(self._now_ms())
+                self._checked = self._doubts
+            self._pulling = asyncio.create_task(self._pull(most, busy_streams), name=f"pull {self.name}")
             self._pulling.add_done_callback(self._wake)
         while not self._pulling.done():
             self._woken = asyncio.get_running_loop().create_future()
@@ -321,12 +339,18 @@ class PullingConsumer(Consumer):
         if events:
             self._buffer.extend(events)
             self._last_lease = events[-1].lease
-            self._sizer.fetched(len(events), fetched_ms)
+            if not (busy_streams and self.is_overdue):
+                self._sizer.consumed(fetched_ms)
+                self._sizer.fetched(len(events), fetched_ms)
             self._acks.limit = max(WAITING_ACKS, self._sizer.count)
         self._acks.idle()
 
-    async def _pull(self) -> tuple[list[Delivered], int]:
-        pull = partial(self._subscriptions.pull, self.name, self._sizer.count, WAIT_MS, self.consumer)
+    async def _pull(self, most: int, busy_streams: Sequence[str]) -> tuple[list[Delivered], int]:
+        # A pull that names busy streams does not wait, because they may be free at any moment.
+        count, wait_ms = min(most, self._sizer.count), 0 if busy_streams else WAIT_MS
+        pull = partial(self._subscriptions.pull, self.name, count, wait_ms, self.consumer)
+        if busy_streams:
+            pull = partial(pull, busy_streams=busy_streams)
         return await self._retrying(pull), self._now_ms()
 
     async def _retrying(self, call: Callable[[], Awaitable[T]]) -> T:
@@ -358,13 +382,19 @@ class PullingConsumer(Consumer):
     async def ack(self, event: Delivered) -> None:
         # Acks are sent in batches, so this call may raise LeaseExpired for an event from an earlier `ack` call.
         self._check_not_left()
+        if not self.queue_ack(event):
+            await self.flush()
+
+    def queue_ack(self, event: Delivered) -> bool:
+        """Queue an ack, and return whether it may wait. If not, call `ack`. Any thread may call this directly."""
+        if self._state == "left":
+            return False
         self._current = None
         due = self._acks.add(event.lease)
         # Send the ack of a redelivered event at once. Otherwise a consumer that keeps crashing could lose the ack every
         # time. Also send it at once while a pull is waiting for new events, because the batch of acks may not fill for
         # a long time.
-        if due or event.attempt > 1 or event.lease == self._last_lease or self._pulling is not None:
-            await self.flush()
+        return not (due or event.attempt > 1 or event.lease == self._last_lease or self._pulling is not None)
 
     async def nack(
         self, event: Delivered, action: NackAction = "retry", delay_ms: int | None = None, reason: str = ""
@@ -388,8 +418,9 @@ class PullingConsumer(Consumer):
             self._refusals += 1
             expired = error
         if held:
-            self._buffer = deque(each for each in self._buffer if each.lease not in held)
-            self._last_lease = self._buffer[-1].lease if self._buffer else ""
+            self._revoked |= held
+            kept = [each.lease for each in self._buffer.copy() if each.lease not in self._revoked]
+            self._last_lease = kept[-1] if kept else ""
         if expired is not None:
             raise expired
 
@@ -400,7 +431,7 @@ class PullingConsumer(Consumer):
         """
         return {
             event.lease
-            for event in self._buffer
+            for event in self._buffer.copy()
             if event.stream_id == failed.stream_id and event.position > failed.position
         }
 
@@ -466,31 +497,36 @@ class PullingConsumer(Consumer):
     async def run(self, handler: Handler, *, max_work_ms: int = MAX_WORK_MS) -> None:
         await self.run_workers(handler, max_work_ms, self._options.pool_size)
 
-    async def run_workers(self, handler: Handler, max_work_ms: int, workers: int) -> None:
+    async def run_workers(
+        self, handler: Handler, max_work_ms: int, workers: int, make_pool: Callable[..., Pool] = Pool
+    ) -> None:
         """Like `run`, with this number of workers instead of the subscription's `pool_size`."""
         if not callable(handler):
             raise TypeError(f"the handler must be an `async def` function, not {type(handler).__name__}")
         if not isinstance(max_work_ms, int | float):
             raise TypeError(f"max_work_ms must be a number, not {type(max_work_ms).__name__}")
-        # The loop below fetches a batch only after the previous batch is done. A prefetched batch could lose its leases
-        # while a slow handler runs.
         self._begin_iterating()
         try:
             options = replace(self._options, pool_size=workers)
-            pool = Pool(self, handler, options, max_work_ms, self._now_ms, self._store_id)
             self._sizer.least = workers
-            while not self.is_stopped:
-                # Ignore LeaseExpired: it only means that some acks came too late and their events were redelivered.
-                with suppress(LeaseExpired):
-                    await self._fill()
-                events = list(self._buffer)
-                self._buffer.clear()
-                await pool.handle(events)
+            await make_pool(self, handler, options, max_work_ms, self._now_ms, self._store_id).run()
             with suppress(LeaseExpired):
                 await self.flush()
         finally:
             self._sizer.least = 1
             self._iterating = False
+
+    async def next_batch(self, most: int, busy_streams: Sequence[str] = ()) -> Sequence[Delivered]:
+        """Return up to `most` events for the workers. Wait for some, unless they still work on `busy_streams`."""
+        # Ignore LeaseExpired: it only means that some acks came too late and their events were redelivered.
+        with suppress(LeaseExpired):
+            if busy_streams:
+                await self.flush()
+                await self._fetch(most, busy_streams)
+            else:
+                await self._fill(most)
+        events, self._buffer = self._buffer, deque()
+        return events
 
 
 async def _unless_gone(call: Callable[[], Awaitable[object]]) -> None:

@@ -1,4 +1,4 @@
-"""The workers of `subscription.run(handler)`, which process a batch of events and extend its leases meanwhile."""
+"""The workers of `subscription.run(handler)`, which process events and extend their leases meanwhile."""
 
 from __future__ import annotations
 
@@ -6,12 +6,14 @@ import asyncio
 import logging
 import time
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Sequence
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence
+from contextlib import suppress
 from inspect import isawaitable
-from typing import Protocol
+from types import FrameType
+from typing import Any, Protocol, cast
 
 from shoal import telemetry
-from shoal.accel.hash import partition_hash
+from shoal.base.futures import cancel_and_wait
 from shoal.base.text import escape_controls
 from shoal.errors import LeaseExpired, ShoalError
 from shoal.types import Delivered, SubscriptionOptions
@@ -19,6 +21,10 @@ from shoal.types import Delivered, SubscriptionOptions
 REASON_BYTES = 1_000
 EXTENSIONS = 3
 """How many times a lease is extended in each `ack_timeout_ms`, so that it survives one failed extension."""
+POLL_S = 0.1
+"""How often idle workers ask for events while others are busy."""
+BRISK_EVENTS = 20
+"""Workers that handle this many events in `POLL_S` finish their batch first, since whole batches cost the node less."""
 
 _log = logging.getLogger(__name__)
 
@@ -26,7 +32,7 @@ Handler = Callable[[Delivered], Awaitable[None]]
 
 
 class Settler(Protocol):
-    """The operations that a worker pool needs from its consumer to ack, nack and extend leases."""
+    """The operations that a worker pool needs from its consumer to fetch, ack, nack and extend leases."""
 
     name: str
     is_stopped: bool
@@ -35,28 +41,52 @@ class Settler(Protocol):
     def is_overdue(self) -> bool:
         """Whether the leases may have ended, through a reset or for lack of a timely ack or extension."""
 
+    async def next_batch(self, most: int, busy_streams: Sequence[str] = ()) -> Sequence[Delivered]: ...
+    def queue_ack(self, event: Delivered) -> bool: ...
     async def ack(self, event: Delivered) -> None: ...
     async def nack(self, event: Delivered, *, reason: str) -> None: ...
     async def extend_leases(self, leases: Sequence[str]) -> Collection[str]:
         """Extend `leases`, and return those that have already expired."""
 
 
-class _Worker:
-    """The events that one worker still has to process, and the time when it started on the current event."""
+class Lane:
+    """Events that are handled one after another. The handler has been working on `current` since `since_ms`."""
 
-    __slots__ = ("events", "since_ms")
+    __slots__ = ("current", "events", "handling", "is_stuck", "since_ms")
 
-    def __init__(self, events: Sequence[Delivered], now_ms: int) -> None:
+    def __init__(self, events: Sequence[Delivered]) -> None:
         self.events = deque(events)
-        self.since_ms = now_ms
+        self.current: Delivered | None = None
+        self.handling: object = None
+        self.since_ms = 0
+        self.is_stuck = False
+
+    def merge(self, events: Sequence[Delivered]) -> None:
+        """Add events from a node that ignores `busy_streams`. A redelivery takes the place of its earlier delivery."""
+        waiting = {event.position: event for event in self.events}
+        for event in events:
+            running = None if event.position in waiting else self.current
+            if running and running.position == event.position and running.attempt < event.attempt:
+                self.current = event
+            else:
+                waiting[event.position] = event
+        self.events = deque(waiting[position] for position in sorted(waiting))
+
+    def leases(self) -> list[str]:
+        """Return the leases of all its events, even while another thread takes the next one."""
+        waiting, current = self.events.copy(), self.current
+        return [event.lease for event in (current, *waiting) if event is not None]
 
 
 class Pool:
-    """Processes batches of events with several workers. The events of one stream go to one worker, in order.
+    """Processes events with several workers. Each stream has a lane, which any idle worker takes.
 
-    If the handler fails on an event in an `ordered` subscription, that stream's later events are not handled until they
-    are redelivered. If a worker spends `max_work_ms` on one event, its leases are no longer extended.
+    A single worker has one lane for all streams, and so keeps the order of delivery. If the handler fails on an event
+    in an `ordered` subscription, that stream's later events are not handled until they are redelivered. If a worker
+    spends `max_work_ms` on one event, it is *stuck*, and the leases of its lane are no longer extended.
     """
+
+    _awaits_handler = True
 
     def __init__(
         self,
@@ -73,41 +103,148 @@ class Pool:
         self._max_work_ms = max_work_ms
         self._now_ms = now_ms
         self._identity = {"store_id": store_id, "subscription_id": settler.name}
-        self._workers: list[_Worker] = []
+        self._lanes: dict[str, Lane] = {}
+        self._untaken: deque[str] = deque()
+        self._workers: set[asyncio.Task[None]] = set()
+        self._worker_ended = asyncio.Event()
+        self._failure: BaseException | None = None
+        self._task = cast("asyncio.Task[None]", asyncio.current_task())
+        self._cancellations = self._task.cancelling()
+        self._has_ended = False
         self._lost: set[str] = set()
         if telemetry.enabled(telemetry.EMITTER_POOL_CREATED):
             measured = {"system_time": telemetry.system_time()}
             about = {**self._identity, "pool_size": options.pool_size}
             telemetry.emit(telemetry.EMITTER_POOL_CREATED, measured, about)
 
-    async def handle(self, events: Sequence[Delivered]) -> None:
-        """Process the events until the consumer is stopped. If a worker raises an error, the others finish first."""
-        count = self._options.pool_size
-        parts: list[list[Delivered]] = [[] for _ in range(count)]
-        for event in events:
-            parts[partition_hash(event.stream_id.encode(), count)].append(event)
-        self._lost = set()
-        self._workers = [_Worker(part, self._now_ms()) for part in parts if part]
-        working = asyncio.gather(*map(self._work, self._workers), return_exceptions=True)
+    async def run(self) -> None:
+        """Process events until the consumer is stopped. After an error, the workers that are not stuck finish first."""
+        workers, most = self._options.pool_size, self._options.max_in_flight
+        if workers > 1:  # Leave room for other streams, in case the whole batch waits behind one handler.
+            most = max(workers, most * 3 // 4)
         try:
-            while not working.done():
-                await asyncio.wait({working}, timeout=self._options.ack_timeout_ms / EXTENSIONS / 1_000)
-                if not working.done():
+            while not self._settler.is_stopped:
+                self._lost.clear()
+                self._add(await self._settler.next_batch(most))
+                await self._supervise()
+                if self._failure is not None:
+                    raise self._failure
+        finally:
+            self._has_ended = True
+            await cancel_and_wait(*self._workers)
+
+    @property
+    def _is_ending(self) -> bool:
+        return self._has_ended or self._task.cancelling() > self._cancellations
+
+    def _add(self, events: Sequence[Delivered]) -> None:
+        workers = self._options.pool_size
+        parts: dict[str, list[Delivered]] = {}
+        for event in events:
+            parts.setdefault(event.stream_id if workers > 1 else "", []).append(event)
+        for key, part in parts.items():
+            if key in self._lanes:
+                self._lanes[key].merge(part)
+            else:
+                self._lanes[key] = Lane(part)
+                self._untaken.append(key)
+        self._start_workers()
+
+    def _start_workers(self) -> None:
+        for _ in range(min(len(self._untaken), self._options.pool_size - len(self._workers))):
+            worker = asyncio.create_task(self._work(), name=f"worker {self._settler.name}")
+            worker.add_done_callback(self._on_end)
+            self._workers.add(worker)
+
+    def _on_end(self, task: asyncio.Task[None]) -> None:
+        failure = None if task.cancelled() else task.exception()
+        if task.cancelled() and task in self._workers:
+            failure = RuntimeError("a worker's task was cancelled; to end `run`, call `stop` or cancel `run`")
+        self._workers.discard(task)
+        self._worker_ended.set()
+        if self._failure is not None or self._is_ending:
+            return
+        self._failure = failure
+        if failure is None:
+            self._start_workers()
+        elif self._workers:
+            _log.warning("subscription %r: `run` ends after its handlers: %r", self._settler.name, failure)
+
+    async def _supervise(self) -> None:
+        """Extend leases and keep idle workers supplied, until all workers are idle."""
+        loop = asyncio.get_running_loop()
+        period_s = min(self._options.ack_timeout_ms / EXTENSIONS, max(self._max_work_ms, 100)) / 1_000
+        due_s = loop.time() + period_s
+        supplying = None
+        if self._options.pool_size > 1:
+            supplying = asyncio.create_task(self._supply(), name=f"supply {self._settler.name}")
+            supplying.add_done_callback(self._on_end)
+        try:
+            while self._workers and (self._failure is None or self._stuck < len(self._workers)):
+                await asyncio.wait(self._workers, timeout=due_s - loop.time())
+                if loop.time() >= due_s:
                     await self._extend()
-        except asyncio.CancelledError:
-            working.cancel()
-            await asyncio.gather(working, return_exceptions=True)
-            raise
-        for end in working.result():
-            if end is not None:
-                raise end
+                    due_s = loop.time() + period_s
+        finally:
+            if supplying is not None:
+                await cancel_and_wait(supplying)
+
+    async def _supply(self) -> None:
+        """Fetch events for idle workers. Without one, nothing is pulled, so that a standby can take over."""
+        workers, before = self._options.pool_size, self._held + BRISK_EVENTS
+        while before - self._held >= BRISK_EVENTS:
+            before = self._held
+            await asyncio.sleep(POLL_S)
+        while self._failure is None and not self._settler.is_stopped:
+            self._worker_ended.clear()
+            idle = workers - len(self._workers)
+            if idle and self._lanes and (room := self._options.max_in_flight - self._held) > 0:
+                events = await self._settler.next_batch(max(1, room // workers), [*self._lanes])
+                self._add(events)
+                if events:
+                    continue
+            with suppress(TimeoutError):
+                async with asyncio.timeout(POLL_S if idle else None):
+                    await self._worker_ended.wait()
+
+    @property
+    def _held(self) -> int:
+        return sum(len(lane.events) for lane in self._lanes.values())
+
+    @property
+    def _stuck(self) -> int:
+        return sum(lane.is_stuck for lane in self._lanes.values())
+
+    def _find_stuck(self) -> None:
+        since_ms = self._now_ms() - self._max_work_ms
+        for lane in self._lanes.values():
+            if (event := lane.current) is not None and lane.since_ms <= since_ms and not lane.is_stuck:
+                lane.is_stuck = True
+                _log.warning(
+                    "subscription %r: the handler is stuck at %s@%d after max_work_ms (%d ms), so other consumers may "
+                    "get the event. Give the handler's calls a timeout, or increase max_work_ms. It waits at:\n%s",
+                    *(self._settler.name, escape_controls(event.stream_id), event.version, self._max_work_ms),
+                    "\n".join(  # `traceback` would read the source files on the event loop.
+                        f'  File "{frame.f_code.co_filename}", line {frame.f_lineno}, in {frame.f_code.co_name}'
+                        for frame in self._frames(lane.handling)
+                    ),
+                )
+
+    def _frames(self, handling: Any, /) -> Iterator[FrameType]:
+        """Yield the frames of a waiting handler. `Task.get_stack` would show only the outermost coroutine."""
+        while (frame := getattr(handling, "cr_frame", None)) is not None:
+            yield frame
+            handling = handling.cr_await
 
     async def _extend(self) -> None:
-        """Extend the leases of every worker that has spent less than `max_work_ms` on its current event."""
-        since_ms = self._now_ms() - self._max_work_ms
-        kept = [
-            event.lease for worker in self._workers if worker.since_ms > since_ms for event in worker.events
-        ]
+        """Extend the leases of all events that do not wait for a stuck worker."""
+        self._find_stuck()
+        lanes = self._lanes.values()
+        if self._options.pool_size > 1:  # Such a pool may never be idle, which is when `run` clears the set.
+            self._lost.intersection_update(lease for lane in lanes for lease in lane.leases())
+        if self._stuck >= self._options.pool_size:
+            return
+        kept = [lease for lane in lanes if not lane.is_stuck for lease in lane.leases()]
         try:
             self._lost.update(await self._settler.extend_leases(kept) if kept else ())
         # Let the handlers continue although their leases were not extended. A permanent error is raised again when
@@ -117,30 +254,55 @@ class Pool:
             if self._settler.is_overdue:
                 self._lost.update(kept)
 
-    async def _work(self, worker: _Worker) -> None:
-        held: set[str] = set()
-        while worker.events and not self._settler.is_stopped:
-            event = worker.events[0]
-            worker.since_ms = self._now_ms()
-            # Extend the leases now if the periodic extension is late, as when a handler has blocked the event loop.
-            if self._settler.is_overdue:
-                await self._extend()
-            # Skip the event if its lease was lost. In an ordered subscription, also skip it if an earlier event of its
-            # stream failed.
-            passed = event.lease in self._lost or event.stream_id in held or self._settler.is_stopped
-            if not passed and not await self._handle(event) and self._options.ordered:
-                held.add(event.stream_id)
-            worker.events.popleft()
+    async def _work(self) -> None:
+        while self._untaken:
+            key = self._untaken.popleft()
+            try:
+                await self._drain(self._lanes[key])
+            finally:
+                del self._lanes[key]
 
-    async def _handle(self, event: Delivered) -> bool:
-        """Process one event, and then ack or nack it. Returns whether the handler succeeded."""
-        failure: Exception | None = None
+    async def _drain(self, lane: Lane) -> None:
+        """Handle the events of a lane. A subclass may run this on another thread, and overrides `_on_loop` for that."""
+        settler = self._settler
+        while lane.events and not (settler.is_stopped or self._has_ended):
+            # Extend the leases now if the periodic extension is late, as when a handler has blocked the event loop.
+            if settler.is_overdue:
+                await self._on_loop(self._extend())
+            lane.since_ms = self._now_ms()
+            lane.current = event = lane.events[0]
+            lane.events.popleft()
+            if event.lease in self._lost or settler.is_stopped:
+                lane.current = None
+                continue
+            failure = await self._handle(lane, event)
+            event, lane.current = lane.current, None
+            if failure is not None and self._options.ordered:
+                lane.events = deque(each for each in lane.events if each.stream_id != event.stream_id)
+            if failure is not None or not self._queue_ack(event):
+                await self._on_loop(self._settle(event, failure))
+            if lane.is_stuck:  # Other consumers may have taken the events that waited for this worker.
+                lane.is_stuck = False
+                await self._on_loop(self._extend())
+
+    async def _on_loop(self, call: Coroutine[Any, Any, None]) -> None:
+        await call
+
+    def _queue_ack(self, event: Delivered) -> bool:
+        return self._settler.queue_ack(event)
+
+    async def _handle(self, lane: Lane, event: Delivered) -> BaseException | None:
+        """Call the handler, and return the exception with which the event has failed, or None."""
+        failure: BaseException | None = None
         began_ns = time.perf_counter_ns()
         try:
-            handling = self._handler(event)
-            if isawaitable(handling):
+            lane.handling = handling = self._handler(event)
+            if is_awaited := self._awaits_handler and isawaitable(handling):
                 await handling
-        except Exception as error:  # noqa: BLE001 - any exception means that the event has failed
+        except (Exception, asyncio.CancelledError) as error:
+            # A handler also gets CancelledError from awaiting something that was cancelled.
+            if isinstance(error, asyncio.CancelledError) and self._is_ending:
+                raise
             _log.exception(
                 "subscription %r: the handler failed at %s@%d, which is retried up to %d times and then parked",
                 *(
@@ -151,18 +313,25 @@ class Pool:
                 ),
             )
             failure = error
+        except BaseException as error:
+            # Log it too, because a thread ends in silence on SystemExit, and so does a task that nobody awaits.
+            if not isinstance(error, KeyboardInterrupt):
+                where = self._settler.name, escape_controls(event.stream_id), event.version
+                _log.warning("subscription %r: the handler ends `run` at %s@%d with %r", *where, error)
+            raise
         else:
-            if not isawaitable(handling):
-                raise TypeError(
-                    "the handler must be an `async def` function, but its result is not awaitable"
-                )
+            if not is_awaited:
+                self._check_result(handling)
         if telemetry.enabled(telemetry.EMITTER_BROADCAST):
             duration_ns = time.perf_counter_ns() - began_ns
             telemetry.emit(telemetry.EMITTER_BROADCAST, {"duration": duration_ns}, self._identity)
-        await self._settle(event, failure)
-        return failure is None
+        return failure
 
-    async def _settle(self, event: Delivered, failure: Exception | None) -> None:
+    def _check_result(self, _result: object, /) -> None:
+        """Raise TypeError if a result that was not awaited shows the wrong kind of handler."""
+        raise TypeError("the handler must be an `async def` function, but its result is not awaitable")
+
+    async def _settle(self, event: Delivered, failure: BaseException | None) -> None:
         try:
             if failure is None:
                 await self._settler.ack(event)
@@ -177,7 +346,7 @@ class Pool:
             )
 
 
-def nack_reason(error: Exception) -> str:
+def nack_reason(error: BaseException) -> str:
     """Return the error as text for a nack, truncated to REASON_BYTES at a character boundary."""
     text = repr(error).replace("\0", "\\0")
     return text.encode(errors="backslashreplace")[:REASON_BYTES].decode(errors="ignore")

@@ -7,14 +7,13 @@ import gc
 from contextlib import asynccontextmanager
 
 import pytest
+from msgspec.structs import replace
 
 from shoal import telemetry
-from shoal.accel.hash import partition_hash
 from shoal.errors import LeaseExpired, NotFound, TooBusy
 from tests.support.fakes.scripted_consumer import ScriptedSubscriptions, batch, delivered
 
-FIRST = next(f"s{n}" for n in range(100) if partition_hash(f"s{n}".encode(), 2) == 0)
-SECOND = next(f"s{n}" for n in range(100) if partition_hash(f"s{n}".encode(), 2) == 1)
+FIRST, SECOND = "first", "second"
 
 
 class RecordingHandler:
@@ -295,3 +294,76 @@ async def test_a_handler_that_is_not_async_ends_the_run_with_a_type_error():
             await consumer.run(lambda event: None)
     assert subscriptions.asked("ack") == []
     assert subscriptions.asked("nack") == []
+
+
+async def until(condition) -> None:
+    while not condition():  # noqa: ASYNC110 - the fake has no asyncio.Event to await
+        await asyncio.sleep(0.005)
+
+
+async def test_a_single_worker_keeps_the_order_across_streams():
+    events = [delivered(1, FIRST), delivered(2, SECOND), delivered(3, FIRST)]
+    async with running(ScriptedSubscriptions(events), handler := RecordingHandler()):
+        assert handler.versions == [1, 2, 3]
+
+
+@pytest.mark.parametrize(("attempt", "versions"), [(2, [1, 3, 2]), (1, [1, 3, 1, 2])])
+async def test_a_redelivery_joins_the_running_call_unless_it_follows_a_reset(attempt, versions):
+    again = [replace(event, lease=f"new{event.version}") for event in batch(1, 2, attempt=attempt)]
+    subscriptions = ScriptedSubscriptions(batch(1, 2), [*again, delivered(3, SECOND)], pool_size=3)
+    handler = RecordingHandler()
+    handler.gates = {1: asyncio.Event()}
+    async with running(subscriptions, handler):
+        await until(lambda: 3 in handler.versions)
+        handler.gates[1].set()
+        await run_ready_tasks()
+        assert handler.versions == versions
+    assert {"new1", "new2"} <= {lease for leases in subscriptions.asked("ack") for lease in leases}
+
+
+async def test_a_cancelled_error_from_a_handler_fails_only_its_event():
+    subscriptions, handler = (
+        ScriptedSubscriptions(batch(1, 2)),
+        RecordingHandler({1}, asyncio.CancelledError()),
+    )
+    async with running(subscriptions, handler) as task:
+        assert subscriptions.asked("nack") == [[["l1"], "retry", None, "CancelledError()"]]
+        assert (handler.versions, task.done()) == ([1, 2], False)
+
+
+async def test_a_handler_that_cancels_its_own_task_ends_the_run_with_an_error():
+    async def handler(event) -> None:
+        asyncio.current_task().cancel()
+
+    async with running(ScriptedSubscriptions(batch(1)), handler) as task:
+        with pytest.raises(RuntimeError, match="was cancelled"):
+            await task
+
+
+async def test_a_stuck_handler_is_logged_and_does_not_hold_back_what_ends_the_run(caplog):
+    class Fatal(BaseException):
+        pass
+
+    events = [delivered(1, FIRST), delivered(2, SECOND)]
+    subscriptions = ScriptedSubscriptions(events, pool_size=2, ack_timeout_ms=100)
+    handler = RecordingHandler({2}, Fatal())
+    handler.gates = {1: asyncio.Event()}
+    async with running(subscriptions, handler) as task:
+        assert "ends `run` at second@2 with Fatal()" in caplog.text
+        subscriptions.now_ms += 600_000
+        with pytest.raises(Fatal):
+            await task
+    assert caplog.text.count("stuck at first@1") == 1
+    assert "in __call__" in caplog.text
+
+
+async def test_a_worker_that_was_stuck_leaves_out_what_others_have_taken(caplog):
+    subscriptions, handler = ScriptedSubscriptions(batch(1, 2, 3), ack_timeout_ms=100), RecordingHandler()
+    handler.gates = {1: asyncio.Event()}
+    async with running(subscriptions, handler):
+        subscriptions.now_ms += 600_000
+        await until(lambda: "stuck" in caplog.text)
+        subscriptions.extend_responses = [LeaseExpired(leases=["l2"])]
+        handler.gates[1].set()
+        await run_ready_tasks()
+        assert handler.versions == [1, 3]
