@@ -103,14 +103,19 @@ def eventsourcing_rate(directory: str, seconds: float, writers: int, batch: int,
     store = SQLiteDatastore(f"{directory}/events.db", pool_size=1, max_overflow=0, pool_timeout=60)
     recorder = SQLiteApplicationRecorder(store)
     recorder.create_table()
-    with store.transaction(commit=False) as cursor:
-        cursor.execute("PRAGMA synchronous")
-        if cursor.fetchone()[0] < 2:
-            raise RuntimeError("eventsourcing's SQLite does not sync its commits here: nothing to compare")
+    require_syncs(store)
     with contextlib.closing(store):
         return _threads_rate(
             [_eventsourcing_writer(recorder, sync_ms) for _ in range(writers)], batch, seconds
         )
+
+
+def require_syncs(store: Any) -> None:
+    """Raise RuntimeError unless a datastore of eventsourcing is as durable as shoal."""
+    with store.transaction(commit=False) as cursor:
+        cursor.execute("PRAGMA synchronous")
+        if cursor.fetchone()[0] < 2:
+            raise RuntimeError("eventsourcing's SQLite does not sync its commits here: nothing to compare")
 
 
 def _eventsourcing_writer(recorder: Any, sync_ms: int) -> Append:
