@@ -133,7 +133,7 @@ class Export:
         """
         store, consistency = self._store, self._consistency
         saved = await store.snapshots.list(first.stream_id, consistency=consistency)
-        for snapshot in sorted(saved[::-1], key=serves_aggregate):
+        for snapshot in sorted(saved, key=lambda each: (serves_aggregate(each), -each.version)):
             if snapshot.version == first.version - 1:
                 return snapshot
             if first.version <= snapshot.version <= last:
