@@ -41,6 +41,18 @@ async def test_a_hung_stream_with_a_long_backlog_does_not_starve_the_others(stor
     assert seen == [(number, 1) for number in range(30)]
 
 
+@pytest.mark.parametrize("max_in_flight", [4, 8])
+async def test_hung_streams_leave_a_lease_for_each_idle_worker(store, max_in_flight):
+    async def handle(event) -> None:
+        if event.stream_id != "other":
+            await asyncio.Event().wait()
+
+    for stream_id in ("a", "b", "c", "other"):
+        await append(store, *range(8), stream_id=stream_id)
+    async with running(store, handle, pool_size=4, max_in_flight=max_in_flight):
+        await store.subscriptions.wait_for("sub", 32, 5_000, stream_id="other")
+
+
 @pytest.mark.slow
 async def test_a_backlog_keeps_its_order_when_the_checkpoint_passes_it(store):
     await store.subscriptions.create("all", None, "sub", max_in_flight=5_000)

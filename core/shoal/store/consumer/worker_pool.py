@@ -121,7 +121,7 @@ class Pool:
         """Process events until the consumer is stopped. After an error, the workers that are not stuck finish first."""
         workers, most = self._options.pool_size, self._options.max_in_flight
         if workers > 1:  # Leave room for other streams, in case the whole batch waits behind one handler.
-            most = max(workers, most * 3 // 4)
+            most = min(self._room, max(workers, most * 3 // 4))
         try:
             while not self._settler.is_stopped:
                 self._lost.clear()
@@ -192,14 +192,15 @@ class Pool:
     async def _supply(self) -> None:
         """Fetch events for idle workers. Without one, nothing is pulled, so that a standby can take over."""
         workers, before = self._options.pool_size, self._held + BRISK_EVENTS
-        while before - self._held >= BRISK_EVENTS:
+        fills_workers = self._options.max_in_flight - workers + 1 >= workers
+        while fills_workers and before - self._held >= BRISK_EVENTS:
             before = self._held
             await asyncio.sleep(POLL_S)
         while self._failure is None and not self._settler.is_stopped:
             self._worker_ended.clear()
             idle = workers - len(self._workers)
-            if idle and self._lanes and (room := self._options.max_in_flight - self._held) > 0:
-                events = await self._settler.next_batch(max(1, room // workers), [*self._lanes])
+            if idle and self._lanes:
+                events = await self._settler.next_batch(max(1, self._room // workers), [*self._lanes])
                 self._add(events)
                 if events:
                     continue
@@ -210,6 +211,11 @@ class Pool:
     @property
     def _held(self) -> int:
         return sum(len(lane.events) for lane in self._lanes.values())
+
+    @property
+    def _room(self) -> int:
+        """The largest batch that leaves a lease for every other worker, even if all of it waits for one handler."""
+        return max(1, self._options.max_in_flight - self._held - self._options.pool_size + 1)
 
     @property
     def _stuck(self) -> int:
