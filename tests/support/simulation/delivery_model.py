@@ -132,10 +132,9 @@ class Leader:
             self.active = next((name for name in self.consumers if name in self.calling), None)
 
     def acked_through(self, position: int) -> list[Event]:
+        finished = [] if self.options.strategy == "single" else self.finished
         known = [
-            each
-            for each in (*self.finished, *self.events.values())
-            if each.taken and each.position <= position
+            each for each in (*finished, *self.events.values()) if each.taken and each.position <= position
         ]
         if not known:
             return []

@@ -546,7 +546,7 @@ class Delivery:
                 pointer="position",
             )
         self._split_ranges()
-        self._settle_all(self._window.in_acked_range(position))
+        self._settle_all(self._window.in_acked_range(position, is_shared=self.options.strategy != "single"))
 
     def ack_items(self, items: Sequence[Item]) -> None:
         """Acknowledge delivered events atomically, regardless of which consumer holds them. Raises LeaseExpired."""

@@ -248,15 +248,17 @@ class Window:
             if item is not None:
                 yield item
 
-    def in_acked_range(self, position: int) -> list[Item]:
+    def in_acked_range(self, position: int, *, is_shared: bool) -> list[Item]:
         """Return the items that an acknowledgement of the range up to `position` settles.
 
         Such a call names no consumer, so it counts as coming from the one that got the last event of the range.
+        Settled events count only if consumers share the work, since a successor may go on from their position.
         """
         delivered = [
             (each.position, each.consumer, each.former) for each in self._items.values() if each.taken
         ]
-        within = (each for each in (*delivered, *reversed(self._removed)) if each[0] <= position)
+        delivered += reversed(self._removed) if is_shared else ()
+        within = (each for each in delivered if each[0] <= position)
         _, consumer, former = max(within, key=itemgetter(0), default=(0, "", ""))
         items = [each for each in self.overtaken.values() if each.position <= position]
         items += self.through(position)

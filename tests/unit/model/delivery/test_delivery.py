@@ -383,6 +383,17 @@ def test_even_a_repeated_ack_through_leaves_out_the_events_of_another_consumer(l
         assert (bench.replica.state.checkpoint, bench.replica.state.settled) == (0, (3, 4))
 
 
+def test_the_next_single_consumer_may_ack_through_a_position_that_its_predecessor_has_settled() -> None:
+    bench = Bench("abc", "one", "two")
+    bench.lease("one")
+    bench.ack(3)
+    bench.settle()
+    bench.delivery.leave("one", 0, lost=False)
+    assert bench.lease("two") == [1, 2]
+    bench.delivery.ack_through(3)
+    assert bench.settle().checkpoint == 3
+
+
 def test_ack_through_does_not_settle_a_retry_that_another_consumer_has_taken() -> None:
     bench = Bench("abcd", "one", "two", strategy="round_robin")
     bench.lease("one", 2)
