@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from shoal.errors import AlreadyExists, EventParked, InvalidRequest, Timeout
+from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.consumers import SHORT_MS, append, known, leases, nothing, positions, pull
 
 BOTH = ["new", "old"]
@@ -14,8 +15,9 @@ BOTH = ["new", "old"]
 
 async def prepared(store, types: str, selector="old", **options) -> None:
     """Appends one event for each word of `types`, and creates the subscription `sub`."""
-    for event_type in types.split():
-        await append(store, 0, event_type=event_type)
+    # A pull stops where the database ends and memory begins, and an ordered stream then waits for acks. One append is
+    # never split there.
+    await store.streams.append("s", ANY_VERSION, [NewEvent(event_type, 0) for event_type in types.split()])
     await store.subscriptions.create("event_type", selector, "sub", **options)
 
 
