@@ -157,13 +157,12 @@ class LeaderProxy:
         self._leader = leader
         self._sessions = sessions
 
-    async def forward(self, call: Call) -> web.StreamResponse:
+    async def forward(self, call: Call, body: bytes) -> web.StreamResponse:
         """Forward the request to the leader, and return the leader's response.
 
         Raises NoLeader or TooBusy if the request was not sent, and OutcomeUnknown if no response arrived.
         """
         node_id, address = self._leader.where()
-        body = await call.body()
         upstream = await cancellation.run(call, self._exchange(call, body, node_id, address), None)
         if upstream is None:
             raise ShuttingDown(

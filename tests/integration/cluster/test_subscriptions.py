@@ -314,3 +314,31 @@ async def test_a_delete_at_a_follower_counts_no_event_in_flight_and_the_next_lea
     store = (await cluster.leader()).node.node.store("main")
     await store.read_barrier(None)
     assert [each.data["count"] for each in await store.subscriptions.findings(lambda *_: True)] == [1]
+
+
+@pytest.mark.slow
+async def test_a_follower_has_applied_a_delete_when_it_responds(cluster: InProcessCluster) -> None:
+    leader = await cluster.grow()
+    follower = next(each for each in cluster.up.values() if each is not leader)
+    await follower.http.append("cart", 1)
+    resume = lag(follower)
+    deleting = asyncio.create_task(follower.http.call("DELETE", "/v1/streams/cart"))
+    await until(lambda: leader.node.node.store("main")._context.memory.deletes)
+    await asyncio.wait([deleting], timeout=0.3)
+    assert not deleting.done()
+    resume()
+    assert (await deleting).status == 204
+    assert (await follower.http.call("GET", "/v1/streams/cart?consistency=local")).status == 404
+
+
+@pytest.mark.slow
+async def test_a_forced_scavenge_at_a_follower_counts_no_event_in_flight(cluster: InProcessCluster) -> None:
+    leader = await cluster.grow()
+    follower = next(each for each in cluster.up.values() if each is not leader).http
+    await follower.call("PUT", ONE, ALL)
+    await follower.append("cart", 1, 2, 3, 4)
+    await follower.call("POST", f"{ONE}/pull", {"count": 2, "wait_ms": 5_000})
+    for path, kept in (("/v1/streams/cart/scavenge", 3), ("/v1/scavenge?pattern=c*", 1)):
+        await follower.call("POST", path, {"keep_versions": kept, "force": True, "require_snapshot": False})
+    findings = await leader.node.node.store("main").subscriptions.findings(lambda *_: True)
+    assert [each.data["count"] for each in findings] == [1]

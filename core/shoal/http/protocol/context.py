@@ -6,6 +6,7 @@ import asyncio
 import logging
 from collections import Counter
 from collections.abc import AsyncGenerator, Awaitable, Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from decimal import Decimal
 from typing import Any, Final, Protocol, TypeVar, cast
@@ -16,7 +17,7 @@ from aiohttp import hdrs, web
 from shoal.base.findings import Finding
 from shoal.base.ids import EventIds
 from shoal.config import DEFAULT_STORE, Config
-from shoal.errors import InvalidRequest, Unavailable
+from shoal.errors import InvalidRequest, ShoalError, Unavailable
 from shoal.http.protocol import pacing
 from shoal.http.protocol.auth import Access, Authenticator
 from shoal.http.protocol.bodies import BodyReader, decode
@@ -173,7 +174,7 @@ class ServedNode(Protocol):
 class LeaderForwarder(Protocol):
     """Forwards requests to the leader. See shoal.http.leader_proxy."""
 
-    async def forward(self, call: Call) -> web.StreamResponse: ...
+    async def forward(self, call: Call, body: bytes) -> web.StreamResponse: ...
     async def get_from_member(self, node_id: str, path: str) -> bytes | None:
         """Send a GET request to a member. Returns the body, or None if the member does not respond."""
 
@@ -448,6 +449,17 @@ class Call:
                 decode, raw, content_type, shape, self.context.limits
             )
         return cast("T", self._decoded)
+
+    async def remove_at_leader(self, body: bytes) -> web.StreamResponse | None:
+        """Forward a removal to the leader, which alone knows the events in flight. Returns None on the leader."""
+        proxy = self.context.leader_proxy
+        if proxy is None or self.access.forwarded or self.context.node.leads:
+            return None
+        response = await proxy.forward(self, body)
+        # A local read at this node must not return the removed events. If waiting fails, the leader's answer holds.
+        with suppress(ShoalError):
+            await self.store.read_barrier("leader")
+        return response
 
     async def refuse_body(self, what: str) -> None:
         """Raise InvalidRequest if the request has a body. `what` names the request in the message."""

@@ -136,4 +136,4 @@ async def _from_leader(call: Call) -> web.StreamResponse | None:
         return None
     # The leader checks the token again. If this node watched it, an admin who revokes it would get no response.
     call.access = Access(token_id=call.access.token_id)
-    return await context.leader_proxy.forward(call)
+    return await context.leader_proxy.forward(call, await call.body())

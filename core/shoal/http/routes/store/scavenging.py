@@ -9,6 +9,7 @@ from aiohttp import web
 from msgspec import Meta
 
 from shoal.errors import Forbidden, StreamNotFound, StreamTombstoned
+from shoal.http.protocol.bodies import decode
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery, Pattern, Text, Version
 from shoal.http.protocol.routing import Body, Response, RouteTable
@@ -90,8 +91,9 @@ ROUTES: Final = RouteTable()
 )
 async def scavenge(call: Call, query: NoQuery) -> web.StreamResponse:
     """Remove the oldest events of the stream."""
-    sent = await call.decoded(SentRemoval)
-    await call.check_bounds({"before": sent.before})
+    sent, response = await _read_or_forward(call)
+    if response is not None:
+        return response
     done = await call.store.streams.scavenge(call.stream_id, **msgspec.structs.asdict(sent))
     (shown,) = await _without_other_names(call, [done])
     return call.respond(shown)
@@ -112,12 +114,21 @@ async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
             f"the token is for the streams {', '.join(call.access.patterns)}: send one of these patterns or a narrower "
             "one"
         )
-    sent = await call.decoded(SentRemoval)
-    await call.check_bounds({"before": sent.before})
+    sent, response = await _read_or_forward(call)
+    if response is not None:
+        return response
     requested = msgspec.structs.asdict(sent)
     requested["limit"] = min(sent.limit or EVENTS_AT_ONCE, EVENTS_AT_ONCE)
     done = await call.store.streams.scavenge_matching(query.pattern, query.from_, **requested)
     return call.respond(msgspec.structs.replace(done, streams=await _without_other_names(call, done.streams)))
+
+
+async def _read_or_forward(call: Call) -> tuple[SentRemoval, web.StreamResponse | None]:
+    """Return the request, and the leader's response if it was forwarded. A named archive may exist only here."""
+    raw, content_type = await call.body(), call.request.headers.get("Content-Type")
+    sent = await call.context.bodies.parse(decode, raw, content_type, SentRemoval, call.context.limits)
+    await call.check_bounds({"before": sent.before})
+    return sent, await call.remove_at_leader(raw) if sent.force and sent.archive is None else None
 
 
 async def _without_other_names(call: Call, results: list[Scavenged]) -> list[Scavenged]:

@@ -294,11 +294,13 @@ def _listed(call: Call, query: StreamListing) -> str | None:
     Response("The stream is deleted, or did not exist"),
     problems=(WrongExpectedVersion, StreamTombstoned),
     headers=_CONDITIONS,
-    by_leader=True,  # only the leader knows which events are in flight, and so are not lost to a subscription
 )
 async def delete(call: Call, query: Deletion) -> web.StreamResponse:
     """Delete the stream. Also succeeds if it does not exist."""
-    query = await _with_body(call, query)
+    raw = await call.body()
+    if (response := await call.remove_at_leader(raw)) is not None:
+        return response
+    query = await _with_body(call, query, raw)
     expected = preconditions.single_expected_version(
         query.expected_version, preconditions.expected_by_header(call)
     )
@@ -306,10 +308,9 @@ async def delete(call: Call, query: Deletion) -> web.StreamResponse:
     return web.Response(status=204)
 
 
-async def _with_body(call: Call, query: Deletion) -> Deletion:
+async def _with_body(call: Call, query: Deletion, raw: bytes) -> Deletion:
     """Take the parameters that the URL and the headers leave open from the body. Raises InvalidRequest."""
     given = {*call.request.query, *(["expected_version"] if preconditions.given(call.request) else [])}
-    raw = await call.body()
     # Any other body is ignored, because clients send all kinds with a DELETE.
     names = [name for name in Deletion.__struct_fields__ if name not in given and name.encode() in raw]
     if not names:
