@@ -441,7 +441,7 @@ class EventsPage(msgspec.Struct, frozen=True, omit_defaults=True, repr_omit_defa
     requested, or none, even if more follow. Continue until `next` equals `head`.
 
     In a forward read of a `Query`, `removed_through` is the last position beyond `after` at which a removed event may
-    have matched, or 0. It is None if the node does not say: before release 0.6, or to a token for only some streams.
+    have matched, or 0. It is None if the node does not say: it runs an earlier release, or the token is limited.
     """
 
     events: list[Event]

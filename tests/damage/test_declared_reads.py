@@ -14,6 +14,7 @@ import pytest
 
 from shoal.errors import DatabaseCorrupt
 from shoal.model.delivery.selectors import Selector
+from shoal.model.machine.commands import Definition
 from shoal.model.machine.removed_positions import NOTHING_REMOVED
 from shoal.model.series.latest import StreamSearch
 from shoal.model.series.series import Fields, SeriesQuery
@@ -106,7 +107,7 @@ ARGUMENTS = {
     "search": StreamSearch(), "name": "s", "after": 0, "count": 10, "max_bytes": 10**7, "before_version": 0,
     "prefix": "", "patterns": (), "without": [], "hidden": {}, "pending": {}, "indexes": {}, "needed": {},
     "policy": RetentionPolicy("all", "*", max_count=1), "pattern": "*", "before_us": START_US + 100,
-    "removed": NOTHING_REMOVED,
+    "removed": NOTHING_REMOVED, "definition": Definition("stream", b'"tank"', "beginning"),
 }  # fmt: skip
 """By the name of a parameter, the argument that leads a query to the altered event. Other parameters get None."""
 REFUSING = {

@@ -21,7 +21,7 @@ from shoal.model.series.roll_ups_merge import merge
 from shoal.node.node import Node
 from shoal.storage.queries import queries
 from shoal.store.reads.stream_reads import live_head
-from shoal.types import ANY_VERSION, NewEvent
+from shoal.types import ANY_VERSION, MAX_VERSION, NewEvent
 from tests.damage.test_salvage_cases import age, change, file_of, main_of, put_root, salvaged
 from tests.damage.test_salvage_of_removals import hide_in_log, wipe
 from tests.support.damage.contents import events_of
@@ -64,7 +64,7 @@ async def roll_up(node: Node, stream_id: str, before: int) -> None:
             0,
             each.clock_us,
         )
-        for each in await store.streams.read(stream_id, count=None)
+        for each in await store.streams.read(stream_id, count=MAX_VERSION)
         if each.version < before
     ]
     old = [RollUp(*each.key, each.end_us, each.data) for each in (await stored(store)).get(stream_id, ())]

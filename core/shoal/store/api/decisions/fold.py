@@ -216,7 +216,7 @@ def _require_nothing_removed(removed_through: int | None) -> None:
     if removed_through is None:
         raise InvalidRequest(
             "the node does not say whether events that match the query were removed: use a token for all streams "
-            "and a node of release 0.6 or later, or pass allow_removed=True",
+            "and update every node, or pass allow_removed=True",
             pointer="query",
         )
     if removed_through:

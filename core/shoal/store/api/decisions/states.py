@@ -75,9 +75,9 @@ def _field_names(cls: Any) -> list[str]:
         return [field.name for field in dataclasses.fields(cls)]
     if issubclass(cls, msgspec.Struct):
         return [*cls.__struct_fields__]
-    if is_typeddict(cls):
-        return [*cls.__annotations__]
-    return [*cls.model_fields] if is_model(cls) else [*getattr(cls, "_fields", ())]
+    if is_typeddict(cls) or issubclass(cls, tuple):
+        return [*getattr(cls, "__annotations__", ())]
+    return [*cls.model_fields] if is_model(cls) else []
 
 
 def differences(value: Any, copy: Any, path: str, seen: set[int]) -> Iterator[str]:
