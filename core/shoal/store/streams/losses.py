@@ -80,6 +80,9 @@ class Losses:
         """Submit a delete, and then record its losses, because a refused delete loses nothing."""
         context, stream_id = self._context, command.stream_id
         deletion = _Deletion(stream_id, self._counts(stream_id, context.memory.subscriptions))
+        if not deletion.counts:
+            await context.submit(command, stream_id, size)
+            return
         writes: list[asyncio.Future[Any]] = []
 
         def record(_: object) -> None:
@@ -88,9 +91,8 @@ class Losses:
 
         self._deletions.append(deletion)
         try:
-            if deletion.counts:
-                await context.read_barrier("leader")
-                await self._count(deletion)
+            await context.read_barrier("leader")
+            await self._count(deletion)
             deleting = context.submit(command, stream_id, size)
         except BaseException:
             self._deletions.remove(deletion)
