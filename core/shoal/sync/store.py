@@ -6,6 +6,7 @@ from collections.abc import Callable, Coroutine, Sequence
 from contextlib import AbstractAsyncContextManager
 from datetime import timedelta, tzinfo
 from importlib import import_module
+from inspect import iscoroutinefunction
 from pathlib import Path
 from typing import Any, Literal, Self, TypeVar, cast
 from uuid import UUID
@@ -25,6 +26,7 @@ from shoal.types import AggregateResult, Appended, Consistency, Moment, NewEvent
 
 T = TypeVar("T")
 Decision = Callable[[S], Sequence[NewEventLike]]
+_NOT_PLAIN = "a decision for shoal.sync must be a function without `async`"
 
 
 @api.documented_by(api.Store)
@@ -69,7 +71,12 @@ class Store:
         timeout_ms: int = RETRY_MS,
     ) -> Appended:
         fold = Fold(self._calls(), stream_id if query is None else query, state, allow_removed=allow_removed)
-        return _on_this_thread(Command(fold, stream_id, command_id).run(decision, timeout_ms))
+        try:
+            return _on_this_thread(Command(fold, stream_id, command_id).run(decision, timeout_ms))
+        except RuntimeError as error:  # asyncio says only that there is no running event loop.
+            if iscoroutinefunction(decision):
+                error.add_note(_NOT_PLAIN)
+            raise
 
     def _calls(self) -> Calls:
         async def block(call: Coroutine[Any, Any, T]) -> T:
@@ -149,7 +156,7 @@ def _on_this_thread(steps: Coroutine[Any, Any, T]) -> T:
     except StopIteration as end:
         return cast("T", end.value)
     steps.close()
-    raise TypeError("a decision for shoal.sync must be a function without `async`")
+    raise TypeError(_NOT_PLAIN)
 
 
 def open(name: str = "main", data_dir: str | Path = "./shoal-data", **overrides: Any) -> Store:  # noqa: A001 - the name that users expect

@@ -1,5 +1,6 @@
 """Which states get snapshots, and what `decide` does with a state class that would go wrong."""
 
+import asyncio
 import threading
 from collections import Counter, defaultdict
 from dataclasses import dataclass, field, make_dataclass
@@ -135,3 +136,15 @@ def test_a_blocking_decision_runs_on_the_callers_thread_and_may_use_the_store():
         assert store.decide("a", Account, decision) == 1
         assert store.load("a", Account) == Account(6)
     assert threads == [threading.current_thread()] * 2
+
+
+@pytest.mark.parametrize(("seconds", "error"), [(0, TypeError), (1, RuntimeError)])
+def test_a_blocking_store_explains_that_a_decision_cannot_await(seconds, error):
+    async def decision(_):
+        await asyncio.sleep(seconds)
+
+    with (
+        shoal.sync.Store(lambda: MemoryStore("main", FakeClock())) as store,
+        pytest.raises(error, match="without `async`"),
+    ):
+        store.decide("a", Account, decision)

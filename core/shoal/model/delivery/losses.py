@@ -10,7 +10,7 @@ NAMED_STREAMS: Final = 1_000
 
 
 class Loss(msgspec.Struct, omit_defaults=True):
-    """The data of such a record. The reference on retention explains the fields."""
+    """The data of such a record. `docs/reference/retention.md` explains the fields."""
 
     subscription: str
     stream_id: str

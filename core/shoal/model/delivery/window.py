@@ -252,7 +252,7 @@ class Window:
         """Return the items that an acknowledgement of the range up to `position` settles.
 
         Such a call names no consumer, so it counts as coming from the one that got the last event of the range.
-        Settled events count only if consumers share the work, since a successor may go on from their position.
+        Settled events count only if consumers share the work, since a successor may continue from their position.
         """
         delivered = [
             (each.position, each.consumer, each.former) for each in self._items.values() if each.taken

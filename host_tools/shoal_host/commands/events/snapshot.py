@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import warnings
 from contextlib import suppress
 from typing import Any
 
@@ -21,6 +20,7 @@ from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import brief_payload, local_time, note, print_json, print_result, print_table
+from shoal_host.terminal.risks import showing
 
 _VERSION = click.IntRange(0, MAX_VERSION)
 
@@ -165,21 +165,19 @@ def _of_a_program(saved: Snapshot) -> InvalidRequest:
 def delete(target: Target, stream_id: str, *, force: bool, version: int | None, as_json: bool) -> None:
     """Delete the snapshot of STREAM at VERSION, or all of them. It is not an error if there are none."""
 
-    async def delete_them(store: Store) -> bool:
+    async def delete_them(store: Store) -> tuple[bool, bool]:
         snapshots = store.snapshots
         if version is None:
             existed = await snapshots.exists(stream_id)
             await snapshots.delete(stream_id, force=force)
-        else:
-            existed = await snapshots.exists_at(stream_id, version)
-            await snapshots.delete_at(stream_id, version, force=force)
-        return existed
+            return existed, await snapshots.exists(stream_id)
+        existed = await snapshots.exists_at(stream_id, version)
+        await snapshots.delete_at(stream_id, version, force=force)
+        return existed, await snapshots.exists_at(stream_id, version)
 
-    with warnings.catch_warnings(record=True, action="always", category=RemovedEventsWarning) as warned:
-        existed = with_store(target, delete_them)
-    for each in warned:
-        note(f"warning: {each.message}")
-    kept = {"kept": True} if any(each.category is RemovedEventsWarning for each in warned) else {}
+    with showing(RemovedEventsWarning):
+        existed, remains = with_store(target, delete_them)
+    kept = {"kept": True} if remains else {}
     if as_json:
         print_json({"stream_id": stream_id, "version": version, "existed": existed} | kept)
     elif kept:

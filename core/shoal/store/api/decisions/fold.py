@@ -137,7 +137,7 @@ class Fold(Generic[S]):
         for snapshot in reversed(snapshots):
             if snapshot.version + 1 >= self._begins_at and (state := convert(snapshot)) is not None:
                 self._begin(state, snapshot.version)
-                with suppress(EventsLost):  # `_load_stream` goes on, and raises if nothing covers the gap.
+                with suppress(EventsLost):  # `_load_stream` continues, and raises if nothing covers the gap.
                     if await self._read_stream(snapshot.stream_id):
                         return True
         return False
