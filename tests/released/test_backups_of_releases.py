@@ -16,7 +16,7 @@ import pytest
 
 from shoal.config import Config
 from shoal.model.machine.feature_levels import LATEST_LEVEL
-from shoal.node.restore import restore
+from shoal.node.backups.restore import restore
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile, encode_since
 from shoal.storage.verify import verify

@@ -23,7 +23,7 @@ from shoal.jetstream.durability import ServerChecks
 from shoal.jetstream.objects import Objects, publish
 from shoal.jetstream.records import Record, RecordKind, encode, headers
 from shoal.jetstream.streams import ensure_streams, get_message, stream_state
-from shoal.node.restore import explaining, import_backups, require_restorable
+from shoal.node.backups.restore import explaining, import_backups, require_restorable
 from shoal.raft.entries import encode_configuration
 from shoal.raft.history import MARK_BYTES, with_new_history
 from shoal.storage.backups.round_file import decode_round

@@ -14,13 +14,13 @@ from shoal.base.jobs import Job
 from shoal.config import Config
 from shoal.model.machine.feature_levels import ROLL_UPS
 from shoal.node.archives import NodeArchives
-from shoal.node.backup_source import NodeSource
+from shoal.node.backups.regular import RegularBackups
+from shoal.node.backups.source import NodeSource
 from shoal.node.clock_watch import ClockWatch
 from shoal.node.erasure import Erasure
 from shoal.node.forecast.watch import GrowthWatch, NodeState, StoreState
 from shoal.node.node_damage import NodeDamage
 from shoal.node.others import Others
-from shoal.node.regular_backups import RegularBackups
 from shoal.node.scrub import Scrub
 from shoal.node.state_file import Workplace
 from shoal.node.threads import Threads

@@ -24,7 +24,7 @@ from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
 from shoal.model.machine.shared_tokens import SharedTokens
-from shoal.node.backup_source import NodeSource
+from shoal.node.backups.source import NodeSource
 from shoal.node.feature_level import FeatureLevel
 from shoal.node.jobs import Jobs, Parts
 from shoal.node.journal_only import JournalOnly

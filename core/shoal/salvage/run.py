@@ -16,8 +16,8 @@ from shoal.config import Config
 from shoal.errors import ConfigError, DataDirLocked, DiskFull, StorageError
 from shoal.model.machine.feature_levels import FIRST_LEVEL, LATEST_LEVEL, PLACEHOLDERS, ROLL_UPS
 from shoal.model.machine.shared_tokens import encode_shared
-from shoal.node.replacement import require_replaceable
-from shoal.node.restore import begin_restoring, claiming, make_journal
+from shoal.node.backups.replacement import require_replaceable
+from shoal.node.backups.restore import begin_restoring, claiming, make_journal
 from shoal.raft.history import history_id
 from shoal.raft.log import Configuration
 from shoal.salvage.backups.given import open_backups

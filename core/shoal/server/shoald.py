@@ -30,7 +30,7 @@ from shoal.http.feature import LeaderWork
 from shoal.http.protocol.charged_backups import ChargedBackups
 from shoal.http.protocol.context import Diagnostics
 from shoal.http.tls import ServedCertificate
-from shoal.node.backups import Backups
+from shoal.node.backups.files import Backups
 from shoal.node.node import Dependencies, Node
 from shoal.observe.recent_log import RecentLog
 from shoal.observe.wear import WARM_UP_S

@@ -19,7 +19,7 @@ import msgspec
 from shoal.errors import ConfigError, ShoalError, StorageError
 from shoal.firmware.device import Restored, SalvageStatus, StartRestore, StartSalvage
 from shoal.firmware.status import SystemStatus
-from shoal.node.replacement import build_replacement, copy_kept_files, exchange
+from shoal.node.backups.replacement import build_replacement, copy_kept_files, exchange
 from shoal.salvage.report import Report
 from shoal.salvage.run import Progress, replaceable_node, salvage
 from shoal.security.tokens import TokenFile

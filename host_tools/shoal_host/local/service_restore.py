@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import Final
 
 from shoal.firmware.device import Restored
-from shoal.node.replacement import KEPT_FILES, build_replacement, copy_kept_files, exchange
+from shoal.node.backups.replacement import KEPT_FILES, build_replacement, copy_kept_files, exchange
 from shoal.salvage.run import replaceable_node
 from shoal.storage.disk.generation import CURRENT, FIRST_GENERATION, RESTORING
 from shoal.storage.recovery import Lock

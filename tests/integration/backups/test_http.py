@@ -12,7 +12,7 @@ import aiohttp
 import pytest
 
 from shoal.errors import InvalidRequest, Unavailable
-from shoal.node.backups import Backups
+from shoal.node.backups.files import Backups
 from shoal.node.node import Dependencies, Node
 from shoal.security.tokens import TokenFile
 from shoal.server.shoald import DRAIN_S

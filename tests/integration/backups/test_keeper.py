@@ -15,7 +15,7 @@ from shoal.base.clock import BUILD_EPOCH_US
 from shoal.errors import StorageError, TooBusy
 from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.model.machine.commands import AppendAndSave, ChangeTokens, Proposal, SaveSnapshot, encode
-from shoal.node.backups import Backups
+from shoal.node.backups.files import Backups
 from shoal.node.node import Dependencies, Node
 from shoal.raft.log import Kind
 from shoal.storage.backups import directory

@@ -21,7 +21,7 @@ from msgspec.structs import replace
 
 from shoal.accel import archive
 from shoal.errors import DatabaseCorrupt, ShoalError
-from shoal.node.restore import restore
+from shoal.node.backups.restore import restore
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.transfer.backup_file import BackupFile, BackupWriter

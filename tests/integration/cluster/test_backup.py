@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from shoal.config import Config
-from shoal.node.restore import restore
+from shoal.node.backups.restore import restore
 from shoal.raft.log import Member
 from shoal.security.certificates import make_ca
 from shoal.storage.dependencies import Dependencies

@@ -15,8 +15,8 @@ from shoal.config import Config
 from shoal.errors import ConfigError
 from shoal.model.machine.shared_tokens import SharedTokens
 from shoal.node import feature_level
+from shoal.node.backups.restore import restore
 from shoal.node.node import Node
-from shoal.node.restore import restore
 from shoal.security.token_record import TokenRecord, load_record
 from shoal.security.tokens import TokenFile, find
 from shoal.server.shoald import require_tokens

@@ -16,8 +16,8 @@ import pytest
 
 from shoal.config import Config, StoreConfig
 from shoal.errors import ConfigError, DiskFull, StorageError
+from shoal.node.backups.restore import restore
 from shoal.node.node import Dependencies, Node
-from shoal.node.restore import restore
 from shoal.storage.disk.generation import CURRENT, FIRST_GENERATION, RESTORING
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.storage.verify import verify

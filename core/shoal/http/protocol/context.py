@@ -97,7 +97,7 @@ class ServedClock(Protocol):
 
 
 class ServedBackups(Protocol):
-    """See shoal.node.regular_backups."""
+    """See shoal.node.backups.regular."""
 
     @property
     def last_us(self) -> int | None:
@@ -189,7 +189,7 @@ class Reporter(Protocol):
 
 
 class BackupSource(Protocol):
-    """Makes backups. See shoal.node.backups."""
+    """Makes backups. See shoal.node.backups.files."""
 
     def parts(self, since: str | None) -> AsyncGenerator[bytes, None]:
         """Yield the parts of a backup file. If `since` identifies an earlier backup, include only newer data."""

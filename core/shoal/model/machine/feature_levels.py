@@ -15,7 +15,7 @@ import msgspec
 from shoal.errors import InvalidRequest, StorageError
 
 FIRST_LEVEL: Final = 1
-LATEST_LEVEL: Final = 5
+LATEST_LEVEL: Final = 6
 
 CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     2: (
@@ -67,6 +67,9 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "Overrides can take readings out of series (`valid`, `ignore`), and join two streams (`continues`).",
         "A token that is created over the network records which token created it.",
         "A subscription can change its selector and keep its progress (`shoal subscription set NAME selector=...`).",
+    ),
+    6: (
+        "The store records that regular backups are expected, so it misses them after a restore or a member's loss.",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""

@@ -175,7 +175,7 @@ def _restore_new(
     as_json: bool,
 ) -> None:
     require_posix("restoring without --url")
-    from shoal.node.restore import restore as fill
+    from shoal.node.backups.restore import restore as fill
     from shoal.storage.backups.selection import open_files
     from shoal.storage.dependencies import Dependencies
 

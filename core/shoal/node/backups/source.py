@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from shoal.errors import Unavailable
 from shoal.model.backup_rounds import Changes, Cursor
-from shoal.node.backups import Backups
+from shoal.node.backups.files import Backups
 from shoal.raft.history import history_id
 from shoal.storage.disk.workers import run_job
 from shoal.storage.journal.journal import Journal

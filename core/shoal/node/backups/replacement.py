@@ -13,7 +13,7 @@ import msgspec
 from shoal.base.portable.files import NO_FOLLOW, open_file
 from shoal.config import Config
 from shoal.errors import InvalidRequest
-from shoal.node.restore import restore_files
+from shoal.node.backups.restore import restore_files
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import layout_of
 from shoal.storage.journal.segment import Identity
