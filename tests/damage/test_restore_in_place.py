@@ -43,6 +43,7 @@ class Fuse:
         self.left = 0
         for name in ("write_durably", "move_durably", "sync_directory", "exchange", "copy_kept_files"):
             monkeypatch.setattr(module, name, self._before(getattr(module, name)))
+        monkeypatch.setattr("shoal.system.node_files.move_durably", module.move_durably)
 
     def _before(self, function: Callable) -> Callable:
         def call(*arguments):

@@ -14,8 +14,8 @@ import msgspec
 from shoal.config import CONFIGURATION, Config
 from shoal.errors import ConfigError
 from shoal.security.served_files import ServedFiles
+from shoal.system.node_files import MEMBER_DIR
 
-MEMBER_DIR: Final = "member"
 SETTINGS_FILE: Final = "settings.json"
 """Maps keys of the configuration to defaults."""
 SECRET_FILE: Final = "discovery-secret"  # noqa: S105 - a file's name

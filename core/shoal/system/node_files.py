@@ -1,61 +1,105 @@
-"""Declares all that a node keeps at the top of its data directory, and what a salvage does with each entry."""
+"""Declares all that shoal keeps at the top of a data directory, and what a restore, a join and a salvage do with it."""
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from fnmatch import fnmatchcase
+from pathlib import Path
 from typing import Final, Literal
 
+from shoal.system.durable import move_durably
+from shoal.system.ownership import make_directories
+
+Part = Literal["history", "membership", "machine"]
+"""What an entry belongs to. A restore replaces the history, and a join also the membership. The rest stays."""
 OnSalvage = Literal["copy", "rebuild"]
 """`copy`: a JSON file that stays true of the same node. `rebuild`: the salvage or the node makes it again."""
 
-_DECLARED: Final[dict[str, OnSalvage]] = dict.fromkeys(("db", "journal", "summaries"), "rebuild")
+_DECLARED: Final[dict[str, tuple[Part, OnSalvage | None]]] = {
+    **dict.fromkeys(("db", "journal", "summaries"), ("history", "rebuild")),
+    # Commands keep their unfinished work in these, and what they leave for the owner.
+    **dict.fromkeys(("restoring", "joining-*", "before-restore-*", "before-join-*"), ("machine", None)),
+    **dict.fromkeys(("shoal-ca", "copied-*", "unplaced-*.jsonl"), ("machine", None)),
+}
 
 
-def _declare(name: str, on_salvage: OnSalvage) -> str:
-    _DECLARED[name] = on_salvage
+def _declare(name: str, part: Part, on_salvage: OnSalvage | None) -> str:
+    _DECLARED[name] = part, on_salvage
     return name
 
 
-LOCK_FILE: Final = _declare("LOCK", "rebuild")
+LOCK_FILE: Final = _declare("LOCK", "machine", "rebuild")
 """Held by the process that uses the directory."""
-RESERVE_FILE: Final = _declare("reserve", "rebuild")
+RESERVE_FILE: Final = _declare("reserve", "history", "rebuild")
 """Blocks that are given to deletes when the disk is full."""
-ERASED: Final = _declare("ERASED", "rebuild")
+ERASED: Final = _declare("ERASED", "history", "rebuild")
 """How far hard deletes have been erased."""
-PROGRESS_FILE: Final = _declare("verification.progress", "rebuild")
+PROGRESS_FILE: Final = _declare("verification.progress", "history", "rebuild")
 """How far the background verification has come."""
-GROWTH_FILE: Final = _declare("growth.history", "rebuild")
+GROWTH_FILE: Final = _declare("growth.history", "history", "rebuild")
 """The measurements for the forecast of a full disk."""
-BACKUP_FILE: Final = _declare("last-backup.json", "copy")
+BACKUP_FILE: Final = _declare("last-backup.json", "history", "copy")
 """When the node was last backed up, and how often another machine does that."""
-CLOCK_FILE: Final = _declare("steady-clock.json", "copy")
+CLOCK_FILE: Final = _declare("steady-clock.json", "machine", "copy")
 """For how long the clock has been synchronised."""
-TIME_FILE: Final = _declare("time.json", "copy")
+TIME_FILE: Final = _declare("time.json", "membership", "copy")
 """The time that an operator or another node has supplied."""
 
-TOKENS_FILE: Final = _declare("tokens.json", "rebuild")
+TOKENS_FILE: Final = _declare("tokens.json", "membership", "rebuild")
 """The access tokens."""
-RECORD_FILE: Final = _declare("tokens-shared.json", "rebuild")
+RECORD_FILE: Final = _declare("tokens-shared.json", "membership", "rebuild")
 """Which of the tokens the cluster shares."""
+MEMBER_DIR: Final = _declare("member", "membership", None)
+"""The keys and settings that an invitation has brought."""
 
-PEERS_FILE: Final = _declare("peers.json", "copy")
+# A restored node starts a new cluster, of which these four would be untrue.
+PEERS_FILE: Final = _declare("peers.json", "history", "copy")
 """The addresses at which other members were reached."""
-BOOTS_FILE: Final = _declare("boots", "copy")
+BOOTS_FILE: Final = _declare("boots", "history", "copy")
 """How often this member has started."""
-MEMBER_STARTS_FILE: Final = _declare("lives.json", "copy")
+MEMBER_STARTS_FILE: Final = _declare("lives.json", "history", "copy")
 """The starts of the members, by which a copied card is recognised."""
-BOOTSTRAP_FILE: Final = _declare("bootstrap.json", "copy")
+BOOTSTRAP_FILE: Final = _declare("bootstrap.json", "history", "copy")
 """What this node has promised while a new cluster forms."""
 
-CACHE: Final = _declare("CACHE", "rebuild")
+CACHE: Final = _declare("CACHE", "history", "rebuild")
 """Present if the log is in JetStream, so that the other files are only a cache."""
-STREAM_FILE: Final = _declare("STREAM", "rebuild")
+STREAM_FILE: Final = _declare("STREAM", "history", "rebuild")
 """Identifies the stream in JetStream from which the cache was filled."""
-COPY_FOLDER: Final = _declare("copy", "rebuild")
+COPY_FOLDER: Final = _declare("copy", "history", "rebuild")
 """A copy of the databases that is on its way to JetStream."""
+
+KEPT_FILES: Final = tuple(
+    name for name, (part, action) in _DECLARED.items() if part != "history" and action and name != LOCK_FILE
+)
+"""The files that the node itself writes, and that outlast a restore."""
+
+
+def _declaration(name: str) -> tuple[Part | None, OnSalvage | None]:
+    for pattern, (part, action) in _DECLARED.items():
+        if fnmatchcase(name, pattern):
+            return part, action
+        if name == f"{pattern}.new":  # an interrupted write left it
+            return part, action and "rebuild"
+    return None, None
 
 
 def on_salvage(name: str) -> OnSalvage | None:
-    """Return what a salvage does with an entry of a data directory, or None if no node has made it."""
-    if name.endswith(".new") and name.removesuffix(".new") in _DECLARED:  # an interrupted write left it
-        return "rebuild"
-    return _DECLARED.get(name)
+    """Return what a salvage does with an entry of a data directory, or None if it leaves that to the owner."""
+    return _declaration(name)[1]
+
+
+def entries_of(data_dir: Path, *parts: Part) -> list[Path]:
+    """Return the entries of these parts. The tokens come last, so that no interrupted move leaves events unguarded."""
+    found = (entry for entry in data_dir.glob("*") if _declaration(entry.name)[0] in parts)
+    return sorted(found, key=lambda entry: (entry.name == TOKENS_FILE, entry.name))
+
+
+def set_aside(entries: Iterable[Path], aside: Path) -> None:
+    """Durably move entries of a locked data directory into `aside`, where nothing is replaced. Raises OSError."""
+    for entry in entries:
+        make_directories(aside)
+        target = aside / entry.name
+        while target.exists():  # the node was started after an interrupted attempt
+            target = target.with_name(f"{target.name}-later")
+        move_durably(entry, target)

@@ -23,8 +23,9 @@ from shoal.security.authority import (
     issue_node,
     load_authority,
 )
-from shoal.server.member_settings import MEMBER_DIR, SECRET_FILE, SETTINGS_FILE
+from shoal.server.member_settings import SECRET_FILE, SETTINGS_FILE
 from shoal.system.durable import locked, move_durably
+from shoal.system.node_files import MEMBER_DIR
 from shoal_host.admin.data_owner import owner_of
 from shoal_host.invitations.board import Board, write_settings
 from shoal_host.local.service import DATA_DIR

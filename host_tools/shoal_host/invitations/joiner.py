@@ -18,12 +18,10 @@ from shoal.cluster.enrolment.applicant import ask_inviter
 from shoal.cluster.enrolment.join_tokens import TokenText
 from shoal.cluster.enrolment.messages import Stage, Welcome
 from shoal.errors import ConfigError, EnrolmentRefused, Unreachable
-from shoal.server.member_settings import MEMBER_DIR
 from shoal.storage.disk.generation import layout_of
 from shoal.storage.recovery import Lock
 from shoal.system.durable import move_durably, write_durably
-from shoal.system.node_files import LOCK_FILE, TOKENS_FILE, on_salvage
-from shoal.system.ownership import make_directories
+from shoal.system.node_files import MEMBER_DIR, entries_of, set_aside
 from shoal_host.admin.data_owner import owner_of
 from shoal_host.invitations.board import Board, write_settings
 from shoal_host.invitations.text import Invitation
@@ -78,7 +76,7 @@ class Joiner:
         with suppress(ConfigError):  # the directory is new, or its journal is damaged
             owner = owner_of(data_dir)
             former = f"{owner.node_id}@{owner.cluster_id}"
-        if _node_entries(data_dir):
+        if entries_of(data_dir, "history", "membership"):
             confirm(
                 "This node has events or tokens of its own, and only an empty node can join. They will not be part "
                 f"of the cluster. Move them to {aside}?"
@@ -93,12 +91,7 @@ class Joiner:
         write_durably(draft / self._receipt.name, b"")
         board.stop()
         with closing(Lock(data_dir)):
-            for entry in _node_entries(data_dir):
-                make_directories(aside)
-                target = aside / entry.name
-                while target.exists():  # the node was started after an interrupted attempt
-                    target = target.with_name(f"{target.name}-later")
-                move_durably(entry, target)
+            set_aside(entries_of(data_dir, "history", "membership"), aside)
             move_durably(draft, self._final)
         for unused in data_dir.glob("joining-" + "[0-9a-f]" * len(self._invitation.id)):
             shutil.rmtree(unused)
@@ -161,10 +154,3 @@ def _gone(error: Unreachable, state: str) -> Failure:
         f"again. {state}",
         UNAVAILABLE,
     )
-
-
-def _node_entries(data_dir: Path) -> list[Path]:
-    """Return what a node has stored. The tokens come last, so that no interruption leaves events unguarded."""
-    names = (entry.name for entry in data_dir.glob("*"))
-    own = [name for name in names if name == MEMBER_DIR or (on_salvage(name) and name != LOCK_FILE)]
-    return [data_dir / name for name in sorted(own, key=lambda name: (name == TOKENS_FILE, name))]

@@ -28,8 +28,8 @@ from shoal.config import Config
 from shoal.errors import ConfigError
 from shoal.peers.addresses import reachable_urls
 from shoal.security.tokens import TokenFile, find, make_token
-from shoal.server.member_settings import MEMBER_DIR
 from shoal.system.durable import write_durably
+from shoal.system.node_files import MEMBER_DIR
 from shoal_host.local.data_dir import in_use
 from shoal_host.local.node import require_free
 from shoal_host.local.service_python import Installation

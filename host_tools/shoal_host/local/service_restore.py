@@ -15,12 +15,12 @@ from pathlib import Path
 from typing import Final
 
 from shoal.firmware.device import Restored
-from shoal.node.backups.replacement import KEPT_FILES, build_replacement, copy_kept_files, exchange
+from shoal.node.backups.replacement import build_replacement, copy_kept_files, exchange
 from shoal.salvage.run import replaceable_node
 from shoal.storage.disk.generation import CURRENT, FIRST_GENERATION, RESTORING
 from shoal.storage.recovery import Lock
 from shoal.system.durable import locked, move_durably, sync_directory, write_durably
-from shoal.system.node_files import LOCK_FILE, on_salvage
+from shoal.system.node_files import entries_of, set_aside
 from shoal.system.ownership import make_directories
 from shoal_host.local.service import AGENT, NODE, SETTINGS, System, installed_config
 
@@ -96,9 +96,8 @@ class ServiceRestore:
     def _finish(self) -> Path:
         """Do what is left after the exchange, and return the directory of the former data."""
         if (self._new / "journal").exists():
-            for entry in sorted(self.data_dir.iterdir()):
-                if on_salvage(entry.name) and entry.name not in {"db", LOCK_FILE, *KEPT_FILES}:
-                    move_durably(entry, self._former / entry.name)
+            history = entries_of(self.data_dir, "history")
+            set_aside((entry for entry in history if entry.name != "db"), self._former)
             move_durably(self._new / "journal", self.data_dir / "journal")
         names = (self.data_dir / f"before-restore-{number}" for number in count(1))
         aside = next(each for each in names if not each.exists())

@@ -122,6 +122,7 @@ def test_a_join_that_is_interrupted_between_two_moves_loses_nothing(
         return Welcome({}, b"s" * 16, "joined", votes=True)
 
     monkeypatch.setattr(joiner, "move_durably", move)
+    monkeypatch.setattr("shoal.system.node_files.move_durably", move)
     monkeypatch.setattr(joiner, "ask_inviter", fake_inviter)
     with pytest.raises(KeyboardInterrupt):
         joiner.Joiner(INVITATION, Board(tmp_path)).run(lambda _: None)

@@ -18,11 +18,9 @@ from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import layout_of
 from shoal.storage.journal.segment import Identity
 from shoal.system.durable import write_durably
-from shoal.system.node_files import CLOCK_FILE, RECORD_FILE, TIME_FILE, TOKENS_FILE
+from shoal.system.node_files import KEPT_FILES
 from shoal.system.ownership import make_directory_like
 
-KEPT_FILES: Final = (TOKENS_FILE, RECORD_FILE, CLOCK_FILE, TIME_FILE)
-"""The files that belong to the machine, and not to the history of its store."""
 _AT_FDCWD: Final = -100
 _RENAME_EXCHANGE: Final = 2
 

@@ -1,0 +1,53 @@
+"""The declaration of a data directory's entries."""
+
+from __future__ import annotations
+
+import re
+from importlib import import_module
+from pathlib import Path
+
+import pytest
+
+from shoal.system.node_files import KEPT_FILES, entries_of, set_aside
+
+ROOT = Path(__file__).parents[3]
+PARTS = {
+    "history": {"db", "journal", "summaries", "ERASED.new", "lives.json", "last-backup.json"},
+    "membership": {"member", "member.new", "tokens.json", "time.json"},
+    "machine": {"LOCK", "shoal-ca", "steady-clock.json", "before-restore-1", "joining-ab", "restoring"},
+}
+OWNERS = {"notes.new", "db.old", "Journal", "lost+found", ".hidden"}
+OF_SEVERAL_NODES = {"up_cluster", "runner", "cluster_layout", "nats_servers"}
+"""In these modules, `data_dir` holds the data directories of a local cluster."""
+
+
+def names(directory: Path) -> set[str]:
+    return {entry.name for entry in directory.iterdir()}
+
+
+@pytest.mark.parametrize("part", PARTS)
+def test_only_the_named_part_is_set_aside_and_nothing_is_replaced(tmp_path: Path, part) -> None:
+    everything, aside = OWNERS.union(*PARTS.values()), tmp_path / "aside"
+    for _ in range(2):
+        for name in everything:
+            (tmp_path / name).touch()
+        set_aside(entries_of(tmp_path, part), aside)
+    assert names(aside) == PARTS[part] | {f"{name}-later" for name in PARTS[part]}
+    assert names(tmp_path) == everything - PARTS[part] | {"aside"}
+
+
+def test_tokens_and_clocks_outlast_a_restore() -> None:
+    assert set(KEPT_FILES) == {"tokens.json", "tokens-shared.json", "steady-clock.json", "time.json"}
+
+
+@pytest.mark.slow
+def test_every_entry_that_the_source_names_is_declared(tmp_path: Path) -> None:
+    entry = re.compile(r'(?:data_dir /|paths\.store /|StateFile\(\s*[\w.]+,) (?:f?"([^"/]+)|([A-Z_]+)\b)')
+    for root in (ROOT / "core", ROOT / "device", ROOT / "host_tools"):
+        for file in root.glob("shoal*/**/*.py"):
+            if file.stem not in OF_SEVERAL_NODES:
+                module = ".".join(file.relative_to(root).with_suffix("").parts)
+                for text, constant in entry.findall(file.read_text("utf-8")):
+                    (tmp_path / (text or getattr(import_module(module), constant))).touch()
+    assert {"member", "restoring", "time.json"} <= names(tmp_path)
+    assert names(tmp_path) == {each.name for each in entries_of(tmp_path, *PARTS)}
