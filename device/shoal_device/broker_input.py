@@ -42,18 +42,18 @@ class BrokerInput:
     def __init__(self, paths: BoardPaths, environ: Mapping[str, str]) -> None:
         self._paths = paths
         self._environ = environ
-        self._applied_file = paths.system / "broker-url"
+        self._applied_file = paths.broker_url
         self._done = False
 
     async def ensure(self) -> None:
         """Create, update or remove the input connector that stores messages from the board's MQTT broker.
 
-        Does nothing once a call has succeeded. Inputs need feature level 3, but this method never activates that level,
-        because doing so would prevent a rollback to the previous release. Raises ShoalError, OSError, ValueError.
+        Does nothing once a call has succeeded, until a restore. Inputs need feature level 3, but this method never
+        activates that level, because that would prevent a rollback. Raises ShoalError, OSError, ValueError.
         """
-        if self._done:
-            return
         settings, applied = await asyncio.to_thread(self._read)
+        if self._done and applied:
+            return
         if settings is not None and (settings.mqtt_password is not None or applied):
             try:
                 await self._apply(settings, applied)

@@ -250,6 +250,13 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
         "--backup-every",
         "INTERVAL",
     ),
+    Key(
+        "backup_key_file",
+        to_path,
+        "key with which tokens and secrets are encrypted into backup_dir; generated if the file is missing",
+        "--backup-key-file",
+        "FILE",
+    ),
     Key("storage.segment_bytes", whole(64 * 1024, 2**30), "size of a journal segment"),
     Key(
         "storage.reserve_bytes",
@@ -559,6 +566,14 @@ def _check(config: Config) -> Config:
         raise ConfigError(missing, "set both the certificate and its key")
     if limits.event_bytes > limits.body_bytes:
         raise ConfigError("limits.event_bytes", f"must be at most limits.body_bytes ({limits.body_bytes})")
+    if (
+        config.backup_dir
+        and config.backup_key_file
+        and config.backup_key_file.is_relative_to(config.backup_dir)
+    ):
+        raise ConfigError(
+            "backup_key_file", "keep it outside backup_dir, or whoever has the disk can read the secrets"
+        )
     if len(secrets) > 1:
         raise ConfigError("discovery.secret", "is also given by discovery.secret_file: keep one of them")
     if in_cluster and "multicast" in discovery.methods and not secrets:

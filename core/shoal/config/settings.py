@@ -150,6 +150,7 @@ class Config(msgspec.Struct, frozen=True):
     backup_dir: Path | None = None
     backup_every: float = 60
     """In seconds."""
+    backup_key_file: Path | None = None
 
     def store(self, name: str) -> StoreSettings:
         """Return the effective settings of the store `name`, even if the configuration does not list that store."""

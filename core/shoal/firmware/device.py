@@ -9,6 +9,8 @@ from msgspec import Meta
 
 from shoal.firmware.status import SystemStatus
 from shoal.firmware.update import UpdateStatus
+from shoal.security.backup_key import KEY_PATTERN
+from shoal.security.token_rules import ShownToken
 
 SHA256_PATTERN: Final = "^[0-9a-f]{64}$"
 SERVICE_PATTERN: Final = "^[A-Za-z0-9][A-Za-z0-9_.-]{0,63}$"
@@ -121,26 +123,33 @@ class StartRestore(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Asks a board to replace its data with a backup. Repeating a request's `id` changes nothing.
 
     The upload `sha256` holds the files of the backup one after another, and `sizes` are their lengths in bytes. Without
-    `sha256`, the board only says whether it would refuse.
+    `sha256`, the board only says whether it would refuse. With `backup_key`, the board opens the files of secrets
+    among them, and adopts that key.
     """
 
     id: Annotated[str, Meta(pattern="^[0-9a-f]{1,32}$")]
     sizes: Annotated[tuple[Annotated[int, Meta(gt=0)], ...], Meta(min_length=1)]
     sha256: Annotated[str, Meta(pattern=SHA256_PATTERN)] | None = None
+    backup_key: Annotated[str, Meta(pattern=KEY_PATTERN)] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Restored(msgspec.Struct, frozen=True):
-    """The node whose data a restore has replaced, and the directory that has its former data."""
+    """The node whose data a restore has replaced, and the directory that has its former data.
+
+    `tokens` were added. `set_again` names the secrets that are missing, and is None from an earlier release.
+    """
 
     node_id: str
     cluster_id: str
     former_data: str
+    tokens: list[ShownToken] = []
+    set_again: list[str] | None = None
 
 
 class SalvageStatus(msgspec.Struct, frozen=True):
     """The state of a board's latest salvage or restore. `done` and `total` measure the current `step`.
 
-    `report` is what `shoal salvage --json` prints, or for a restore `node_id`, `cluster_id` and `former_data`.
+    `report` is what `shoal salvage --json` prints, or for a restore what `shoal restore --json` prints.
     After a failure, `error` says why, and the board has its former
     data directory. The board responds on `repair_port` while its node is stopped, and otherwise on `node_port`.
     """

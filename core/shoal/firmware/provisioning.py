@@ -84,6 +84,7 @@ class Credentials(msgspec.Struct, frozen=True):
 
     files: dict[KeyFile, str] = {}
     tokens: tuple[Token, ...] = ()
+    backup_key: str | msgspec.UnsetType = msgspec.UNSET
 
 
 def broker_host(provisioning: Provisioning) -> str:

@@ -5,11 +5,11 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
-from shoal.model.encoding.names import PRIVATE_PREFIX, WITH_CREDENTIALS
 from shoal.model.lost import LOST_STREAM
-from shoal.model.machine.commands import Append, AppendAndSave, SaveSnapshot
+from shoal.model.machine.commands import Append
 from shoal.model.machine.feature_levels import CUTS
 from shoal.model.machine.machine import StoreState
+from shoal.salvage.backups.left_out import has_secrets, rows_with_secrets
 from shoal.salvage.backups.rows import Backup, add_copied, add_names, add_rows, chain_of, shared_through
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import COPIED, EVENT_TREES, ROLL_UP_TREES, Evidence, Source
@@ -20,7 +20,7 @@ from shoal.salvage.names import Names
 from shoal.salvage.replay import Start
 from shoal.salvage.roll_ups.choice import RollUpChooser
 from shoal.salvage.roll_ups.copies import add_backed_up, add_logged
-from shoal.salvage.sqlite_pages import Found, Gap, open_database
+from shoal.salvage.sqlite_pages import Gap, open_database
 from shoal.salvage.streams import Streams
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import CORRECTIONS, RECHAINED, STORE_MIGRATIONS
@@ -32,22 +32,12 @@ Step = Callable[[str, int], Callable[[], None]]
 WITHHELD: Final = "withheld"
 """A store's `meta` key. It says that placeholders may stand for deleted events, so no backup may replace them."""
 _SETTINGS: Final = ("policies", "roll_up_ms", "roll_up_removals", CORRECTIONS, WITHHELD)
-_WITH_CREDENTIALS: Final = tuple(PRIVATE_PREFIX + name for name in WITH_CREDENTIALS)
 _PARTS: Final = {
     "snapshot": "Some snapshots, alarms, connectors or records of devices",
     "subscription": "Some subscriptions",
     "parked": "Some parked events of subscriptions",
     "deleted_id": "Some ids of removed events, by which late retries are recognised,",
 }
-
-
-def is_session(document_id: str) -> bool:
-    """Whether this is the document of an MQTT input whose secret is its client id."""
-    return document_id.startswith(PRIVATE_PREFIX + "inputs/") and document_id.endswith("/session")
-
-
-def _has_secrets(document_id: str) -> bool:
-    return document_id.startswith(_WITH_CREDENTIALS) or is_session(document_id)
 
 
 class Examination:
@@ -75,24 +65,12 @@ class Examination:
     def of_backups(self, chain: Sequence[Backup], level: int) -> None:
         """Take the store as it is in a backup. `chain` begins with the last increment."""
         with open_database(self._store.path, STORE_MIGRATIONS, opener=self._directory.opener) as file:
-            rows = (item.values for item in file.walk("snapshot") if isinstance(item, Found))
-            documents = {
-                row[:2]: row[:-1] for row in rows if _has_secrets(row[0]) and row_digest(row[:-1]) == row[-1]
-            }
             self.evidence.read_removals(file)
-        for _, _, command in commands_of(self._directory, self._store):
-            saved = command.document if isinstance(command, AppendAndSave) else command
-            if (
-                isinstance(saved, SaveSnapshot)
-                and _has_secrets(saved.stream_id)
-                and saved.metadata is not None
-            ):
-                fields = (saved.stream_id, saved.version, 0, saved.data, None, saved.metadata, None)
-                documents[fields[:2]] = fields
+        documents = {row[:2]: row for row in rows_with_secrets(self._directory, self._store)}
         self._add_backups(chain)
         for table, row in chain[0].rows(self._store.name, *COPIED):
             source = Source.TREE
-            if table == "snapshot" and _has_secrets(row[0]):
+            if table == "snapshot" and has_secrets(row[0]):
                 # A backup leaves secrets out, but the file or the journal may have them.
                 own = documents.get((row[0], row[1]))
                 source = Source.BACKUP

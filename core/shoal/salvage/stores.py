@@ -13,12 +13,12 @@ from typing import Final
 import apsw
 import msgspec
 
-from shoal.model.encoding.names import COLLECTIONS, PRIVATE_PREFIX
+from shoal.model.encoding.names import COLLECTIONS, PRIVATE_PREFIX, is_session
 from shoal.model.machine.feature_levels import FIRST_LEVEL
 from shoal.salvage.backups.rows import Backup, chain_of
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import Evidence, Source
-from shoal.salvage.examination import Examination, is_session
+from shoal.salvage.examination import Examination
 from shoal.salvage.logged import logged_events
 from shoal.salvage.losses import Losses, listed
 from shoal.salvage.rebuild import Rebuilder

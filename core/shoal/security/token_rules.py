@@ -82,3 +82,15 @@ def _manages_tokens(token: Token) -> bool:
 
 def _is_of_agent(token: Token) -> bool:
     return token.name in _AGENT_NAMES or token.name.startswith(_AGENT_PREFIXES)
+
+
+def without_those_of_boards(tokens: Sequence[Token]) -> list[Token]:
+    """Leave out the tokens that boards made for their agents and programs, whose texts lie on those boards' cards."""
+    # A card makes both of its tokens without a time, which tells its program from a user's "app on my phone".
+    programs = {each.name.replace("agent on ", "app on ", 1) for each in tokens if _is_of_agent(each)}
+    return [
+        each
+        for each in tokens
+        if not _is_of_agent(each)
+        and not (each.name.startswith("app on ") and (each.name in programs or not each.created_us))
+    ]

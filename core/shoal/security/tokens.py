@@ -147,10 +147,10 @@ class TokenFile:
         self.keep(token)
         return text
 
-    def keep(self, token: Token) -> None:
-        """Durably store a token, which is accepted from then on. Raises ConfigError."""
+    def keep(self, token: Token, *others: Token) -> None:
+        """Durably store tokens, which are accepted from then on. Raises ConfigError."""
         with self._changing() as tokens:
-            tokens.append(token)
+            tokens += token, *others
 
     def clear_if_wiped(self) -> None:
         """Replace a file that has lost its content by one without tokens, which admits nobody. Raises ConfigError."""

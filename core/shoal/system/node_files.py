@@ -49,6 +49,8 @@ TOKENS_FILE: Final = _declare("tokens.json", "membership", "rebuild")
 """The access tokens."""
 RECORD_FILE: Final = _declare("tokens-shared.json", "membership", "rebuild")
 """Which of the tokens the cluster shares."""
+TOKEN_HISTORIES_FILE: Final = _declare("token-histories.json", "membership", "copy")
+"""The histories whose tokens this node has had."""
 MEMBER_DIR: Final = _declare("member", "membership", None)
 """The keys and settings that an invitation has brought."""
 

@@ -57,6 +57,8 @@ class Programs:
         }
         if os.path.exists(self._paths.disk_approval):  # noqa: PTH110 - as above
             env["SHOAL_BACKUP_DIR"] = str(self._paths.disk_backups)
+            if os.path.exists(self._paths.backup_key):  # noqa: PTH110 - a key that the node made would die with the card
+                env["SHOAL_BACKUP_KEY_FILE"] = str(self._paths.backup_key)
             # The variable would replace the archives that the card's settings name.
             if not any(name.partition(".")[0] == "archives" for name in self._settings.shoald):
                 env["SHOAL_ARCHIVES"] = f"usb={self._paths.disk_archive}"

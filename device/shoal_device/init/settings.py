@@ -11,6 +11,7 @@ from shoal.firmware.blocks import Card, erase, read_record
 from shoal.firmware.layout import Layout
 from shoal.firmware.provisioning import Credentials, KeyFile, Provisioning, store_settings
 from shoal.peers.known_peers import load_peers
+from shoal.security.backup_key import save_key
 from shoal.security.tokens import Role, TokenFile, find, make_token
 from shoal.system.durable import write_durably
 from shoal_device.paths import BoardPaths
@@ -50,6 +51,10 @@ def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
             write_durably(paths.keys / name, credentials.files[name].encode(), mode=mode)
         elif replaces:
             (paths.keys / name).unlink(missing_ok=True)
+    if credentials.backup_key:
+        save_key(paths.backup_key, credentials.backup_key)
+    elif replaces:
+        paths.backup_key.unlink(missing_ok=True)
     if owner:
         _revoke_others(paths, owner, credentials)
     for token in credentials.tokens:

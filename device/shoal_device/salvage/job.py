@@ -18,15 +18,20 @@ import msgspec
 
 from shoal.errors import ConfigError, ShoalError, StorageError
 from shoal.firmware.device import Restored, SalvageStatus, StartRestore, StartSalvage
+from shoal.firmware.provisioning import broker_input_name
 from shoal.firmware.status import SystemStatus
-from shoal.node.backups.replacement import build_replacement, copy_kept_files, exchange
+from shoal.node.backups.replacement import Replacement, copy_kept_files, exchange
+from shoal.node.backups.sealed import Sealed, is_sealed
+from shoal.salvage.backups.left_out import former_node
 from shoal.salvage.report import Report
 from shoal.salvage.run import Progress, replaceable_node, salvage
+from shoal.security.backup_key import save_key
 from shoal.security.tokens import TokenFile
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import layout_of
 from shoal.system.durable import move_durably, sync_directory, write_durably
 from shoal.system.safe_output import print_line
+from shoal_device.init.settings import saved_provisioning
 from shoal_device.paths import BoardPaths
 from shoal_device.salvage.orders import admin_token, backup_uploads
 from shoal_device.salvage.records import AnyOrder, read_order, read_record, store_config
@@ -90,9 +95,28 @@ def _restored(paths: BoardPaths, request: StartRestore, progress: Progress) -> R
 
     progress("unpacking the backup", 0, 0)
     files = _split(backup_uploads(paths).file(request.sha256 or ""), request.sizes)
-    node = build_replacement(files, config, replaceable_node(config), paths.salvaged_store, advance)
+    secrets = [*filter(is_sealed, files)]
+    backups = [each for each in files if each not in secrets]
+    replacement = Replacement(backups, config, replaceable_node(config), paths.salvaged_store, advance)
+    progress("adding the secrets", 0, 0)
     copy_kept_files(paths.store, paths.salvaged_store)
-    return Restored(node.node_id, node.cluster_id, str(paths.before_restore(request.id)))
+    sealed, settings = (
+        Sealed(request.backup_key, secrets) if request.backup_key else None,
+        saved_provisioning(paths),
+    )
+    own_input = broker_input_name(settings) if settings and settings.mqtt_password else ""
+    restored = replacement.complete(former_node(config), sealed, paths.salvaged_store, own_input)
+    if sealed:
+        save_key(paths.backup_key, sealed.key)
+    paths.broker_url.unlink(missing_ok=True)  # so that the agent gives the restored input this board's URL
+    set_again = [each for each in restored.set_again or () if not each.startswith(f"input {own_input}:")]
+    if not paths.disk_approval.exists():
+        set_again.append("the USB disk for backups: approve it with `shoal device disk`")
+    if not paths.current_app.exists():
+        set_again.append("your program, if you have one: run `shoal app push`")
+    return msgspec.structs.replace(
+        restored, former_data=str(paths.before_restore(request.id)), set_again=set_again
+    )
 
 
 def _split(joined: Path, sizes: tuple[int, ...]) -> list[Path]:

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import secrets
 from typing import BinaryIO
 
 import msgspec
 
-from shoal.errors import NotFound, Unreachable
+from shoal.client.support import lacks_field
+from shoal.errors import InvalidRequest, NotFound, Unreachable
 from shoal.firmware.device import Restored, SalvageStatus, StartRestore
 from shoal.firmware.status import REPAIR_PORT
 from shoal_host.admin.board_job import BoardJob, Show
@@ -17,21 +17,27 @@ from shoal_host.terminal.exits import UNAVAILABLE, Failure
 AGAIN = "a restore that has begun continues on the board, and it is safe to run the same command again"
 
 
-async def check_board(client: DeviceClient, sizes: tuple[int, ...], show: Show) -> str:
+async def check_board(client: DeviceClient, request: StartRestore, show: Show) -> str:
     """Wait for any restore that is running, and return the board's name. Raises ShoalError if it would refuse."""
     job = await _job(client, show)
     await job.result("/restore")
-    request = StartRestore(secrets.token_hex(8), sizes)
-    await job.ask(lambda each: each.change("POST", "/restore", request))
+    try:
+        await job.ask(lambda each: each.change("POST", "/restore", request))
+    except InvalidRequest as error:
+        if lacks_field(error, "backup_key"):
+            raise Failure(
+                "the card's firmware is too old for --key-file: update it with `shoal ota push`"
+            ) from None
+        raise
     return (await job.ask(DeviceClient.status)).system.name
 
 
 async def restore_board(
-    client: DeviceClient, joined: BinaryIO, sizes: tuple[int, ...], show: Show
+    client: DeviceClient, joined: BinaryIO, request: StartRestore, show: Show
 ) -> Restored:
-    """Restore the files of `sizes` in `joined`, and wait for the node. Raises Failure and ShoalError."""
+    """Restore the files in `joined`, and wait for the node. Raises Failure and ShoalError."""
     job = await _job(client, show)
-    request = StartRestore(secrets.token_hex(8), sizes, await job.upload(joined, "the backup"))
+    request = msgspec.structs.replace(request, sha256=await job.upload(joined, "the backup"))
     await job.ask(lambda each: each.change("POST", "/restore", request))
     status = await job.result("/restore")
     if (status.state, status.id) != ("done", request.id):

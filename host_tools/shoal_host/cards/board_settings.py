@@ -36,6 +36,7 @@ _RESERVED: Final = {
     "node_id",
     "cluster_id",
     "data_dir",
+    "backup_key_file",
     "tls_dir",
     "join_token_file",
     "http.tls",

@@ -41,6 +41,7 @@ class ClusterKeys:
         self.directory = directory
         self.token_file = directory / "admin-token"
         self.secret_file = directory / "discovery-secret"
+        self.backup_key_file = directory / "backup-key"
         self.https_ca_file = directory / HTTPS_CA_FILE
         self._ca_file = directory / "ca.pem"
         self._inventory_file = directory / "cards.json"
@@ -55,9 +56,16 @@ class ClusterKeys:
         self.cluster_id = found or cluster_id or "shoal"
 
     def has_secrets(self) -> bool:
-        """Return whether an authority, a token or a discovery secret has been created here."""
+        """Return whether an authority, a token or another secret has been created here."""
         return any(
-            file.exists() for file in (self._ca_file, self.https_ca_file, self.token_file, self.secret_file)
+            file.exists()
+            for file in (
+                self._ca_file,
+                self.https_ca_file,
+                self.token_file,
+                self.secret_file,
+                self.backup_key_file,
+            )
         )
 
     def create_directory(self) -> None:

@@ -15,6 +15,7 @@ from shoal.config import load
 from shoal.errors import ConfigError
 from shoal.firmware.blocks import encode_record
 from shoal.firmware.provisioning import Credentials, KeyFile, Provisioning, broker_host, store_settings
+from shoal.security.backup_key import ensure_key
 from shoal.security.identity import own_hosts
 from shoal.system.durable import locked
 from shoal_host.cards.board_settings import HTTPS_FILES, given_files, given_store_settings, system_settings
@@ -130,7 +131,9 @@ class Provisioner:
             files["join-token"] = given["join-token"]
         with locked(self.keys.directory), as_config_error(board.node_id):
             records = records._replace(
-                credentials=Credentials(files | self._https(board, records), pending.tokens)
+                credentials=Credentials(
+                    files | self._https(board, records), pending.tokens, ensure_key(self.keys.backup_key_file)
+                )
             )
             records.pieces()
         return records
@@ -269,7 +272,9 @@ class Provisioner:
             # Only the boards that bootstrap the cluster get the admin token. Later boards get their tokens from the
             # cluster, which may have revoked the admin token by then.
             tokens = (self.keys.admin_token(),) if records.provisioning.shoald["bootstrap_expect"] else ()
-            records = records._replace(credentials=Credentials(files, tokens))
+            records = records._replace(
+                credentials=Credentials(files, tokens, ensure_key(self.keys.backup_key_file))
+            )
             records.pieces()
         return records
 

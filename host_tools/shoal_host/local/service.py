@@ -27,6 +27,7 @@ from shoal.base.portable.machine import require_linux
 from shoal.config import Config
 from shoal.errors import ConfigError
 from shoal.peers.addresses import reachable_urls
+from shoal.security.backup_key import new_key, save_key
 from shoal.security.tokens import TokenFile, find, make_token
 from shoal.system.durable import write_durably
 from shoal.system.node_files import MEMBER_DIR
@@ -53,6 +54,7 @@ SETTINGS: Final = Path("/etc/shoal/shoald.env")
 DEFAULT_LISTEN: Final = "0.0.0.0:4589"
 
 _AGENT_SETTINGS: Final = Path("/etc/shoal/agent.env")
+_BACKUP_KEY: Final = Path("/etc/shoal/backup-key")
 _AGENT_LABEL: Final = "board agent"
 _UNIT_DIR: Final = Path("/etc/systemd/system")
 _SHIPPED_UNITS: Final = Path(__file__).with_name("units")
@@ -163,6 +165,11 @@ def plan_install(system: System, installation: Installation, listen: str | None)
     # Create the tokens before writing the settings, so that the node never listens on the LAN without a token.
     token_steps, summary = _plan_tokens(system, data_dir)
     steps += token_steps
+    if config.backup_key_file and not (key_file := system.path(DATA_DIR / config.backup_key_file)).exists():
+        steps.append(Step(f"generate {key_file}", partial(_keep_key, system, key_file, new_key())))
+        summary.append(
+            f"Save the backup key on another machine, because a restore needs it: sudo cat {shlex.quote(str(key_file))}"
+        )
     steps += _writing(file, settings, 0o600)
     node_unit = with_access(_unit(NODE, installation, config), directories)
     steps += _writing(system.path(_UNIT_DIR / NODE), node_unit, 0o644)
@@ -243,14 +250,14 @@ def _config(system: System, settings: str) -> Config:
 
 
 def _directories_of_drop_ins(system: System) -> dict[str, str]:
-    """Return the variables SHOAL_ARCHIVES and SHOAL_BACKUP_DIR if they were set with `systemctl edit`."""
+    """Return the variables for archives and backups if they were set with `systemctl edit`."""
     text = "\n".join(map(_read, sorted(system.path(_UNIT_DIR / f"{NODE}.d").glob("*.conf"))))
     words = []
-    for line in re.findall(r"(?m)^\s*Environment\s*=(.*SHOAL_(?:ARCHIVES|BACKUP_DIR)=.*)", text):
+    for line in re.findall(r"(?m)^\s*Environment\s*=(.*SHOAL_(?:ARCHIVES|BACKUP_\w+)=.*)", text):
         with suppress(ValueError):  # systemd also ignores an assignment with an open quote
             words += shlex.split(line.replace("%%", "%"))
     return _variables(
-        "\n".join(word for word in words if word.startswith(("SHOAL_ARCHIVES=", "SHOAL_BACKUP_DIR=")))
+        "\n".join(word for word in words if word.startswith(("SHOAL_ARCHIVES=", "SHOAL_BACKUP_")))
     )
 
 
@@ -283,6 +290,22 @@ def _make_data_dir(system: System, data_dir: Path) -> None:
     # The `chown` needs root and an existing `shoal` user. Without it, the unit sets the owner at its start.
     if account := _account(system):
         os.chown(data_dir, *account)
+
+
+def adopt_backup_key(system: System, config: Config, key: str) -> None:
+    """Make the node encrypt its secrets with `key` from its next start on. Raises OSError."""
+    _keep_key(system, system.path(DATA_DIR / (config.backup_key_file or _BACKUP_KEY)), key)
+    if config.backup_key_file is None:
+        file = system.path(SETTINGS)
+        _write(file, _with_variable(_read(file), "SHOAL_BACKUP_KEY_FILE", str(_BACKUP_KEY)), 0o600)
+
+
+def _keep_key(system: System, file: Path, key: str) -> None:
+    """Write the key for the node, whose sandbox does not let it write below /etc."""
+    file.parent.mkdir(parents=True, exist_ok=True)
+    save_key(file, key)
+    if account := _account(system):
+        os.chown(file, *account, follow_symlinks=False)
 
 
 def _plan_tokens(system: System, data_dir: Path) -> Plan:

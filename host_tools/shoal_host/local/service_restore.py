@@ -14,16 +14,21 @@ from itertools import count
 from pathlib import Path
 from typing import Final
 
+from msgspec.structs import replace
+
 from shoal.firmware.device import Restored
-from shoal.node.backups.replacement import build_replacement, copy_kept_files, exchange
+from shoal.node.backups.replacement import Replacement, copy_kept_files, exchange
+from shoal.node.backups.sealed import Sealed
+from shoal.salvage.backups.left_out import former_node
 from shoal.salvage.run import replaceable_node
 from shoal.storage.disk.generation import CURRENT, FIRST_GENERATION, RESTORING
 from shoal.storage.recovery import Lock
 from shoal.system.durable import locked, move_durably, sync_directory, write_durably
 from shoal.system.node_files import entries_of, set_aside
 from shoal.system.ownership import make_directories
-from shoal_host.local.service import AGENT, NODE, SETTINGS, System, installed_config
+from shoal_host.local.service import AGENT, NODE, SETTINGS, System, adopt_backup_key, installed_config
 
+_BACKUPS: Final = f"regular backups, unless another machine makes them: set SHOAL_BACKUP_DIR in {SETTINGS}"
 _INCOMPLETE: Final = f"{RESTORING} with --service".encode()
 
 
@@ -43,7 +48,7 @@ class ServiceRestore:
         if not self._is_exchanged():
             replaceable_node(self._config)
 
-    def run(self, files: Sequence[Path], progress: Callable[[int], None]) -> Restored:
+    def run(self, files: Sequence[Path], sealed: Sealed | None, progress: Callable[[int], None]) -> Restored:
         """Restore `files`, and start the node on them. A second restore waits for the first."""
         with locked(self._system.path(SETTINGS.parent)):
             try:
@@ -51,13 +56,20 @@ class ServiceRestore:
                     with self._stopped():
                         self._finish()
                 self._discard_new()
-                node = build_replacement(
+                replacement = Replacement(
                     files, self._config, replaceable_node(self._config), self._new, progress
                 )
                 with self._stopped():
                     self.check()  # a member may have joined meanwhile
+                    restored = replacement.complete(former_node(self._config), sealed, self.data_dir)
+                    if sealed:
+                        adopt_backup_key(self._system, self._config, sealed.key)
                     self._exchange()
-                    return Restored(node.node_id, node.cluster_id, str(self._finish()))
+                    set_again = [
+                        *(restored.set_again or ()),
+                        *(() if self._config.backup_dir else [_BACKUPS]),
+                    ]
+                    return replace(restored, former_data=str(self._finish()), set_again=set_again)
             finally:
                 self._discard_new()
 

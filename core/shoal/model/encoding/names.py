@@ -18,7 +18,7 @@ PRIVATE_PREFIX = "$\0"
 Clients cannot use such ids, because every release refuses a NUL character in a client's ids.
 """
 
-# The private documents that salvage must understand, as it runs without the features that write them.
+# The private documents that a salvage and a restore must understand, as they run without the features that write them.
 ALARM_COLLECTION = "alarms"
 CONNECTOR_COLLECTION = "connectors"
 DEVICE_REGISTRY = "devices/registry"
@@ -26,6 +26,11 @@ COLLECTIONS = (ALARM_COLLECTION, CONNECTOR_COLLECTION)
 """The names of all private collections, whose items stand in numbered documents."""
 WITH_CREDENTIALS = (*COLLECTIONS, DEVICE_REGISTRY)
 """How the names of the private documents begin whose secrets are passwords or keys."""
+
+
+def is_session(document: str) -> bool:
+    """Return whether this names the private document of an MQTT input whose secret is its client id."""
+    return document.removeprefix(PRIVATE_PREFIX).startswith("inputs/") and document.endswith("/session")
 
 
 def check_stream_id(value: Any, limits: Limits, pointer: str = "stream_id") -> None:

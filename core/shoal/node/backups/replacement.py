@@ -1,19 +1,27 @@
-"""Restores backups in place of a node's data, so that the node keeps its names and tokens. All functions block."""
+"""Restores backups in place of a node's data, so that the node keeps its names and secrets. All calls block."""
 
 from __future__ import annotations
 
 import ctypes
 import os
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
 from shoal.base.portable.files import NO_FOLLOW, open_file
 from shoal.config import Config
 from shoal.errors import InvalidRequest
-from shoal.node.backups.restore import restore_files
+from shoal.firmware.device import Restored
+from shoal.node.backups.restore import changing, restore
+from shoal.node.backups.sealed import Sealed, unseal
+from shoal.node.backups.secret_rows import read_documents, write_documents
+from shoal.node.backups.secrets import Documents, Secrets, missing_secrets, with_secrets
+from shoal.node.backups.token_histories import note_histories
+from shoal.security.token_rules import shown, without_those_of_boards
+from shoal.security.tokens import Token, TokenFile
+from shoal.storage.backups.selection import open_files
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import layout_of
 from shoal.storage.journal.segment import Identity
@@ -21,6 +29,7 @@ from shoal.system.durable import write_durably
 from shoal.system.node_files import KEPT_FILES
 from shoal.system.ownership import make_directory_like
 
+_NO_TOKENS: Final = "access tokens that only the backup's node had: create them with `shoal tokens create`"
 _AT_FDCWD: Final = -100
 _RENAME_EXCHANGE: Final = 2
 
@@ -41,15 +50,69 @@ def require_replaceable(config: Config, role: str) -> None:
         )
 
 
-def build_replacement(
-    files: Sequence[Path], config: Config, former: Identity | None, to: Path, progress: Callable[[int], None]
-) -> Identity:
-    """Restore `files` into the new directory `to`, with the names of the `former` node. Raises as `restore` does."""
-    target = msgspec.structs.replace(config, data_dir=to, stores=())
-    if former is not None:
-        target = msgspec.structs.replace(target, node_id=former.node_id, cluster_id=former.cluster_id)
-    make_directory_like(to, config.data_dir)
-    return restore_files(files, target, Dependencies(), progress)
+class Former(NamedTuple):
+    """The node that is replaced: its history if that can be read, and the documents of its stores."""
+
+    histories: tuple[str, ...]
+    stores: Mapping[str, Documents]
+
+
+class Replacement:
+    """Restores `files` into the new directory `to`, with the names of the `former` node. Raises as `restore` does."""
+
+    def __init__(
+        self,
+        files: Sequence[Path],
+        config: Config,
+        former: Identity | None,
+        to: Path,
+        progress: Callable[[int], None],
+    ) -> None:
+        target = msgspec.structs.replace(config, data_dir=to, stores=())
+        if former is not None:
+            target = msgspec.structs.replace(target, node_id=former.node_id, cluster_id=former.cluster_id)
+        make_directory_like(to, config.data_dir)
+        backups, rounds = open_files(files, progress)
+        self._layout, self._origin = layout_of(target), backups[-1].head.history
+        self._node = restore(backups, target, Dependencies(), progress, rounds, replaces=True)
+
+    def complete(
+        self, former: Former, sealed: Sealed | None, tokens_dir: Path, own_input: str = ""
+    ) -> Restored:
+        """Add the secrets of the stopped `former` node and the `sealed` ones. Tokens go to `tokens_dir`.
+
+        `own_input` names an input whose broker runs on this machine. The caller sets `former_data` in the result.
+        """
+        carried = [unseal(file, sealed.key) for file in reversed(sealed.files)] if sealed else []
+        had = note_histories(tokens_dir, *former.histories)
+        set_again: list[str] = []
+        with changing(self._layout, self._node, Dependencies()) as engine:
+            for name, store in engine.stores.items():
+                restored, own = (
+                    read_documents(store.db.connection, sessions=True),
+                    former.stores.get(name, {}),
+                )
+                sources = [each.stores[name] for each in carried if name in each.stores]
+                changed = with_secrets(restored, own, sources, own_input, is_same_node=self._origin in had)
+                write_documents(store.db, changed)
+                set_again += missing_secrets(changed, "" if name == "main" else f" --store {name}")
+        file, added = TokenFile(tokens_dir), list[Token]()
+        lacking = _lacking(carried[0], file) if carried else []
+        if self._origin in had:
+            set_again += (f"the token {each.id} {each.name}, unless you have revoked it" for each in lacking)
+        elif carried:
+            if added := lacking:
+                file.keep(*added)
+            note_histories(tokens_dir, *carried[0].histories)
+        else:
+            set_again.insert(0, _NO_TOKENS)
+        return Restored(self._node.node_id, self._node.cluster_id, "", [*map(shown, added)], set_again)
+
+
+def _lacking(carried: Secrets, file: TokenFile) -> list[Token]:
+    file.clear_if_wiped()
+    own = {each.id for each in file.tokens()}
+    return [each for each in without_those_of_boards(carried.tokens) if each.id not in own]
 
 
 def copy_kept_files(source: Path, target: Path) -> None:

@@ -18,11 +18,12 @@ import msgspec
 from shoal.config import Config
 from shoal.consensus.log_io import write_sole_voter
 from shoal.errors import ConfigError, DiskFull, StorageError, TransferRefused
+from shoal.node.backups.secret_rows import read_documents, write_documents
+from shoal.node.backups.secrets import without_sessions
 from shoal.raft.history import MARK_BYTES
 from shoal.raft.log import HardState, Kind
 from shoal.raft.state import Own
 from shoal.storage.backups.round_file import decode_round
-from shoal.storage.backups.selection import open_files
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import Files
 from shoal.storage.disk.free_space import is_disk_full
@@ -35,7 +36,7 @@ from shoal.storage.disk.generation import (
     layout_of,
     write_current,
 )
-from shoal.storage.engine.engine import Settings, open_engine
+from shoal.storage.engine.engine import Engine, Settings, open_engine
 from shoal.storage.journal.journal import open_journal
 from shoal.storage.journal.segment import Identity, Record
 from shoal.storage.journal.segment_files import DISK_FULL
@@ -52,20 +53,14 @@ _LEFTOVER_FILES: Final = frozenset({"LOCK", f"{CURRENT}.new"})
 """Files that may exist when a restore was interrupted right at its beginning."""
 
 
-def restore_files(
-    paths: Sequence[Path], config: Config, dependencies: Dependencies, progress: Callable[[int], None]
-) -> Identity:
-    """Check and `restore` a full backup, its increments and the rounds that follow, whatever their names are."""
-    backups, rounds = open_files(paths, progress)
-    return restore(backups, config, dependencies, progress, rounds)
-
-
 def restore(
     backups: Sequence[BackupFile],
     config: Config,
     dependencies: Dependencies,
     progress: Callable[[int], None],
     rounds: Sequence[Path] = (),
+    *,
+    replaces: bool = False,
 ) -> Identity:
     """Restore `backups` and `rounds` into the empty `config.data_dir`. Return the new one-node cluster's identity.
 
@@ -76,14 +71,21 @@ def restore(
     require_restorable(backups)
     layout = layout_of(config)
     with claiming(layout), explaining(config.data_dir, dependencies.files):
+        begin_restoring(dependencies.files, layout)
+        identity = new_identity(config, dependencies.entropy)
         try:
-            return _fill(backups, rounds, config, layout, dependencies, progress)
+            state = import_backups(
+                backups, layout, identity, dependencies, progress, rounds=rounds, replaces=replaces
+            )
         except TransferRefused as error:
             remedy = salvage_remedy([rounds[0].parent.parent] if rounds else [each.path for each in backups])
             reason = error.facts.get("reason", error.detail)
             raise StorageError(
                 f"the backup cannot be restored by this release: {reason}. {remedy}"
             ) from error
+        make_journal(config, dependencies, identity, state, new_history=True)
+        write_current(dependencies.files, layout.root, FIRST_GENERATION)
+        return identity
 
 
 @contextmanager
@@ -118,23 +120,6 @@ def explaining(directory: Path, files: Files) -> Iterator[None]:
         raise StorageError(f"the backup cannot be restored by this release: {error.detail}") from error
 
 
-def _fill(
-    backups: Sequence[BackupFile],
-    rounds: Sequence[Path],
-    config: Config,
-    layout: DataLayout,
-    dependencies: Dependencies,
-    progress: Callable[[int], None],
-) -> Identity:
-    files = dependencies.files
-    begin_restoring(files, layout)
-    identity = new_identity(config, dependencies.entropy)
-    state = import_backups(backups, layout, identity, dependencies, progress, rounds=rounds)
-    make_journal(config, dependencies, identity, state, new_history=True)
-    write_current(files, layout.root, FIRST_GENERATION)
-    return identity
-
-
 def import_backups(
     backups: Sequence[BackupFile],
     layout: DataLayout,
@@ -143,10 +128,12 @@ def import_backups(
     progress: Callable[[int], None],
     *,
     rounds: Sequence[Path] = (),
+    replaces: bool = False,
 ) -> TransferState:
     """Build and verify new databases from a chain of backup files. Raises DiskFull and TransferRefused.
 
     Events are imported from every file. All other data comes from the last file only. Then `rounds` are replayed.
+    The client ids of inputs are discarded, unless the result `replaces` the original.
     """
     importer = Importer(dependencies.files, layout, identity, vfs=dependencies.vfs, replaces=NO_GENERATION)
     with closing(importer):
@@ -156,24 +143,36 @@ def import_backups(
                 importer.feed(chunk, events_only=backup is not backups[-1])
                 progress(len(chunk))
         state = importer.seal()
+    with changing(layout, identity, dependencies) as engine:
+        engine.replay(_records(rounds, progress), state.configuration.feature_level)
+        engine.catalog.begin()
+        engine.catalog.put_meta(**{RESTORED_FROM: backups[-1].head.history})
+        for store in () if replaces else engine.stores.values():
+            write_documents(
+                store.db, dict(without_sessions(read_documents(store.db.connection, sessions=True)))
+            )
+        engine.commit()
+        replayed = committed_state(engine)
+    if replayed.configuration_index:
+        return replayed
+    return msgspec.structs.replace(state, index=replayed.index, term=replayed.term, stores=replayed.stores)
+
+
+@contextmanager
+def changing(layout: DataLayout, identity: Identity, dependencies: Dependencies) -> Iterator[Engine]:
+    """Open restored databases, and make all changes durable at the end. Raises DiskFull."""
     settings = Settings(50_000, 8 * _MIB, 8 * _MIB, 64 * _MIB, dependencies.vfs)
     directory, of_store = layout.directory(FIRST_GENERATION), partial(layout.of_store, FIRST_GENERATION)
     try:
         with closing(open_engine(directory, settings, identity, of_store, dependencies.files)) as engine:
-            engine.replay(_records(rounds, progress), state.configuration.feature_level)
-            engine.catalog.begin()
-            engine.catalog.put_meta(**{RESTORED_FROM: backups[-1].head.history})
+            yield engine
             engine.make_durable()
             for each in {database.path.parent for database in engine.databases()}:
                 dependencies.files.sync_dir(each)
-            replayed = committed_state(engine)
     except (apsw.Error, OSError) as error:
         if is_disk_full(error):
             raise DiskFull(DISK_FULL) from error
         raise
-    if replayed.configuration_index:
-        return replayed
-    return msgspec.structs.replace(state, index=replayed.index, term=replayed.term, stores=replayed.stores)
 
 
 def _records(rounds: Sequence[Path], progress: Callable[[int], None]) -> Iterator[Record]:

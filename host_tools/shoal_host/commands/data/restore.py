@@ -35,11 +35,8 @@ SET_AGAIN: Final = (
     "the secrets of alarms, inputs and outputs: set each one that has a login or a webhook again",
     "the keys of microcontrollers: run `shoal mp provision --all`",
 )
-_IN_PLACE: Final = (
-    "access tokens that only the backup's node had; those of this node stay valid",
-    *SET_AGAIN[1:],
-)
-_ON_A_NEW_CARD: Final = (
+_ON_AN_EARLIER_CARD: Final = (
+    *SET_AGAIN,
     "on a new card, the USB disk for backups: approve it with `shoal device disk`",
     "on a new card, your program: run `shoal app push`",
 )
@@ -49,7 +46,7 @@ _ON_A_NEW_CARD: Final = (
     epilog=examples(
         "shoal restore ./backups --until 2h --data-dir ./restored",
         "shoal restore /media/stick/shoal/backups --url https://barn.local:4589",
-        "sudo shoal restore /mnt/usb --service",
+        "sudo shoal restore /mnt/usb --service --key-file backup-key",
         "shoal restore monday.shoal --data-dir ./restored",
         "shoal restore monday.shoal tuesday.shoal wednesday.shoal --data-dir ./restored",
         "shoal restore monday.shoal --nats tls://a:4222 --nats-credentials shoal.creds",
@@ -75,6 +72,12 @@ _ON_A_NEW_CARD: Final = (
     type=click.Path(exists=True, file_okay=False, resolve_path=True, path_type=Path),
     metavar="DIR",
     help="With --service: change the system below this directory, and start or stop nothing.",
+)
+@click.option(
+    "--key-file",
+    type=click.Path(exists=True, dir_okay=False, path_type=Path),
+    metavar="FILE",
+    help="With --url or --service: the backup key, which brings back tokens and secrets, and which the node adopts.",
 )
 @click.option("--yes", is_flag=True, help="Do not ask.")
 @click.option(
@@ -115,6 +118,7 @@ def restore(
     token: str | None,
     service: bool,
     root: Path | None,
+    key_file: Path | None,
     yes: bool,
     as_json: bool,
     **for_new_node: Any,
@@ -124,10 +128,10 @@ def restore(
     Pass a directory of backups, or a full backup and then its increments in the order they were made. If a restore
     is interrupted, run the same command again.
 
-    With --url or --service, a single node keeps its identity, keys and tokens, and its former data is set aside.
-    --url needs an admin token for all streams.
+    --url and --service replace the original, which must be off. The target keeps its identity, keys, tokens and
+    secrets, and its former data is set aside. --url needs an admin token for all streams.
 
-    Start the result of --data-dir with `shoald --data-dir DIR`.
+    --data-dir makes a copy, which leaves MQTT sessions to the original. Start it with `shoald --data-dir DIR`.
     It is a new node with the events, streams, snapshots and
     subscriptions from the backup, but without access tokens. To start a cluster from the new node, pass the --node-id
     and --cluster-id that are in the new node's certificate, and start shoald with --mode cluster.
@@ -136,11 +140,15 @@ def restore(
     data directories. The databases are built in TMPDIR (by default /var/tmp) first, which needs space for them.
 
     With --json it prints one document: {"data_dir", "node_id", "cluster_id", "set_again"}. With --nats, the first two
-    are null. With --url or --service, "former_data" takes the place of "data_dir".
+    are null. With --url or --service, "former_data" takes the place of "data_dir", and "tokens" lists the added ones.
     """
     if root is not None and not service:
         raise click.UsageError("--root needs --service")
     if url is None and not service:
+        if key_file is not None:
+            raise click.UsageError(
+                "--key-file needs --url or --service, because a copy must not act as the original"
+            )
         _restore_new(files, until=until, as_json=as_json, **for_new_node)
         return
     if others := [name for name, value in {**for_new_node, "url": service and url}.items() if value]:
@@ -149,14 +157,15 @@ def restore(
         )
     if url is not None and "://" not in url:
         raise click.UsageError("--url needs a scheme, as in https://barn.local:4589")
-    from shoal_host.commands.data.restore_in_place import into_service, onto_card
+    from shoal_host.commands.data.restore_in_place import chosen_secrets, into_service, onto_card
 
     paths = chosen_files(files, until)
+    sealed = chosen_secrets(paths[0], key_file)
     if url is None:
-        restored = into_service(paths, root or Path("/"), yes=yes)
+        restored = into_service(paths, sealed, root or Path("/"), yes=yes)
     else:
         target = Target((url,), chosen_token(token, token_file), "main", ca_file)
-        restored = onto_card(paths, target, yes=yes, quiet=as_json)
+        restored = onto_card(paths, sealed, target, yes=yes, quiet=as_json)
     _report_in_place(restored, on_card=url is not None, as_json=as_json)
 
 
@@ -268,13 +277,17 @@ def _report(data_dir: Path | None, node_id: str | None, cluster_id: str | None, 
 
 
 def _report_in_place(restored: Restored, *, on_card: bool, as_json: bool) -> None:
-    set_again = (*_IN_PLACE, *(_ON_A_NEW_CARD if on_card else ()))
+    set_again = _ON_AN_EARLIER_CARD if restored.set_again is None else tuple(restored.set_again)
     if as_json:
-        print_json({**msgspec.structs.asdict(restored), "set_again": set_again})
+        print_json({**msgspec.to_builtins(restored), "set_again": set_again})
         return
     click.echo(one_line(f"node {restored.node_id} is restored"))
     how = ", with `shoal device salvage --delete-damaged`" if on_card else ""
     note(one_line(f"its former data stays in {restored.former_data} until you delete it{how}"))
+    if restored.tokens:
+        note("these tokens work again, if the node has its former address and HTTPS authority:")
+    for each in restored.tokens:
+        note("  - " + one_line(f"{each.id} {each.role} {each.name}"))
     _note_next_steps(set_again)
 
 
@@ -283,6 +296,6 @@ def _note_next_steps(set_again: tuple[str, ...]) -> None:
         "event positions from before the restore are no longer valid: "
         "clients must discard their saved positions"
     )
-    note("a backup holds no secrets, so set these again:")
+    note("set these again:" if set_again else "no token or secret has to be set again")
     for item in set_again:
-        note(f"  - {item}")
+        note(f"  - {one_line(item)}")

@@ -46,8 +46,8 @@ class SavedSession(msgspec.Struct):
     if a second connection of the same user ends the session. `fetched` is false from the moment when messages may
     have been missed, until the retained ones have been fetched.
 
-    `client_id` is left out of backups, so that a restored store cannot take over the MQTT session of the store that was
-    backed up.
+    `client_id` is left out of backups, so that no release makes a copy that takes over the original's session.
+    `carried_id` repeats it for a restore that replaces the original.
     """
 
     input_id: str = ""
@@ -58,6 +58,7 @@ class SavedSession(msgspec.Struct):
     shows_retain: bool = False
     one_connection: bool = False
     fetched: bool = False
+    carried_id: str = ""
 
 
 class _LastBatch(msgspec.Struct):
@@ -101,7 +102,7 @@ class Recorder:
         self.heard_ms = 0
         self.retries = True
         self._redeliveries, self._copies = Redeliveries({}), Copies(())
-        self._resumed = False
+        self._resumed = self._has_new_id = False
         self._timed: set[int] = set()
 
     async def session(self) -> Revision[SavedSession]:
@@ -126,10 +127,13 @@ class Recorder:
         current = {*filters}
         # An earlier release put its current filters at the end of the list.
         subscribed = old.filters[-len(filters) :] if old.subscribed is None else old.subscribed
+        client_id = old.client_id or new_client_id()
+        self._has_new_id |= not old.client_id
         session = replace(
             old,
             filters=_known(old.filters, filters),
-            client_id=old.client_id or new_client_id(),
+            client_id=client_id,
+            carried_id=client_id,
             subscribed=[each for each in subscribed if each in current],
             fetched=old.fetched and current <= {*subscribed},
         )
@@ -153,7 +157,8 @@ class Recorder:
         if not resumed and session.began_ms is not None:
             # The id of a batch begins with its time.
             since_ms = max(session.began_ms, self.heard_ms, int.from_bytes(batch.value.id[:6]))
-            self.problems.lose_session(_describe_gap(since_ms, now_ms))
+            self.problems.lose_session(_describe_gap(since_ms, now_ms, has_new_id=self._has_new_id))
+        self._has_new_id = False
         if not resumed or session.began_ms is None:
             shows_retain = not resumed and is_version_5 and self._store.feature_level >= RETAIN_SHOWN
             session = replace(
@@ -277,10 +282,14 @@ class Recorder:
                 events[:] = [each for each in events if each[1].stream_id != error.stream_id]
 
 
-def _describe_gap(since_ms: int, until_ms: int) -> str:
+def _describe_gap(since_ms: int, until_ms: int, *, has_new_id: bool) -> str:
     since, until = (f"{timestamp(each * 1_000)[:19]}Z" for each in (since_ms, until_ms + 999))
+    cause = (
+        "A restore or a salvage has given the input a new client id"
+        if has_new_id
+        else "If the broker has restarted, let it save its sessions: set `persistence true` in mosquitto.conf"
+    )
     return (
         f"the broker did not have the session, so messages from {since if since_ms else 'the last connection'} to "
-        f"{until} may be missing. If the broker has restarted, let it save its sessions: "
-        "set `persistence true` in mosquitto.conf"
+        f"{until} may be missing. {cause}"
     )

@@ -1,0 +1,97 @@
+"""The encrypted file in which a node keeps its secrets beside its backups. The calls block, and may raise OSError.
+
+    MAGIC | nonce (12 bytes) | AES-256-GCM of `Secrets` in MessagePack | SHA-256 of all before it
+
+The digest tells damage from a wrong key. Each version has the next number, because FAT cannot replace a file atomically.
+"""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Sequence
+from contextlib import suppress
+from hashlib import sha256
+from pathlib import Path
+from typing import Final, NamedTuple
+
+import msgspec
+from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+
+from shoal.errors import DatabaseCorrupt, InvalidRequest
+from shoal.node.backups.secrets import Secrets
+from shoal.storage.backups.layout import lines_in
+
+MAGIC: Final = b"shoal secrets 1\n"
+NONCE_BYTES: Final = 12
+_DIGEST_BYTES: Final = 32
+_MOST_BYTES: Final = 64 * 1024 * 1024
+
+
+class Sealed(NamedTuple):
+    """A key, and the files of secrets that a restore opens with it, oldest first."""
+
+    key: str
+    files: Sequence[Path]
+
+
+def seal(secrets: Secrets, key: str, nonce: bytes) -> bytes:
+    """Return the content of a file. `nonce` must be random."""
+    content = (
+        MAGIC + nonce + AESGCM(bytes.fromhex(key)).encrypt(nonce, msgspec.msgpack.encode(secrets), MAGIC)
+    )
+    return content + sha256(content).digest()
+
+
+def unseal(file: Path, key: str) -> Secrets:
+    """Read a file. Raises DatabaseCorrupt, and InvalidRequest for a wrong key."""
+    with file.open("rb") as source:
+        content = source.read(min(file.stat().st_size, _MOST_BYTES))
+    content, digest = content[:-_DIGEST_BYTES], content[-_DIGEST_BYTES:]
+    if sha256(content).digest() != digest:
+        raise DatabaseCorrupt(f"{file} is damaged: use another copy, or restore without --key-file")
+    body = content[len(MAGIC) :]
+    try:
+        if not content.startswith(MAGIC):
+            raise ValueError("its format is unknown")
+        plain = AESGCM(bytes.fromhex(key)).decrypt(body[:NONCE_BYTES], body[NONCE_BYTES:], MAGIC)
+        return msgspec.msgpack.decode(plain, type=Secrets)
+    except ValueError:
+        raise InvalidRequest(
+            f"{file} is of a later release: install that, or restore without --key-file"
+        ) from None
+    except InvalidTag:
+        raise InvalidRequest(
+            f"the key does not open {file}: pass the key that its node had last, and not one that a new "
+            "installation has generated. If it is lost, restore without --key-file"
+        ) from None
+
+
+def is_sealed(file: Path) -> bool:
+    """Return whether a file of any name holds secrets."""
+    with file.open("rb") as source:
+        return source.read(len(MAGIC)) == MAGIC
+
+
+def versions_in(folder: Path) -> list[Path]:
+    """List the files of secrets in the folder of a history, oldest first."""
+    return sorted(each for each in folder.iterdir() if re.fullmatch(r"[0-9]{8}\.secrets", each.name))
+
+
+def next_version(folder: Path, versions: Sequence[Path]) -> Path:
+    """Name the file that follows `versions`."""
+    return folder / f"{int(versions[-1].stem) + 1 if versions else 1:08d}.secrets"
+
+
+def find_sealed(folder: Path, key: str) -> Sealed:
+    """Find a folder's newest secrets, and those of any node that has continued with them. Raises as `unseal` does."""
+    files = versions_in(folder)[-1:]
+    if files:
+        history = unseal(files[0], key).histories[-1]
+        later = []
+        for line in lines_in(folder.parent):
+            for file in versions_in(line.path)[-1:] if line.origin else ():
+                with suppress(InvalidRequest, DatabaseCorrupt):  # it may be of any other store
+                    later += [file] if history in unseal(file, key).histories else []
+        files = [*dict.fromkeys((*files, *later[-1:]))]
+    return Sealed(key, files)

@@ -1,0 +1,58 @@
+"""Finds what backups leave out in the directory of a stopped node, which may be damaged and is never changed."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from itertools import takewhile
+from typing import Any
+
+from shoal.config import Config
+from shoal.errors import StorageError
+from shoal.model.encoding.names import PRIVATE_PREFIX, WITH_CREDENTIALS, is_session
+from shoal.model.machine.commands import AppendAndSave, SaveSnapshot
+from shoal.node.backups.replacement import Former
+from shoal.node.backups.secrets import Document
+from shoal.raft.history import history_id
+from shoal.salvage.directory import DamagedDirectory, DamagedStore
+from shoal.salvage.logged import commands_of
+from shoal.salvage.sources import open_source
+from shoal.salvage.sqlite_pages import Found, open_database
+from shoal.storage.tables.hash_chain import row_digest
+from shoal.storage.tables.schema import STORE_MIGRATIONS
+
+
+def has_secrets(stream_id: str) -> bool:
+    """Return whether the snapshots of this stream are documents whose metadata backups leave out."""
+    name = stream_id.removeprefix(PRIVATE_PREFIX)
+    return name != stream_id and (name.startswith(WITH_CREDENTIALS) or is_session(name))
+
+
+def rows_with_secrets(directory: DamagedDirectory, store: DamagedStore) -> Iterator[tuple[Any, ...]]:
+    """Yield the intact rows of such documents without their digests, from the file and then from the journal."""
+    with open_database(store.path, STORE_MIGRATIONS, opener=directory.opener) as file:
+        rows = (item.values for item in file.walk("snapshot") if isinstance(item, Found))
+        intact = (row[:-1] for row in rows if row_digest(row[:-1]) == row[-1])
+        leading = takewhile(lambda row: row[0][: len(PRIVATE_PREFIX)] <= PRIVATE_PREFIX, intact)
+        yield from (row for row in leading if has_secrets(row[0]))
+    for _, _, command in commands_of(directory, store):
+        saved = command.document if isinstance(command, AppendAndSave) else command
+        if isinstance(saved, SaveSnapshot) and has_secrets(saved.stream_id) and saved.metadata is not None:
+            yield saved.stream_id, saved.version, 0, saved.data, None, saved.metadata, None
+
+
+def former_node(config: Config) -> Former:
+    """Return the secrets that can be read in a node whose data is about to be replaced."""
+    try:
+        directory = DamagedDirectory(config, open_source)
+        stores = {
+            store.name: {
+                row[0].removeprefix(PRIVATE_PREFIX): Document(row[1], row[3], row[5])
+                for row in sorted(rows_with_secrets(directory, store), key=lambda row: row[1])
+            }
+            for store in directory.stores()
+        }
+    except StorageError:  # This may be why the node is restored. The restore lists each secret that it lacks.
+        return Former((), {})
+    identity = directory.identity
+    histories = (history_id(directory.configuration, identity.cluster_id, 0),) if identity else ()
+    return Former(histories, stores)
