@@ -196,10 +196,15 @@ def why_unwritable(outcome: object, path: Path, setting: str = "archives") -> _W
         case OSError(errno=number) if number in NO_SPACE:
             why = "is full"
             remedy = "Free some space, or mount another disk there"
+        case OSError(errno=errno.EROFS):
+            why = "is on a read-only file system"
+            remedy = (
+                f"A disk turns read-only after errors: unmount it, and run fsck or replace it. {_SANDBOX}"
+            )
         case OSError():
             why = f"failed ({outcome.strerror})"
             remedy = "Check the disk, and that the node's user may write there"
-            if outcome.errno in {errno.EACCES, errno.EROFS}:
+            if outcome.errno == errno.EACCES:
                 remedy += f". {_SANDBOX}"
         case InvalidRequest():
             why = "cannot hold an event of this size"

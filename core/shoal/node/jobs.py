@@ -80,7 +80,9 @@ class Jobs:
         self.archives = NodeArchives(
             parts.config.archives, dependencies, others=parts.others, needed=self._archives_of_policies
         )
-        self.backups = RegularBackups(parts.config, dependencies, parts.workplace, parts.backup_source)
+        self.backups = RegularBackups(
+            parts.config, dependencies, parts.workplace, parts.backup_source, parts.closes_in_order
+        )
         self._growth = GrowthWatch(
             parts.config,
             dependencies,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import errno
 import os
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
 from pathlib import Path
@@ -87,10 +87,10 @@ def move_durably(source: Path, target: Path) -> None:
     sync_directory(target.parent)
 
 
-def sync_directory(path: Path) -> None:
+def sync_directory(path: Path, sync: Callable[[Path], None] = sync_entries) -> None:
     """Make the entries of a directory durable. Raises OSError."""
     try:
-        sync_entries(path)
+        sync(path)
     except OSError as error:
         if not (_lenient.get() and error.errno in _CANNOT_SYNC):
             raise

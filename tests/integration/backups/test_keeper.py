@@ -18,10 +18,11 @@ from shoal.model.machine.commands import AppendAndSave, ChangeTokens, Proposal, 
 from shoal.node.backups.files import Backups
 from shoal.node.node import Dependencies, Node
 from shoal.raft.log import Kind
-from shoal.storage.backups import directory
+from shoal.storage.backups import directory, loop
 from shoal.storage.backups.changes import _anonymous
 from shoal.storage.backups.round_file import decode_round, encode_round, readable_records
 from shoal.storage.backups.selection import select
+from shoal.storage.disk.files import RealFiles
 from shoal.storage.engine.damage import Damage
 from shoal.storage.journal.segment import Record
 from shoal.storage.transfer.archive_files import MARKER
@@ -160,7 +161,7 @@ async def test_hard_deleted_data_leaves_even_if_nothing_else_happens(tmp_path: P
 
 
 def test_there_is_one_writer_at_a_time(disk: Path) -> None:
-    one, other = (directory.BackupDirectory(disk, disk.stat, lambda _: None) for _ in range(2))
+    one, other = (directory.BackupDirectory(disk, disk.stat, lambda _: None, RealFiles()) for _ in range(2))
     one.acquire()
     one.begin()
     with pytest.raises(TooBusy):
@@ -207,6 +208,7 @@ async def test_a_node_needs_the_marker_and_outlasts_a_disk_that_hangs(
         await until(lambda: job._failure is None)
         assert job.last_us
         monkeypatch.setattr(directory.BackupDirectory, "acquire", hang)
+        monkeypatch.setattr(loop, "LAST_ROUND_S", 0.05)
         await until(hangs.is_set)
         await node.store("main").streams.append("s", ANY_VERSION, events(1))
         clock.advance(60_000)
@@ -254,7 +256,7 @@ async def test_a_disk_that_was_missing_is_no_problem_while_it_takes_the_first_ba
     tmp_path: Path, disk: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     written, done = threading.Event(), threading.Event()
-    monkeypatch.setattr(directory, "_sync", lambda *_: (written.set(), done.wait(60)))
+    monkeypatch.setattr(directory, "sync_file", lambda *_: (written.set(), done.wait(60)))
     config = replace(small(tmp_path / "data"), backup_dir=disk, backup_every=0.01)
     async with opened(config, Dependencies(clock=FakeClock())) as node:
         await until(lambda: node.jobs.backups._failure)

@@ -113,6 +113,11 @@ def drop_cached(descriptor: int) -> None:
         os.posix_fadvise(descriptor, 0, 0, any_os.POSIX_FADV_DONTNEED)
 
 
+def is_read_only(path: Path) -> bool:
+    """Return whether the file system of `path` is mounted read-only. Windows does not tell."""
+    return IS_POSIX and bool(any_os.statvfs(path).f_flag & any_os.ST_RDONLY)
+
+
 def set_owner(file: int | Path, user: int, group: int) -> None:
     """Change the owner of a file, without following a link. Only for root, which Windows does not have."""
     if isinstance(file, int):

@@ -4,8 +4,9 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import contextmanager, suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
@@ -15,7 +16,7 @@ from shoal.base.clock import Clock
 from shoal.base.findings import STALLED_MS, Finding
 from shoal.base.jobs import Job
 from shoal.config import Config
-from shoal.errors import ShoalError, ShuttingDown, Unavailable
+from shoal.errors import ShoalError, Unavailable
 from shoal.model.backup_rounds import Changes, Cursor
 from shoal.node.archives import why_unwritable
 from shoal.node.state_file import StateFile, Workplace
@@ -31,7 +32,8 @@ SAVE_MS: Final = 3_600_000
 """Regular backups are noted on the card this often, and when the node stops."""
 MISSED_ROUNDS: Final = 3
 GRACE_MS: Final = 10_000
-RETRY_S: Final = 60.0
+RETRY_MS: Final = 60_000
+"""Another machine notices within this time that the node is back."""
 WARNING_MS: Final = 86_400_000
 """How long the keeper's latest warning is shown."""
 
@@ -87,7 +89,12 @@ class RegularBackups(Job):
     """The backups of one node."""
 
     def __init__(
-        self, config: Config, dependencies: Dependencies, workplace: Workplace, source: Source
+        self,
+        config: Config,
+        dependencies: Dependencies,
+        workplace: Workplace,
+        source: Source,
+        closes_in_order: Callable[[], bool],
     ) -> None:
         self._config = config
         self._dependencies = dependencies
@@ -103,18 +110,17 @@ class RegularBackups(Job):
         self._own: BackupRun | None = None
         self._served: BackupRun | None = None
         self._warning = (0, "")
-        self._closed = False
+        self._closes_in_order = closes_in_order
 
     async def start(self) -> None:
         self._state = self._saved = await self._file.load(if_lost="the last backup is unknown") or _State()
         # Restarts must not keep postponing the finding. The saved time may be too early by `SAVE_MS`.
         silent_ms = self._clock.epoch_ms() - self._state.remote_us // 1_000 - SAVE_MS
-        self._remote_ms -= max(0, min(silent_ms, MISSED_ROUNDS * self._state.every_ms - int(RETRY_S * 1_000)))
+        self._remote_ms -= max(0, min(silent_ms, MISSED_ROUNDS * self._state.every_ms - RETRY_MS))
         if self._config.backup_dir is not None:
             self._task = asyncio.create_task(self._keep(self._config.backup_dir))
 
     async def close(self) -> None:
-        self._closed = True
         if self._task is not None:
             self._task.cancel()
             await asyncio.wait([self._task])
@@ -188,38 +194,35 @@ class RegularBackups(Job):
         # Imported late, to save memory on a node without a directory for backups.
         from shoal.storage.backups.directory import BackupDirectory
         from shoal.storage.backups.keeper import Keeper
+        from shoal.storage.backups.loop import keep_up, last_round
 
         worker, every_s = self._dependencies.workers("backup-dir", 1), self._config.backup_every
-        directory = BackupDirectory(
-            path, ArchiveDirectory(self._dependencies.files, path, "").check, self._advance
-        )
+        files = self._dependencies.files
+        directory = BackupDirectory(path, ArchiveDirectory(files, path, "").device, self._advance, files)
         keeper = Keeper(directory, self.source, worker, now_us=self._now_us, warn=self._warn)
-        loop, pause_s, failures = asyncio.get_running_loop(), min(1.0, every_s), 0
         try:
-            while True:
-                await asyncio.sleep(pause_s)
-                began_s = loop.time()
-                try:
-                    await keeper.add()
-                    self.made()
-                    await keeper.tidy()
-                except Exception as error:  # noqa: BLE001 - becomes a finding
-                    failures += 1
-                    self._failed_midway |= bool(self._own and self._own.share)
-                    if failures >= MISSED_ROUNDS or not isinstance(error, Unavailable):
-                        self._fail(error, path)
-                    pause_s = min(every_s, RETRY_S, 2 * failures)
-                else:
-                    self._failure, self._failed_midway, failures = None, False, 0
-                    pause_s = max(every_s / 10, began_s + every_s - loop.time())
-                self._active_ms, self._own = self._clock.monotonic_ms(), None
+            with suppress(asyncio.CancelledError):  # by `close`, which waits for the last round
+                await asyncio.sleep(min(1.0, every_s))
+                await keep_up(keeper, every_s, stored=self._stored, ended=partial(self._ended, path))
+            if self._closes_in_order() and await last_round(keeper):
+                await self._stored()
         finally:
             worker.submit(worker.close)  # without waiting, because a share may hang permanently
 
+    async def _stored(self) -> None:
+        self.made()
+
+    async def _ended(self, path: Path, error: Exception | None, failures: int) -> None:
+        if error is None:
+            self._failure, self._failed_midway = None, False
+        else:
+            self._failed_midway |= bool(self._own and self._own.share)
+            if failures >= MISSED_ROUNDS or not isinstance(error, Unavailable):
+                self._fail(error, path)
+        self._active_ms, self._own = self._clock.monotonic_ms(), None
+
     def _advance(self, _size: int) -> None:
-        """Note on the worker's thread that the disk responds, and end a long read when the node closes."""
-        if self._closed:
-            raise ShuttingDown("the node is closing")
+        """Note on the worker's thread that the disk responds."""
         if run := self._own:
             run.advance()
         self._active_ms = self._clock.monotonic_ms()

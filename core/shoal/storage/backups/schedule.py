@@ -50,5 +50,13 @@ def outdated(points: Sequence[Point], sound: Sequence[Point], now_us: int) -> li
     ]
 
 
+def expendable(points: Sequence[Point], chain: Sequence[Point]) -> list[Point]:
+    """Return what a full disk gives up next: the oldest week, or day of rounds, that precedes the end of `chain`."""
+    spare = sorted({each for each in points if each < chain[-1]} - {*chain})
+    kinds = ("full",) if spare and spare[0].kind in LASTING else LASTING
+    end = next((each for each in points if spare and each > spare[0] and each.kind in kinds), chain[-1])
+    return [each for each in spare if each < end]
+
+
 def _days(point: Point, now_us: int) -> int:
     return now_us // DAY_US - point.made_us // DAY_US

@@ -17,7 +17,7 @@ from itertools import count
 from pathlib import Path
 from typing import Final, NamedTuple
 
-from shoal.base.portable.files import drop_cached
+from shoal.base.portable.files import drop_cached, is_read_only
 from shoal.storage.disk.files import Files, sync_file
 from shoal.store.common.archives import Archived
 from shoal.store.transfer.export_file import DamagedFile, Header, Reader, Writer
@@ -108,12 +108,12 @@ class ArchiveDirectory:
 
     def check(self) -> None:
         """Raise OSError if the archive cannot be written."""
-        self._device()
+        self.device()
         # Some network shares report a total size of 0. Their 0 free bytes do not mean that they are full.
         if self._files.free_bytes(self.path) == 0 and shutil.disk_usage(self.path).total:
             raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
 
-    def _device(self) -> int:
+    def device(self) -> int:
         """Return the id of the device that holds the archive. Raises OSError unless it is mounted and writable."""
         try:
             device = (self.path / MARKER).stat().st_dev
@@ -121,12 +121,13 @@ class ArchiveDirectory:
             self.path.stat()
             raise NotMounted from None
         if not os.access(self.path, os.W_OK):
-            raise OSError(errno.EACCES, "the archive directory is read-only for this node")
+            number = errno.EROFS if is_read_only(self.path) else errno.EACCES
+            raise OSError(number, os.strerror(number))
         return device
 
     def write(self, archived: Archived) -> None:
         """Store the events durably, and read them back. Raises OSError, DamagedFile and InvalidRequest."""
-        device = self._device()
+        device = self.device()
         store, history, recreated_from, events = archived
         stream_id, first, last = events[0].stream_id, events[0].version, events[-1].version
         stream = self.path / f"{readable_name(store)}-{history}" / stream_folder(stream_id)
@@ -155,7 +156,7 @@ class ArchiveDirectory:
         for directory in (folder, stream, stream.parent, self.path):
             with if_supported():  # some network file systems cannot sync a directory
                 self._files.sync_dir(directory)
-        if self._device() != device:
+        if self.device() != device:
             raise NotMounted
         for each in own:
             if first <= each.first and each.last <= last:

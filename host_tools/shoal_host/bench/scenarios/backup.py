@@ -137,7 +137,7 @@ async def minutes(directory: str, events: int, count: int) -> list[Minute]:
         await fill(store, "old", events)
         for version in range(events // 100):
             await store.snapshots.save("old", version, {"sum": version})
-        disk = BackupDirectory(path, path.stat, lambda _: None)
+        disk = BackupDirectory(path, path.stat, lambda _: None, node.dependencies.files)
         keeper = Keeper(disk, node.jobs.backups.source, worker, now_us=lambda: 0, warn=lambda _: None)
         await keeper.add()
         for minute in range(count):

@@ -5,9 +5,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncGenerator
-from contextlib import AsyncExitStack, aclosing, suppress
+from contextlib import aclosing, nullcontext, suppress
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
@@ -18,7 +17,8 @@ from shoal.model.backup_rounds import Changes, Cursor
 from shoal.observe.released_texts import in_health
 from shoal.storage.backups.directory import LOCK, BackupDirectory
 from shoal.storage.backups.keeper import Keeper
-from shoal.storage.disk.files import NO_SPACE
+from shoal.storage.backups.loop import keep_up, last_round
+from shoal.storage.disk.files import NO_SPACE, RealFiles
 from shoal.storage.disk.workers import ThreadWorker, run_job
 from shoal.storage.transfer.archive_files import MARKER
 from shoal.storage.transfer.pieces import joined_size
@@ -27,8 +27,6 @@ from shoal_host.arguments.options import Target
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note, print_result
 from shoal_host.terminal.progress import ProgressBar
-
-RETRY_S: Final = 60.0
 
 
 async def reported_damage(client: ClusterClient) -> str:
@@ -93,57 +91,80 @@ class HttpSource:
                 await self._client.report_backup(url, every_ms)
 
 
-async def keep(
-    path: Path, target: Target, params: dict[str, str], every_ms: int | None, *, as_json: bool
-) -> None:
-    """Make one round, or with a positive `every_ms` continue until stopped."""
-    worker = ThreadWorker("shoal-backup", asyncio.get_running_loop())
-    has_worked, failure = False, ""
+class _Rounds:
+    """Tells the user and the nodes how the rounds of one command go."""
 
-    def require_mounted() -> None:
-        if has_worked and not any((path / name).exists() for name in (LOCK, MARKER)):
+    def __init__(self, path: Path, source: HttpSource, every_ms: int | None, *, as_json: bool) -> None:
+        self._source, self._every_ms, self._as_json = source, every_ms, as_json
+        self._worker = ThreadWorker("shoal-backup", asyncio.get_running_loop())
+        self._directory = BackupDirectory(path, self._require_mounted, self._advance, RealFiles())
+        self._keeper = Keeper(
+            self._directory, source, self._worker, now_us=lambda: time.time_ns() // 1_000, warn=_warn
+        )
+        self._bar: ProgressBar | None = None
+        self._has_worked = self._has_moved = False
+        self._failure: str | None = None
+        """The error of the latest round, which is empty after a success."""
+
+    async def run(self) -> None:
+        try:
+            await keep_up(self._keeper, (self._every_ms or 0) / 1_000, stored=self._stored, ended=self._ended)
+        except asyncio.CancelledError:
+            if self._every_ms and self._has_worked and await last_round(self._keeper):
+                await self._ended(None, 0)
+            raise
+        finally:
+            self._hide_bar()
+            self._worker.submit(self._worker.close)
+
+    def _require_mounted(self) -> None:
+        path = self._directory.path
+        if self._has_worked and not any((path / name).exists() for name in (LOCK, MARKER)):
             raise OSError(
                 f"{path} has lost its backups: mount its disk. For a new disk, start this command again"
             )
 
-    directory = BackupDirectory(path, require_mounted, lambda size: work.advance(size))  # noqa: PLW0108 - each round has its bar
-    async with open_cluster(target) as client, AsyncExitStack() as stack:
-        stack.callback(worker.submit, worker.close)
-        source = HttpSource(client, params)
-        keeper = Keeper(
-            directory,
-            source,
-            worker,
-            now_us=lambda: time.time_ns() // 1_000,
-            warn=lambda text: note(one_line(text)),
-        )
-        while True:
-            began_s = time.monotonic()
-            try:
-                with ProgressBar("backing up", in_bytes=True) as work:
-                    await keeper.add()
-                    is_news, has_worked = bool(failure) or not has_worked, True
-                    await source.report(every_ms)
-                    await keeper.tidy()
-                if keeper.added or is_news:
-                    await asyncio.to_thread(
-                        _print, path, [each.path for each in keeper.added], as_json=as_json
-                    )
-                failure = ""
-            except (ShoalError, OSError) as error:
-                if isinstance(error, OSError) and error.errno in NO_SPACE:
-                    error.filename = str(path)  # a failed write does not say which disk is full
-                # A wrong token or directory shows at the start, while somebody is still watching.
-                if not every_ms or not (has_worked or isinstance(error, Unavailable)):
-                    await run_job(worker, directory.release)
-                    raise
-                if failure != str(error):
-                    note(one_line(f"the backup failed, and is tried again: {error}"))
-                failure = str(error)
-            if not every_ms:
-                return
-            pause_s = min(RETRY_S, every_ms / 1_000) if failure else every_ms / 1_000
-            await asyncio.sleep(max(pause_s / 10, began_s + pause_s - time.monotonic()))
+    def _advance(self, size: int) -> None:
+        bar = self._bar = self._bar or ProgressBar("backing up", in_bytes=True)
+        bar.advance(size)
+        self._has_moved = True
+
+    def _hide_bar(self) -> None:
+        with self._bar or nullcontext():
+            self._bar = None
+
+    async def _stored(self) -> None:
+        self._has_worked = True
+        await self._source.report(self._every_ms)
+
+    async def _ended(self, error: Exception | None, _failures: int) -> None:
+        self._hide_bar()
+        path, added = self._directory.path, [each.path for each in self._keeper.added]
+        if isinstance(error, OSError) and error.errno in NO_SPACE:
+            error.filename = str(path)  # a failed write does not say which disk is full
+        # A wrong token or directory shows at the start, while somebody is still watching.
+        may_pass = isinstance(error, (ShoalError, OSError) if self._has_worked else Unavailable)
+        if error is None:
+            if added or self._failure != "":
+                await asyncio.to_thread(_print, path, added, as_json=self._as_json)
+        elif not (self._every_ms and may_pass):
+            await run_job(self._worker, self._directory.release)
+            raise error
+        elif self._failure != str(error):
+            _warn(f"the backup failed, and is tried again: {error}")
+        self._failure = str(error or "")
+
+
+async def keep(
+    path: Path, target: Target, params: dict[str, str], every_ms: int | None, *, as_json: bool
+) -> None:
+    """Make one round, or with a positive `every_ms` continue until stopped."""
+    async with open_cluster(target) as client:
+        await _Rounds(path, HttpSource(client, params), every_ms, as_json=as_json).run()
+
+
+def _warn(text: str) -> None:
+    note(one_line(text))
 
 
 def _print(directory: Path, files: list[Path], *, as_json: bool) -> None:
