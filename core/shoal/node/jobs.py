@@ -81,7 +81,12 @@ class Jobs:
             parts.config.archives, dependencies, others=parts.others, needed=self._archives_of_policies
         )
         self.backups = RegularBackups(
-            parts.config, dependencies, parts.workplace, parts.backup_source, parts.closes_in_order
+            parts.config,
+            dependencies,
+            parts.workplace,
+            parts.backup_source,
+            parts.closes_in_order,
+            _secrets_writer(parts),
         )
         self._growth = GrowthWatch(
             parts.config,
@@ -196,3 +201,19 @@ class Jobs:
             is_full=parts.sequencer.disk_full is not None,
             can_roll_up=parts.consensus.configuration.feature_level >= ROLL_UPS,
         )
+
+
+def _secrets_writer(parts: Parts) -> SecretsWriter | None:
+    config = parts.config
+    if config.backup_key_file is None or config.backup_dir is None:
+        return None
+    from shoal.node.backups.secrets_writer import SecretsWriter  # late, because `cryptography` takes memory
+
+    return SecretsWriter(
+        config.backup_key_file,
+        config.data_dir,
+        parts.engine,
+        parts.threads.writer,
+        flush=parts.sequencer.decider.flush,
+        entropy=parts.dependencies.entropy,
+    )

@@ -150,7 +150,7 @@ class TokenFile:
     def keep(self, token: Token, *others: Token) -> None:
         """Durably store tokens, which are accepted from then on. Raises ConfigError."""
         with self._changing() as tokens:
-            tokens += token, *others
+            tokens.extend((token, *others))
 
     def clear_if_wiped(self) -> None:
         """Replace a file that has lost its content by one without tokens, which admits nobody. Raises ConfigError."""

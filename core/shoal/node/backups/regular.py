@@ -26,6 +26,7 @@ from shoal.system.node_files import BACKUP_FILE
 from shoal.types import timestamp
 
 if TYPE_CHECKING:
+    from shoal.node.backups.secrets_writer import SecretsWriter
     from shoal.storage.backups.keeper import Source
 
 SAVE_MS: Final = 3_600_000
@@ -95,7 +96,9 @@ class RegularBackups(Job):
         workplace: Workplace,
         source: Source,
         closes_in_order: Callable[[], bool],
+        secrets: SecretsWriter | None,
     ) -> None:
+        self._secrets = secrets
         self._config = config
         self._dependencies = dependencies
         self._clock = dependencies.clock
@@ -117,6 +120,8 @@ class RegularBackups(Job):
         # Restarts must not keep postponing the finding. The saved time may be too early by `SAVE_MS`.
         silent_ms = self._clock.epoch_ms() - self._state.remote_us // 1_000 - SAVE_MS
         self._remote_ms -= max(0, min(silent_ms, MISSED_ROUNDS * self._state.every_ms - RETRY_MS))
+        if self._secrets:
+            await self._secrets.read()  # so that the owner finds the key as soon as the node is ready
         if self._config.backup_dir is not None:
             self._task = asyncio.create_task(self._keep(self._config.backup_dir))
 
@@ -186,6 +191,11 @@ class RegularBackups(Job):
                 "Check `shoal backup DIR --every` there. If they are to end, run `shoal backup DIR --last`"
             )
             found.append(Finding("backup-stopped", "warning", what, remedy))
+        if self._secrets and self._secrets.failure:
+            found.append(self._secrets.failure)
+        elif self._config.backup_key_file and path is None:
+            what = "tokens and secrets are not backed up, because they go only to the node's own backup_dir"
+            found.append(Finding("backup-secrets", "info", what, "Set backup_dir, or remove backup_key_file"))
         if now_ms < self._warning[0]:
             found.append(Finding("backup-directory", "info", self._warning[1], ""))
         return found
@@ -200,10 +210,15 @@ class RegularBackups(Job):
         files = self._dependencies.files
         directory = BackupDirectory(path, ArchiveDirectory(files, path, "").device, self._advance, files)
         keeper = Keeper(directory, self.source, worker, now_us=self._now_us, warn=self._warn)
+        pause = self._secrets.pause if self._secrets else asyncio.sleep
+        if self._secrets:
+            keeper.add_secrets = partial(self._secrets.write, directory, worker, self._warn)
         try:
             with suppress(asyncio.CancelledError):  # by `close`, which waits for the last round
                 await asyncio.sleep(min(1.0, every_s))
-                await keep_up(keeper, every_s, stored=self._stored, ended=partial(self._ended, path))
+                await keep_up(
+                    keeper, every_s, stored=self._stored, ended=partial(self._ended, path), pause=pause
+                )
             if self._closes_in_order() and await last_round(keeper):
                 await self._stored()
         finally:

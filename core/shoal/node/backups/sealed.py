@@ -2,7 +2,7 @@
 
     MAGIC | nonce (12 bytes) | AES-256-GCM of `Secrets` in MessagePack | SHA-256 of all before it
 
-The digest tells damage from a wrong key. Each version has the next number, because FAT cannot replace a file atomically.
+The digest tells damage from a wrong key. Versions are numbered, because FAT cannot replace a file atomically.
 """
 
 from __future__ import annotations

@@ -20,6 +20,7 @@ async def keep_up(
     *,
     stored: Callable[[], Awaitable[None]],
     ended: Callable[[Exception | None, int], Awaitable[None]],
+    pause: Callable[[float], Awaitable[None]] = asyncio.sleep,
 ) -> None:
     """Make rounds until cancelled, or a single one if `every_s` is 0.
 
@@ -42,7 +43,7 @@ async def keep_up(
         if not every_s:
             return
         pause_s = max(every_s / 10, began_s + every_s - loop.time())
-        await asyncio.sleep(min(every_s, RETRY_S, 2 * failures) if failures else pause_s)
+        await pause(min(every_s, RETRY_S, 2 * failures) if failures else pause_s)
 
 
 async def last_round(keeper: Keeper) -> bool:

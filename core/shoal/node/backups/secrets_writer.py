@@ -1,0 +1,130 @@
+"""Keeps a node's secrets encrypted in its own folder of backups. No failure here stops the backups of events."""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import apsw
+
+from shoal.base.findings import Finding
+from shoal.base.polling import sleep_in_step
+from shoal.errors import DatabaseCorrupt, InvalidRequest, ShoalError
+from shoal.node.backups.sealed import NONCE_BYTES, next_version, seal, unseal, versions_in
+from shoal.node.backups.secret_rows import read_documents
+from shoal.node.backups.secrets import Secrets, StoreSecrets, secrets_in
+from shoal.node.backups.token_histories import note_histories
+from shoal.security.backup_key import ensure_key
+from shoal.security.tokens import TokenFile
+from shoal.storage.backups.directory import BackupDirectory
+from shoal.storage.backups.layout import Line
+from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.engine.engine import Engine
+
+POLL_S: Final = 2.0
+_FAILURES: Final = (ShoalError, OSError, apsw.Error)
+
+_log: Final = logging.getLogger("shoal.node")
+
+
+class SecretsWriter:
+    """`writer` is the thread of `engine`, and `flush` passes all acknowledged entries to it."""
+
+    def __init__(
+        self,
+        key_file: Path,
+        data_dir: Path,
+        engine: Engine,
+        writer: Worker,
+        *,
+        flush: Callable[[], None],
+        entropy: Callable[[int], bytes],
+    ) -> None:
+        self._key_file, self._data_dir, self._tokens = key_file, data_dir, TokenFile(data_dir)
+        self._engine, self._writer, self._flush, self._entropy = engine, writer, flush, entropy
+        self._seen: tuple[str, Secrets] | None = None
+        self.failure: Finding | None = None
+
+    async def pause(self, seconds: float) -> None:
+        """Wait for the next round, but only until a secret changes, because a revocation must reach the disk soon."""
+        with suppress(TimeoutError):
+            async with asyncio.timeout(seconds):
+                before = self._seen
+                while self._seen == before:
+                    await sleep_in_step(POLL_S)
+                    await self.read()
+
+    async def read(self) -> None:
+        """Read the key and the secrets, without committing anything."""
+        try:
+            key, tokens = await asyncio.to_thread(lambda: (ensure_key(self._key_file), self._tokens.tokens()))
+            self._flush()
+            stores = await run_job(self._writer, self._of_stores)
+            self._seen = key, Secrets((), tuple(sorted(tokens, key=lambda each: each.id)), stores)
+        except _FAILURES as error:
+            self._seen = None
+            self._fail(error)
+
+    def _of_stores(self) -> dict[str, StoreSecrets]:
+        return {
+            name: secrets_in(read_documents(store.db.connection))
+            for name, store in self._engine.stores.items()
+        }
+
+    async def write(
+        self, directory: BackupDirectory, worker: Worker, warn: Callable[[str], None], line: Line
+    ) -> None:
+        """Bring the secrets in `line` up to date. The caller holds `directory`, and gets the errors of its disk."""
+        await self.read()
+        if self._seen is None:
+            return
+        key, secrets = self._seen
+        try:
+            histories = await asyncio.to_thread(note_histories, self._data_dir, line.history)
+        except OSError as error:
+            self._fail(error)
+            return
+        secrets, self.failure = Secrets(histories, secrets.tokens, secrets.stores), None
+        if warning := await run_job(worker, partial(self._replace, directory, line.path, secrets, key)):
+            warn(warning)
+
+    def _replace(self, directory: BackupDirectory, folder: Path, secrets: Secrets, key: str) -> str:
+        versions, warning = versions_in(folder), ""
+        try:
+            found = unseal(versions[-1], key) if versions else None
+            # Members that share a folder have had different histories, which is no reason to write.
+            if (
+                found
+                and len(versions) == 1
+                and (found.tokens, found.stores) == (secrets.tokens, secrets.stores)
+            ):
+                return ""
+        except InvalidRequest:
+            warning = (
+                f"the backup key has changed, and the former one no longer opens {folder}: save {self._key_file} on "
+                "another machine. Members that share a directory need the same key"
+            )
+        except (DatabaseCorrupt, OSError):
+            warning = (
+                f"{versions[-1]} could not be read, and was replaced. If this happens again, replace the disk"
+            )
+        directory.replace(
+            versions, next_version(folder, versions), seal(secrets, key, self._entropy(NONCE_BYTES))
+        )
+        return warning
+
+    def _fail(self, error: Exception) -> None:
+        remedy = (
+            "Check the disk, and that the node's user may use the file" if isinstance(error, OSError) else ""
+        )
+        finding = Finding(
+            "backup-secrets", "warning", f"tokens and secrets are not backed up: {error}", remedy
+        )
+        if finding != self.failure:
+            _log.warning("%s", finding)
+        self.failure = finding
