@@ -154,7 +154,8 @@ STORE_MIGRATIONS: tuple[str, ...] = (
         PRIMARY KEY (stream, life)
     ) WITHOUT ROWID
     """,
-    # Feature level 5 changes no table. The schema version tells a salvage the level if the catalogue is destroyed.
+    # Levels 5 and 6 change no table. The schema version tells a salvage the level if the catalogue is destroyed.
+    "",
     "",
 )
 """The migrations of a store's file.
@@ -192,6 +193,8 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     "",
     # Feature level 5: older releases cannot decode its alarms.
     "",
+    # Feature level 6: older releases would not notice that backups are missing.
+    "",
 )
 
 TOKENS: Final = "tokens"
@@ -222,6 +225,7 @@ SCHEMAS: Final[Mapping[int, Schemas]] = {
     3: Schemas(3, 5),
     4: Schemas(4, 6),
     5: Schemas(5, 7),
+    6: Schemas(6, 8),
 }
 """The schema versions of the catalogue and of a store's database at each feature level.
 
