@@ -3,7 +3,7 @@
 import json
 import re
 import threading
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import count
 
@@ -11,6 +11,7 @@ import pytest
 
 from tests.service.guests import HOST, Guest, commands, host, make_network
 from tests.support.processes.emulated_board import until
+from tests.support.servers.mosquitto import Mosquitto
 
 TUTORIAL, CLUSTER = "start/raspberry-pi.md", "operate/cluster.md"
 SENSOR = """
@@ -76,17 +77,60 @@ def test_a_sensor_raises_an_alarm_after_a_restart(pi, token, shoal, phone):
     until(lambda: "28.5, above 28" in str(phone))
 
 
-def test_the_backup_on_the_stick_is_restored(pi, shoal):
-    shoal("append diary before_the_backup '{}'")
-    # A container has no block devices, so a directory stands in for the stick.
+def plug_in_the_stick(pi):
+    """Follow the tutorial, and return the key. A container has no block devices, so a directory stands in."""
     pi.run("sudo install -d -o shoal /srv/stick")
-    pi.run(re.sub(r"UUID=\S+ (\S+) auto [^\"]+", r"/srv/stick \1 none bind", *commands(TUTORIAL, "5.")))
-    until(lambda: pi.succeeds("sudo shoal verify /mnt/backup"))
-    pi.run("sudo cp -a /mnt/backup /srv/copy")
+    steps = re.sub(r"UUID=\S+ (\S+) auto [^\"]+", r"/srv/stick \1 none bind", commands(TUTORIAL, "5.")[0])
+    return pi.run(steps).split()[-1]
+
+
+def backed_up(shoal):
+    before = re.findall(r'"last_backup_at": ?"(.*?)"', shoal("status --json"))
+    until(lambda: re.findall(r'"last_backup_at": ?"(.*?)"', shoal("status --json")) != before)
+
+
+def change_the_card(pi):
+    """Kill the node, lose all that the tutorial has set up except the stick, and install shoal again."""
+    pi.run("""
+        sudo systemctl kill --signal=KILL shoald; sudo systemctl stop shoald shoal-agent ds18b20
+        sudo umount /mnt/backup; sudo sed -i /stick/d /etc/fstab
+        sudo rm -r /mnt/backup /var/lib/shoal /etc/shoal/{shoald.env,agent.env,backup-key}
+        sudo shoal service install
+    """)
+
+
+def test_life_continues_after_each_of_two_dead_cards(pi, shoal, phone):
+    with closing(Mosquitto()) as broker:
+        host(f"cd '{broker.directory}'; mosquitto_passwd -c -b passwords pi hen-house; chmod a+r passwords")
+        lan = (f"listener 1883 {HOST}", "allow_anonymous false", "password_file passwords")
+        broker.start(*lan, first="per_listener_settings true")
+        shoal(f"input set home mqtt://pi:hen-house@{HOST} --topic attic")
+        shoal("append diary before_the_backup '{}'")
+        key = plug_in_the_stick(pi)
+        for death in (1, 2):
+            backed_up(shoal)
+            change_the_card(pi)
+            broker.publish("attic", f'{{"death": {death}}}')
+            assert plug_in_the_stick(pi) != key
+            until(lambda: pi.succeeds(f"sudo sh -c 'ls /mnt/backup/shoal-{2 * death}-*/*.secrets'"))  # noqa: B023 - called at once
+            said = pi.run(f"echo {key} >saved-key; {commands(TUTORIAL, '5.')[1]}", "y\n")
+            assert all(each in said for each in ("must be off", "append ds18b20", "no token or secret")), said
+            # The sensor's program still has its first token, and now finds another warm sensor.
+            pi.run(f"sudo cp -r /sys/bus/w1/devices/28-{{01,1{death}}}; sudo systemctl start ds18b20")
+            until(lambda: f"ds18b20-1{death} is 28.5" in str(phone))  # noqa: B023 - called at once
+            assert shoal("read home/attic").count("death") == death
+        shoal("input remove home")
+
+
+def test_a_mistake_is_undone_without_the_key(pi, shoal, phone):
+    pi.run(
+        "sudo systemctl stop shoald; sudo cp -a /mnt/backup /srv/copy; sudo systemctl start shoald shoal-agent"
+    )
     shoal("append diary after_the_backup '{}'")
     pi.run("sudo shoal restore /srv/copy --service", "y\n")
     assert re.findall(r"\w+_the_backup", shoal("read diary")) == ["before_the_backup"]
-    assert "warm" in shoal("alarm list")
+    shoal("alarm test warm")
+    assert phone
 
 
 def test_the_data_moves_to_another_disk_and_outlasts_a_reboot(pi, shoal):

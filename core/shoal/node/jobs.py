@@ -8,6 +8,7 @@ from contextlib import AsyncExitStack
 from dataclasses import dataclass
 from functools import partial
 from itertools import chain
+from typing import TYPE_CHECKING
 
 from shoal.base.findings import Finding
 from shoal.base.jobs import Job
@@ -38,6 +39,9 @@ from shoal.storage.series.summaries_db import SummariesDb
 from shoal.storage.transfer.compaction import Compaction
 from shoal.store.common.ports import Consensus
 from shoal.store.pipeline.sequencer import Sequencer
+
+if TYPE_CHECKING:
+    from shoal.node.backups.secrets_writer import SecretsWriter
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -14,11 +14,6 @@ from shoal.system.text_files import read_text
 KEY_PATTERN: Final = r"^[0-9a-f]{64}$"
 
 
-def new_key() -> str:
-    """Generate a key."""
-    return secrets.token_hex(32)
-
-
 def read_key(file: Path) -> str:
     """Read a key, however an editor has saved it. Raises ConfigError and OSError."""
     with file.open("rb") as source:
@@ -36,7 +31,7 @@ def read_key(file: Path) -> str:
 def ensure_key(file: Path) -> str:
     """Read a key, which is generated if its file is missing. Raises ConfigError and OSError."""
     if not file.exists() and not file.is_symlink():
-        save_key(file, new_key())
+        save_key(file, secrets.token_hex(32))
     return read_key(file)
 
 

@@ -27,7 +27,7 @@ from shoal.base.portable.machine import require_linux
 from shoal.config import Config
 from shoal.errors import ConfigError
 from shoal.peers.addresses import reachable_urls
-from shoal.security.backup_key import new_key, save_key
+from shoal.security.backup_key import ensure_key, save_key
 from shoal.security.tokens import TokenFile, find, make_token
 from shoal.system.durable import write_durably
 from shoal.system.node_files import MEMBER_DIR
@@ -165,10 +165,10 @@ def plan_install(system: System, installation: Installation, listen: str | None)
     # Create the tokens before writing the settings, so that the node never listens on the LAN without a token.
     token_steps, summary = _plan_tokens(system, data_dir)
     steps += token_steps
-    if config.backup_key_file and not (key_file := system.path(DATA_DIR / config.backup_key_file)).exists():
-        steps.append(Step(f"generate {key_file}", partial(_keep_key, system, key_file, new_key())))
-        summary.append(
-            f"Save the backup key on another machine, because a restore needs it: sudo cat {shlex.quote(str(key_file))}"
+    if config.backup_key_file:
+        key_file = system.path(DATA_DIR / config.backup_key_file)
+        steps.append(
+            Step(f"give the node its backup key {key_file}", partial(_provide_key, system, key_file))
         )
     steps += _writing(file, settings, 0o600)
     node_unit = with_access(_unit(NODE, installation, config), directories)
@@ -294,18 +294,26 @@ def _make_data_dir(system: System, data_dir: Path) -> None:
 
 def adopt_backup_key(system: System, config: Config, key: str) -> None:
     """Make the node encrypt its secrets with `key` from its next start on. Raises OSError."""
-    _keep_key(system, system.path(DATA_DIR / (config.backup_key_file or _BACKUP_KEY)), key)
+    _provide_key(system, system.path(DATA_DIR / (config.backup_key_file or _BACKUP_KEY)), key)
     if config.backup_key_file is None:
         file = system.path(SETTINGS)
         _write(file, _with_variable(_read(file), "SHOAL_BACKUP_KEY_FILE", str(_BACKUP_KEY)), 0o600)
 
 
-def _keep_key(system: System, file: Path, key: str) -> None:
-    """Write the key for the node, whose sandbox does not let it write below /etc."""
+def _provide_key(system: System, file: Path, key: str | None = None) -> None:
+    """Write the key for the node, whose sandbox does not let it write below /etc. An existing one is the default."""
     file.parent.mkdir(parents=True, exist_ok=True)
-    save_key(file, key)
+    if key is not None:
+        save_key(file, key)
+    is_new = not file.exists()
+    ensure_key(file)
     if account := _account(system):
         os.chown(file, *account, follow_symlinks=False)
+    if is_new:
+        print_status(
+            "\nA restore needs the backup key, so save it on another machine. Keep any former key too, because only "
+            f"that opens former backups:\n\n  sudo cat {shlex.quote(str(file))}\n"
+        )
 
 
 def _plan_tokens(system: System, data_dir: Path) -> Plan:

@@ -49,7 +49,9 @@ def until(condition: Callable[[], Any], describe: Callable[[], str] = str) -> An
 class EmulatedBoard:
     """An SD card image provisioned for an emulated board, with the token and SSH key to access that board."""
 
-    def __init__(self, image: Path, directory: Path, **settings: Any) -> None:
+    def __init__(
+        self, image: Path, directory: Path, backup_key: Any = msgspec.UNSET, **settings: Any
+    ) -> None:
         self.card, self._key = directory / "card.img", directory / "ssh-key"
         self.token, kept = make_token("admin")
         self.ports = dict(zip((4589, REPAIR_PORT, 22), free_ports(3), strict=True))
@@ -60,7 +62,10 @@ class EmulatedBoard:
         copy_to_card(image, self.card)
         run("ssh-keygen", "-q", "-t", "ed25519", "-N", "", "-f", self._key)
         provisioning = Provisioning("barn", ssh_keys=(self._key.with_suffix(".pub").read_text(),), **settings)
-        for name, record in (("provisioning", provisioning), ("credentials", Credentials(tokens=(kept,)))):
+        for name, record in (
+            ("provisioning", provisioning),
+            ("credentials", Credentials(tokens=(kept,), backup_key=backup_key)),
+        ):
             CardFile(self.card).write(LAYOUT.blocks[name].offset, encode_record(record, LAYOUT.blocks[name]))
 
     def power_on(self, arguments: list[str] | None = None) -> None:

@@ -27,11 +27,13 @@ class Mosquitto(ServerProcess):
         (self.port,) = free_ports(1)
         self.url = f"mqtt://127.0.0.1:{self.port}"
 
-    def start(self, *settings: str) -> None:
-        """Start the broker, after killing it if it is running."""
+    def start(self, *settings: str, first: str = "") -> None:
+        """Start the broker, after killing it if it is running. `first` is a line that must precede the listener."""
         self.kill()
         lines = [f"listener {self.port} 127.0.0.1", "allow_anonymous true", "max_queued_messages 100000"]
-        (self.directory / "conf").write_text("\n".join([*lines, "set_tcp_nodelay true", *settings, ""]))
+        (self.directory / "conf").write_text(
+            "\n".join([first, *lines, "set_tcp_nodelay true", *settings, ""])
+        )
         self.launch([PROGRAM, "-c", "conf"], self._listens)
 
     def _listens(self) -> bool:

@@ -191,6 +191,7 @@ def test_new_credentials_replace_every_key_and_keep_the_settings() -> None:
     assert run("provision", "image", "barn.toml", "--ca-dir", "new").exit_code == 0
     boot()
     assert all(file.read_bytes() != content for file, content in keys.items())
+    assert paths.backup_key.read_bytes() == Path("new/backup-key").read_bytes() != keys[paths.backup_key]
     assert [token.id for token in TokenFile(paths.store).tokens()] == [token_id(admin_in("new"))]
 
 

@@ -1,0 +1,227 @@
+"""A restore that replaces a node brings back its secrets, tokens and MQTT sessions, and a copy gets none of them."""
+
+import asyncio
+import json
+import shutil
+import time
+from contextlib import asynccontextmanager, closing
+from pathlib import Path
+
+import pytest
+
+from shoal.node.backups import secrets_writer
+from shoal.security.tokens import TokenFile, find
+from shoal.types import timestamp
+from shoal_host.local import service
+from tests.support.fakes.device_sender import Sender
+from tests.support.fixtures.alarms import SECRET, measure, set_alarm, webhook
+from tests.support.fixtures.cli import run
+from tests.support.fixtures.http_node import running_node
+from tests.support.fixtures.tokens import add, bearer, revoke
+from tests.support.servers.mosquitto import Mosquitto
+from tests.support.waiting import TIMEOUT_S
+
+WARM = {"kind": "value", "field": "celsius", "above": 5}
+HOOK = f"http://127.0.0.1:1/{SECRET}"
+
+
+async def poll(node, path, condition):
+    async with asyncio.timeout(TIMEOUT_S):
+        while not ((reply := await node.call("GET", path)).status == 200 and condition(reply.json)):  # noqa: ASYNC110 - the node is polled
+            await asyncio.sleep(0.01)
+    return reply.json
+
+
+async def backed_up(node):
+    """Wait for a round that began after this call, and return a time after it."""
+    seen = set()
+    await poll(node, "/v1/health", lambda health: seen.add(health.get("last_backup_at")) or len(seen) > 2)
+    return timestamp(time.time_ns() // 1000)
+
+
+class Service:
+    def __init__(self, root):
+        self.root, self.stick = root, root.with_name("stick")
+        self.data, self.key = root / "var/lib/shoal", root / "etc/shoal/backup-key"
+        shutil.copytree(Path(service.__file__).with_name("units"), root / "etc/systemd/system")
+        self.admin = TokenFile(self.data).add("admin", name=root.name)
+        self.agent = TokenFile(self.data).add("admin", name="board agent")
+
+    @asynccontextmanager
+    async def running(self, every="1s"):
+        settings = {"backup_dir": str(self.stick), "backup_key_file": str(self.key), "backup_every": every}
+        async with running_node(self.data, settings) as node:
+            node.session.headers.update(bearer(self.admin))
+            yield node
+
+    async def restore(self, *options, source=None, fails=False):
+        arguments = (source or self.stick, "--service", "--root", self.root, "--yes", "--json", *options)
+        result = await asyncio.to_thread(run, "restore", *map(str, arguments))
+        assert bool(result.exit_code) == fails, result.output
+        return result.stderr if fails else json.loads(result.stdout)
+
+    async def admits(self, *texts):
+        tokens = await asyncio.to_thread(TokenFile(self.data).tokens)
+        return [find(tokens, text) is not None for text in texts]
+
+    async def files(self, pattern):
+        return await asyncio.to_thread(lambda: sorted(self.stick.rglob(pattern)))
+
+
+@pytest.fixture
+def services(tmp_path):
+    (tmp_path / "stick").mkdir()
+    (tmp_path / "stick/shoal-archive").touch()
+    return [Service(tmp_path / name) for name in ("first", "second", "third")]
+
+
+@pytest.fixture
+def broker():
+    with closing(Mosquitto()) as server:
+        server.start()
+        yield server
+
+
+async def test_secrets_outlive_two_cards_with_one_key(services):
+    first, *others = services
+    sensor = await add(first.data, "append")
+    async with webhook() as hook:
+        async with first.running() as node:
+            await set_alarm(node, "warm", WARM, hook.url)
+            await Sender(node).register()
+        for file in await first.files("*.s*"):
+            assert SECRET.encode() not in await asyncio.to_thread(file.read_bytes)
+        for number, new in enumerate(others):
+            report = await new.restore("--key-file", first.key)
+            assert len(report["tokens"]) == 2 + number
+            assert [each.split(",")[0] for each in report["set_again"]] == ["regular backups"]
+            assert await new.admits(sensor, first.admin, new.agent, first.agent) == [True, True, True, False]
+            async with new.running() as node:
+                await measure(node, f"freezer-{number}", 9)
+                while f"freezer-{number}" not in await hook.next():
+                    pass
+                assert await Sender(node).send(1) == (200, 1)
+    assert "KEY_FILE=/etc/shoal/backup-key" in await asyncio.to_thread(
+        new.key.with_name("shoald.env").read_text
+    )
+
+
+@pytest.mark.slow
+async def test_a_wrong_key_changes_nothing_and_without_one_the_rest_is_listed(services):
+    first, new, _ = services
+    async with first.running() as node:
+        await set_alarm(node, "warm", WARM, HOOK)
+        await set_alarm(await node.fresh(), "other", WARM, HOOK)
+        await Sender(node).register()
+    async with new.running():
+        pass
+    assert "does not open" in await new.restore("--key-file", new.key, fails=True)
+    listed = str((await new.restore())["set_again"])
+    assert all(each in listed for each in ("tokens create", "alarm warm", "alarm set --store", "pump"))
+    assert await new.admits(first.admin) == [False]
+    assert (await new.restore("--key-file", first.key))["former_data"].endswith("before-restore-2")
+    assert await new.admits(first.admin) == [True]
+
+
+@pytest.mark.slow
+async def test_going_back_revives_nothing_that_was_revoked(services):
+    first, second, third = services
+    tokens = early, late = [await add(first.data, "append") for _ in range(2)]
+    async with first.running() as node:
+        for name in ("early", "late", "kept"):
+            await Sender(node, name).register()
+        until = await backed_up(node)
+        await revoke(first.data, early)
+        await Sender(node, "early").admin("DELETE")
+    (folder,) = await first.files("shoal-1-*")
+    outdated = await asyncio.to_thread(shutil.copytree, first.stick, first.stick.with_name("outdated"))
+
+    async def go_back(target, source, *valid):
+        await target.restore("--key-file", first.key, "--until", until, source=source)
+        assert await target.admits(*tokens) == [False, "late" in valid]
+        async with target.running() as node:
+            for name in ("early", "late", "kept"):
+                assert ((await Sender(node, name).post("hello")).status == 200) == (name in valid), name
+            await Sender(node, "late").admin("DELETE")
+
+    await go_back(second, folder, "late", "kept")
+    await revoke(second.data, late)
+    await go_back(second, outdated, "kept")
+    await go_back(third, folder, "kept")
+
+
+@pytest.mark.slow
+async def test_an_undo_keeps_the_secrets_of_a_killed_node_but_sends_none_elsewhere(services):
+    first, killed, _ = services
+    async with first.running() as node:
+        for name in ("same", "moved"):
+            await set_alarm(node, name, WARM, HOOK)
+        await Sender(node).register()
+        until = await backed_up(node)
+        await set_alarm(node, "moved", WARM, HOOK.replace(":1/", ":2/"))
+        await asyncio.to_thread(shutil.copytree, first.data, killed.data, dirs_exist_ok=True)
+    for target in (first, killed):
+        listed = (await target.restore("--until", until))["set_again"]
+        assert [each[:11] for each in listed] == ["alarm moved", "regular bac"]
+
+
+@pytest.mark.slow
+async def test_only_a_replacement_collects_what_waits_at_the_broker(services, broker, tmp_path):
+    first, new, of_copy = services
+
+    async def connected(node):
+        return await poll(node, "/v1/inputs/home", lambda found: found["status"]["state"] == "running")
+
+    async with first.running() as node:
+        await node.call(
+            "PUT", "/v1/inputs/home", {"url": broker.url.replace("//", "//a:b@"), "topics": ["attic"]}
+        )
+        await connected(node)
+    await asyncio.to_thread(broker.publish_all, [("attic", str(n)) for n in range(30)])
+    assert not (
+        await asyncio.to_thread(run, "restore", str(first.stick), "--data-dir", str(tmp_path / "copy"))
+    ).exit_code
+    async with running_node(tmp_path / "copy") as node:
+        await asyncio.to_thread(
+            (tmp_path / "copy.shoal").write_bytes, (await node.call("GET", "/v1/backup")).body
+        )
+    await of_copy.restore(source=tmp_path / "copy.shoal")
+    for data in (tmp_path / "copy", of_copy.data):
+        async with running_node(data) as node:
+            node.session.headers.update(bearer(of_copy.admin) if data == of_copy.data else {})
+            await node.call("PUT", "/v1/inputs/home", {"url": broker.url, "topics": ["attic"]})
+            assert "a new client id" in str(await connected(node))
+    await new.restore("--key-file", first.key)
+    async with new.running() as node:
+        await poll(node, "/v1/events", lambda found: len(found["events"]) == 30)
+
+
+@pytest.mark.slow
+async def test_secrets_are_written_when_they_change_and_only_then(services, monkeypatch):
+    monkeypatch.setattr(secrets_writer, "POLL_S", 0.01)
+    first = services[0]
+
+    async def written(number):
+        async with asyncio.timeout(TIMEOUT_S):
+            while [int(each.stem) for each in await first.files("*.secrets")] != [number]:  # noqa: ASYNC110 - a disk is polled
+                await asyncio.sleep(0.01)
+
+    async with first.running("1h") as node:
+        await written(1)
+        await set_alarm(node, "warm", WARM, HOOK)
+        await written(2)
+        await revoke(first.data, first.agent)
+        await written(3)
+        await measure(node, "freezer", 9)
+        await poll(node, "/v1/alarms/warm", lambda found: found["firing"])
+    async with first.running() as node:
+        await backed_up(node)
+        await written(3)
+        await asyncio.to_thread((await first.files("*.secrets"))[0].write_bytes, b"")
+        await written(4)
+        await asyncio.to_thread(first.key.write_text, "my password")
+        await poll(node, "/v1/health", lambda health: "backup-secrets" in str(health))
+        await backed_up(node)
+        await asyncio.to_thread(first.key.unlink)
+        health = await poll(node, "/v1/health", lambda health: "key has changed" in str(health))
+        assert "backup-secrets" not in str(health)
