@@ -85,8 +85,11 @@ def plug_in_the_stick(pi):
 
 
 def backed_up(shoal):
-    before = re.findall(r'"last_backup_at": ?"(.*?)"', shoal("status --json"))
-    until(lambda: re.findall(r'"last_backup_at": ?"(.*?)"', shoal("status --json")) != before)
+    def last():
+        return json.loads(shoal("status --json || true"))["backup"]  # an alarm is firing
+
+    before = last()
+    until(lambda: last() != before)
 
 
 def change_the_card(pi):
