@@ -62,8 +62,8 @@ def unseal(file: Path, key: str) -> Secrets:
         ) from None
     except InvalidTag:
         raise InvalidRequest(
-            f"the key does not open {file}: pass the key that its node had last, and not one that a new "
-            "installation has generated. If it is lost, restore without --key-file"
+            f"the key does not open {file}: pass the key that its node had last, or name the folder of the node "
+            "that had this key. If the key is lost, restore without --key-file"
         ) from None
 
 

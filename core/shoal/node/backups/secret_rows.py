@@ -21,7 +21,7 @@ def read_documents(connection: apsw.Connection, *, sessions: bool = False) -> di
     """Return the documents with credentials, and perhaps those of inputs. Raises DatabaseCorrupt."""
     found = {}
     for prefix in (*WITH_CREDENTIALS, "inputs/") if sessions else WITH_CREDENTIALS:
-        for row in connection.execute(_BEGINNING_WITH, (PRIVATE_PREFIX + prefix,)).fetchall():
+        for row in [*connection.execute(_BEGINNING_WITH, (PRIVATE_PREFIX + prefix,))]:
             if row_digest(row[:-1]) != row[-1]:
                 raise DatabaseCorrupt(f"the store's record of its {prefix} is damaged: run `shoal verify`")
             found[row[0].removeprefix(PRIVATE_PREFIX)] = Document(row[1], row[3], row[5])

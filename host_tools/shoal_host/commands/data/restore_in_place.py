@@ -29,7 +29,11 @@ def chosen_secrets(full_backup: Path, key_file: Path | None) -> Sealed | None:
     folder = full_backup.resolve().parent
     if key_file is None:
         if versions_in(folder):
-            warn([f"{folder} also has tokens and secrets, which only a restore with --key-file brings back"])
+            warn(
+                [
+                    f"{folder} also has tokens and secrets: to bring them back, restore that folder with --key-file"
+                ]
+            )
         return None
     sealed = find_sealed(folder, read_key(key_file))
     if not sealed.files:
