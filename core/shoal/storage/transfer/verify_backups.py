@@ -109,14 +109,14 @@ class _EventCheck:
             [(each.position, each.stream, each.version, each.chain) for each in last.values()],
         )
 
-    def finish(self) -> None:
+    def finish(self, on_step: Callable[[], None]) -> None:
         """Check that no event is missing at the end of a stream or of the store, and verify the other tables."""
         self._connection.execute("COMMIT")
         self._found.events += self._count
         removals = f"SELECT 1 FROM stream WHERE tombstoned UNION ALL SELECT 1 FROM {self._deletion}"  # noqa: S608 - a constant
         if self._count != self._head and self._select(f"{removals} LIMIT 1") is None:
             self._found.add(self._where, f"it has {self._count} events, but its head is {self._head}")
-        StoreVerifier(self._connection, self._where, self._found, lambda: None).verify_all_but_events()
+        StoreVerifier(self._connection, self._where, self._found, on_step).verify_all_but_events()
 
     def _select(self, sql: str, *values: Any) -> Any:
         return self._connection.execute(sql, values).fetchone()
@@ -200,4 +200,4 @@ def _check_events(
                     checks[key].take(body.rows)
             progress(len(chunk))
     for check in checks.values():
-        check.finish()
+        check.finish(lambda: progress(0))
