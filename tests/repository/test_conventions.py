@@ -7,6 +7,7 @@ import re
 import tomllib
 from collections import Counter
 from collections.abc import Iterable, Iterator
+from graphlib import TopologicalSorter
 from itertools import chain
 from pathlib import Path
 
@@ -181,3 +182,21 @@ def test_every_dependency_is_pinned_exactly() -> None:
 def normal(name: str) -> str:
     """A distribution's normalized name (PEP 503)."""
     return re.sub(r"[-_.]+", "-", name).lower()
+
+
+def test_no_modules_of_the_node_import_each_other_in_a_circle() -> None:
+    """Imports in functions and those for type checking count too."""
+    imports = {
+        ".".join(path.relative_to(ROOT / "core").with_suffix("").parts): {
+            name
+            for node in ast.walk(ast.parse(path.read_bytes()))
+            if isinstance(node, ast.ImportFrom | ast.Import)
+            for each in node.names
+            for name in (
+                [each.name] if isinstance(node, ast.Import) else [node.module, f"{node.module}.{each.name}"]
+            )
+        }
+        for path in (ROOT / "core/shoal/node").rglob("*.py")
+    }
+    assert "shoal.node.jobs" in imports["shoal.node.node"]
+    TopologicalSorter(imports).prepare()

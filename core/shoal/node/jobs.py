@@ -15,8 +15,8 @@ from shoal.base.jobs import Job
 from shoal.config import Config
 from shoal.model.machine.feature_levels import ROLL_UPS
 from shoal.node.archives import NodeArchives
+from shoal.node.backups.ports import BackedUpNode
 from shoal.node.backups.regular import RegularBackups
-from shoal.node.backups.source import NodeSource
 from shoal.node.clock_watch import ClockWatch
 from shoal.node.erasure import Erasure
 from shoal.node.forecast.watch import GrowthWatch, NodeState, StoreState
@@ -67,7 +67,7 @@ class Parts:
     others: Callable[[], Others]
     has_databases: Callable[[], bool]
     commit: Callable[[], Awaitable[None]]
-    backup_source: NodeSource
+    node: BackedUpNode
     closes_in_order: Callable[[], bool]
     """Whether the node is closing with sound databases that it will open again."""
     failed: Callable[[BaseException], None]
@@ -85,12 +85,7 @@ class Jobs:
             parts.config.archives, dependencies, others=parts.others, needed=self._archives_of_policies
         )
         self.backups = RegularBackups(
-            parts.config,
-            dependencies,
-            parts.workplace,
-            parts.backup_source,
-            parts.closes_in_order,
-            _secrets_writer(parts),
+            parts.node, parts.workplace, parts.journal, parts.closes_in_order, _secrets_writer(parts)
         )
         self._growth = GrowthWatch(
             parts.config,

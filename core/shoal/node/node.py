@@ -24,7 +24,7 @@ from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
 from shoal.model.machine.shared_tokens import SharedTokens
-from shoal.node.backups.source import NodeSource
+from shoal.node.backups.runs import BackupRuns
 from shoal.node.feature_level import FeatureLevel
 from shoal.node.jobs import Jobs, Parts
 from shoal.node.journal_only import JournalOnly
@@ -101,6 +101,7 @@ class Node:
         )
         self.workplace = Workplace(dependencies.files, config.data_dir, self.helper, Failures())
         self._others = Others()
+        self.backup_runs = BackupRuns(dependencies.clock)
 
     # -- opening ---------------------------------------------------------------------------------
 
@@ -346,7 +347,7 @@ class Node:
             others=self.others,
             has_databases=lambda: not self.journal_only.stateless,
             commit=self.hold,
-            backup_source=NodeSource(self, self._journal),
+            node=self,
             closes_in_order=lambda: self._closed and not self.failed.done() and self._received is None,
             failed=self.fail,
         )
@@ -437,12 +438,9 @@ class Node:
 
     # -- copies of the databases between nodes ---------------------------------------------------
 
-    def make_exporter(self, *, anonymous: bool = False) -> Exporter:
-        """Return an exporter for one copy of the databases.
-
-        Backups set `anonymous`, which leaves the identity of the cluster and its members out of the copy.
-        """
-        return Exporter(self._engine, anonymous=anonymous)
+    def make_exporter(self) -> Exporter:
+        """Return an exporter for one copy of the databases."""
+        return Exporter(self._engine)
 
     def wants_copy(self) -> bool:
         """Whether this node works with damaged databases until it gets those of another member."""

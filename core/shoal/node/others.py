@@ -19,6 +19,10 @@ class Others:
         """Map each other member that can lead to the names of its archives, or to None if it has not connected."""
         return {}
 
+    def is_running(self, node_id: str) -> bool:
+        """Return whether another node is a member, and has been heard from lately."""
+        return node_id in self.feature_levels()
+
     def why_leaderless(self) -> ShoalError:
         """Return the error that explains why there is no leader."""
         return NoLeader("there is no leader: too few nodes of the cluster can reach each other")

@@ -74,9 +74,9 @@ class ClusterClient:
             turn.callback(asyncio.get_running_loop().call_later(TURN_S, turn.close).cancel)
             return await send(probe.probe_ms if probe else timeouts.RESPONSE_MS, timeouts.LONG.connect_ms)
 
-    async def report_backup(self, url: str, every_ms: int | None) -> None:
-        """Tell one node that a backup is stored. Raises ShoalError."""
-        await self._ask(url, _post("/v1/backup/made", {"every_ms": every_ms}))
+    async def report_backup(self, url: str, report: dict[str, int | None]) -> None:
+        """Tell one node how a backup goes. Raises ShoalError."""
+        await self._ask(url, _post("/v1/backup/made", report))
 
     async def view(self, url: str, limits: timeouts.Limits = timeouts.LONG) -> View:
         """The cluster as one node sees it. Raises ShoalError."""

@@ -32,6 +32,7 @@ class Directory(NamedTuple):
     real: Path
     here: Path
     is_archive: bool
+    has_backups: bool = False
 
 
 class Account(NamedTuple):
@@ -64,7 +65,7 @@ def directories_of(config: Config, state_dir: Path, root: Path) -> list[Director
         ):
             path, here = real, resolved
         if not real.is_relative_to(state_dir):
-            found.append(Directory(path, real, here, is_archive))
+            found.append(Directory(path, real, here, is_archive, given == config.backup_dir))
     return found
 
 
@@ -79,9 +80,17 @@ def with_access(unit: str, directories: list[Directory]) -> str:
     protection = "tmpfs" if any(_is_below(path, HOMES) for path in paths) else "yes"
     # A store must not start empty on the bare mount point. An archive has its marker against that, and may be absent.
     mounts = [f"RequiresMountsFor={quoted(str(each.real))}\n" for each in directories if not each.is_archive]
+    # The last round needs its disk, which systemd would otherwise unmount while the node stops.
+    for real in (each.real for each in directories if each.has_backups):
+        mounts += [f"After={_mount_unit(path)}\n" for path in (real, *real.parents[:-1])]
     return unit.replace("\nProtectHome=yes\n", f"\nProtectHome={protection}\n{''.join(granted)}").replace(
         "\n[Unit]\n", f"\n[Unit]\n{''.join(mounts)}"
     )
+
+
+def _mount_unit(path: Path) -> str:
+    name = re.sub(rb"^\.|[^\w/:.]", lambda found: b"\\x%02x" % found[0][0], bytes(path)[1:])
+    return f"{name.decode().replace('/', '-')}.mount"
 
 
 def is_unused(directory: Directory) -> bool:

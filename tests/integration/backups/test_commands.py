@@ -5,9 +5,20 @@ from __future__ import annotations
 import asyncio
 from pathlib import Path
 
+import pytest
+
+from shoal.node.node import Dependencies
+from shoal.server.shoald import Shoald
+from shoal.storage.backups.keeper import Keeper
+from shoal.testing.clock import FakeClock
+from shoal.types import ANY_VERSION
+from shoal_host.arguments.options import Target
+from shoal_host.commands.data import backup_directory
+from tests.support.backup_directories import content_of
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.http_node import running_node
-from tests.support.fixtures.nodes import opened, small
+from tests.support.fixtures.cluster import until
+from tests.support.fixtures.http_node import configured, running_node
+from tests.support.fixtures.nodes import events, everything, opened, small
 
 
 async def shoal(*arguments: str | Path, code: int = 0) -> str:
@@ -42,3 +53,46 @@ async def test_a_damaged_round_costs_only_what_follows_it(tmp_path: Path) -> Non
     for name, expected in (("whole", [0, 1, 2, 3]), ("part", [0, 1])):
         async with opened(small(tmp_path / name)) as node:
             assert [event.data for event in await node.store("main").streams.read("s")] == expected
+
+
+async def test_an_empty_directory_in_the_place_of_backups_brings_a_warning(tmp_path: Path) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    async with running_node(tmp_path / "data") as server:
+        for _ in range(2):
+            assert "mounted" not in await shoal("backup", disk, "--url", server.url)
+        await asyncio.to_thread(disk.rename, tmp_path / "away")
+        disk.mkdir()
+        assert "mounted" in await shoal("backup", disk, "--url", server.url)
+
+
+@pytest.mark.slow
+async def test_a_long_round_counts_while_it_advances_and_a_stop_makes_a_last_one(
+    tmp_path, monkeypatch
+) -> None:
+    async def tidy(self: Keeper) -> None:
+        while True:
+            self._directory.progress(0)
+            began.set()
+            await asyncio.sleep(0.005)
+
+    async def is_missed() -> bool:
+        return any(each.kind == "backup-stopped" for each in await job.findings(names=True))
+
+    (disk := tmp_path / "disk").mkdir()
+    clock, began = FakeClock(), asyncio.Event()
+    monkeypatch.setattr(Keeper, "tidy", tidy)
+    monkeypatch.setattr(backup_directory, "BEAT_S", 0.02)
+    async with Shoald(configured(tmp_path / "data", None), Dependencies(clock=clock)) as server:
+        job, target = server._node.jobs.backups, Target(tuple(server.urls), None, "main")
+        keeping = asyncio.create_task(backup_directory.keep(disk, target, {}, 1_000, as_json=False))
+        await began.wait()
+        last_us = job.last_us
+        clock.advance(300_000)
+        await until(lambda: job._remote_ms == clock.monotonic_ms())
+        assert (await is_missed(), job.last_us) == (False, last_us)
+        await server._node.store("main").streams.append("s", ANY_VERSION, events(1))
+        keeping.cancel()
+        await asyncio.wait([keeping])
+        assert await content_of(disk) == await everything(server._node)
+        clock.advance(20_000)
+        assert await is_missed()

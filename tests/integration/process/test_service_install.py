@@ -417,3 +417,10 @@ def test_the_directory_for_backups_is_granted_but_need_not_be_mounted(root: Path
     succeed(root, "install")
     assert directives(root, "ReadWritePaths") == ['"-/mnt/backup"']
     assert '"/mnt/backup"' not in directives(root, "RequiresMountsFor")
+
+
+def test_the_disk_for_backups_stays_mounted_until_the_node_has_stopped(root: Path, calls: Path) -> None:
+    succeed(root, "install")
+    put(root / SETTINGS, f"{(root / SETTINGS).read_text()}SHOAL_BACKUP_DIR=/mnt/usb-1/shoal\n")
+    succeed(root, "install")
+    assert r"mnt-usb\x2d1.mount" in directives(root, "After")

@@ -106,7 +106,7 @@ class ServedBackups(Protocol):
     async def changes(self, cursor: Cursor) -> Changes:
         """Return what follows `cursor`."""
 
-    def made(self, every_ms: int | None = None) -> None:
+    async def reported(self, every_ms: int | None, *, is_busy: bool) -> None:
         """Note a backup, and how often further ones are to be expected."""
 
 

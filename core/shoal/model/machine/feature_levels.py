@@ -153,6 +153,9 @@ TOKEN_CREATORS: Final = 5
 SELECTORS_CHANGE: Final = 5
 """From this level on, the selector of a subscription can be changed."""
 
+BACKUPS_EXPECTED: Final = 6
+"""From this level on, the oldest store records that regular backups are expected."""
+
 
 class LevelStatus(msgspec.Struct, frozen=True):
     """The cluster's feature level (`confirmed`), and the highest level that this release supports (`latest`).

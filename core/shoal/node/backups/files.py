@@ -13,19 +13,17 @@ from contextlib import ExitStack, aclosing
 from functools import partial
 from itertools import chain
 from tempfile import SpooledTemporaryFile
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 import shoal
 from shoal.base.futures import uninterrupted
 from shoal.errors import DatabaseCorrupt, InvalidRequest, TooBusy, Unavailable
+from shoal.node.backups.ports import BackedUpNode
 from shoal.raft.history import history_id
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.transfer.backup_file import BackupHead, BackupWriter, Foot, Since, decode_since
 from shoal.storage.transfer.chunk_format import Manifest, encode_cursor
 from shoal.storage.transfer.exporter import Exporter
-
-if TYPE_CHECKING:
-    from shoal.node.node import Node
 
 PART_BYTES: Final = 256 * 1024
 IN_MEMORY_BYTES: Final = 1024 * 1024
@@ -35,7 +33,7 @@ IN_MEMORY_BYTES: Final = 1024 * 1024
 class Backups:
     """Makes backups of one node, one at a time. `is_own` says that they are for the node's own `backup_dir`."""
 
-    def __init__(self, node: Node, *, is_own: bool = False) -> None:
+    def __init__(self, node: BackedUpNode, *, is_own: bool = False) -> None:
         self._is_own = is_own
         self._node = node
         self._busy = False
@@ -52,10 +50,10 @@ class Backups:
             raise TooBusy("another backup of this node is being made: try again when it is done")
         self._busy = True
         worker, opened = self._node.dependencies.workers("backup", 1), ExitStack()
-        exporter = self._node.make_exporter(anonymous=True)
+        exporter = Exporter(self._node.engine, anonymous=True)
         opened.callback(exporter.close)
         try:
-            with self._node.jobs.backups.running(is_own=self._is_own, is_full=before is None) as run:
+            with self._node.backup_runs.running(is_own=self._is_own, is_full=before is None) as run:
                 exporter.on_step = run.advance
                 async with aclosing(self._generate(worker, opened, exporter, before)) as parts:
                     async for part in parts:

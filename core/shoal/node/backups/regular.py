@@ -5,29 +5,30 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
 import msgspec
 
-from shoal.base.clock import Clock
-from shoal.base.findings import STALLED_MS, Finding
+from shoal.base.findings import Finding
 from shoal.base.jobs import Job
-from shoal.config import Config
+from shoal.base.polling import sleep_in_step
 from shoal.errors import ShoalError, Unavailable
 from shoal.model.backup_rounds import Changes, Cursor
 from shoal.node.archives import why_unwritable
+from shoal.node.backups.ports import BackedUpNode
+from shoal.node.backups.promises import Promises
+from shoal.node.backups.source import NodeSource
 from shoal.node.state_file import StateFile, Workplace
-from shoal.storage.dependencies import Dependencies
+from shoal.storage.journal.journal import Journal
 from shoal.storage.transfer.archive_files import ArchiveDirectory
 from shoal.system.node_files import BACKUP_FILE
 from shoal.types import timestamp
 
 if TYPE_CHECKING:
     from shoal.node.backups.secrets_writer import SecretsWriter
-    from shoal.storage.backups.keeper import Source
 
 SAVE_MS: Final = 3_600_000
 """Regular backups are noted on the card this often, and when the node stops."""
@@ -35,8 +36,13 @@ MISSED_ROUNDS: Final = 3
 GRACE_MS: Final = 10_000
 RETRY_MS: Final = 60_000
 """Another machine notices within this time that the node is back."""
+WATCH_S: Final = 2.0
+ABSENT_MS: Final = 3_600_000
+"""The longest wait for a member that watches backups, because every restart begins the wait anew."""
 WARNING_MS: Final = 86_400_000
 """How long the keeper's latest warning is shown."""
+_CHECK_REMOTE: Final = "Check `shoal backup DIR --every` there, with its address and token"
+_TO_END: Final = "If they are to end, run `shoal backup DIR --last`"
 
 _log: Final = logging.getLogger("shoal.node")
 
@@ -47,43 +53,12 @@ class _State(msgspec.Struct, frozen=True):
     last_us: int | None = None
     remote_us: int = 0
     every_ms: int = 0
+    is_recorded: bool = False
+    """Whether that promise holds only as long as the store's record has it."""
 
 
 def _is_overdue(silent_ms: int, every_ms: float) -> bool:
     return silent_ms > MISSED_ROUNDS * every_ms + GRACE_MS
-
-
-class BackupRun:
-    """The progress of one backup file. Any thread may report it."""
-
-    def __init__(self, clock: Clock, *, is_full: bool) -> None:
-        self._clock = clock
-        self._is_full = is_full
-        self.began_ms = self.moved_ms = clock.monotonic_ms()
-        self.share = 0.0
-        self.ends_ms: int | None = None
-
-    def advance(self) -> None:
-        """Note that the backup is being worked on."""
-        self.moved_ms = self._clock.monotonic_ms()
-
-    def is_running(self) -> bool:
-        """Return whether the file is being written or checked."""
-        return self.ends_ms is None or self._clock.monotonic_ms() < self.ends_ms
-
-    def is_stalled(self) -> bool:
-        """Return whether the backup has neither ended nor advanced lately."""
-        return self.ends_ms is None and self._clock.monotonic_ms() - self.moved_ms > STALLED_MS
-
-    def findings(self, where: str) -> list[Finding]:
-        """Report a backup that has stalled, or the progress of a full one."""
-        data = {"percent": int(100 * self.share)}
-        if self.is_stalled():
-            what = f"a backup {where} makes no progress at {data['percent']}%"
-            return [Finding("backup-stalled", "warning", what, "Check its disk and the network", where, data)]
-        state = f"{data['percent']}% done" if self.share < 1 else "being checked"
-        running = Finding("backup-running", "info", f"a full backup {where} is {state}", "", where, data)
-        return [running] if self._is_full and self.is_running() else []
 
 
 class RegularBackups(Job):
@@ -91,27 +66,27 @@ class RegularBackups(Job):
 
     def __init__(
         self,
-        config: Config,
-        dependencies: Dependencies,
+        node: BackedUpNode,
         workplace: Workplace,
-        source: Source,
+        journal: Journal,
         closes_in_order: Callable[[], bool],
         secrets: SecretsWriter | None,
     ) -> None:
+        self._config = node.config
+        self._dependencies = node.dependencies
+        self._clock = node.dependencies.clock
+        self._runs = node.backup_runs
+        self._promises = Promises(node)
+        self._present_ms: dict[bool, int] = {}
+        self.source = NodeSource(node, journal)
         self._secrets = secrets
-        self._config = config
-        self._dependencies = dependencies
-        self._clock = dependencies.clock
-        self.source = source
         self._file = StateFile(workplace, BACKUP_FILE, _State)
         self._state = self._saved = _State()
         self._remote_ms = self._active_ms = self._clock.monotonic_ms()
         self._save_at_ms = 0
-        self._task: asyncio.Task[None] | None = None
+        self._tasks: list[asyncio.Task[None]] = []
         self._failure: Finding | None = None
         self._failed_midway = False
-        self._own: BackupRun | None = None
-        self._served: BackupRun | None = None
         self._warning = (0, "")
         self._closes_in_order = closes_in_order
 
@@ -122,13 +97,14 @@ class RegularBackups(Job):
         self._remote_ms -= max(0, min(silent_ms, MISSED_ROUNDS * self._state.every_ms - RETRY_MS))
         if self._secrets:
             await self._secrets.read()  # so that the owner finds the key as soon as the node is ready
+        self._tasks.append(asyncio.create_task(self._watch()))
         if self._config.backup_dir is not None:
-            self._task = asyncio.create_task(self._keep(self._config.backup_dir))
+            self._tasks.append(asyncio.create_task(self._keep(self._config.backup_dir)))
 
     async def close(self) -> None:
-        if self._task is not None:
-            self._task.cancel()
-            await asyncio.wait([self._task])
+        for task in self._tasks:
+            task.cancel()
+        await asyncio.wait(self._tasks)
         self._save()
 
     @property
@@ -140,28 +116,26 @@ class RegularBackups(Job):
         """Return what follows `cursor`, for a keeper on another machine."""
         return await self.source.changes(cursor)
 
-    @contextmanager
-    def running(self, *, is_own: bool, is_full: bool) -> Iterator[BackupRun]:
-        """Report the making of a backup file, for this node's directory or for a client."""
-        run = BackupRun(self._clock, is_full=is_full)
-        self._own, self._served = (run, self._served) if is_own else (self._own, run)
+    async def reported(self, every_ms: int | None, *, is_busy: bool) -> None:
+        """Note another machine's backup, or with `is_busy` that its round is still advancing."""
+        if is_busy:
+            self._remote_ms = self._clock.monotonic_ms()
+            return
+        is_recorded = False
         try:
-            yield run
-        except BaseException:
-            run.ends_ms = 0
-            raise
-        run.share = 1
-        if not is_own:  # the client reads the file back twice before it reports it
-            run.ends_ms = run.moved_ms + 2 * (run.moved_ms - run.began_ms)
+            is_recorded = every_ms is not None and await self._promises.set(every_ms, is_remote=True)
+        finally:
+            self.made(every_ms, is_recorded=is_recorded)
 
-    def made(self, every_ms: int | None = None) -> None:
+    def made(self, every_ms: int | None = None, *, is_recorded: bool = False) -> None:
         """Note a backup. Another machine promises the next with `every_ms`, and withdraws the promise with 0."""
         now_us = self._now_us()
-        if self._served and self._served.ends_ms is not None:
-            self._served = None
+        if self._runs.served and self._runs.served.ends_ms is not None:
+            self._runs.served = None
         self._state = msgspec.structs.replace(self._state, last_us=now_us)
         if every_ms is not None:
-            self._state, self._remote_ms = _State(now_us, now_us, every_ms), self._clock.monotonic_ms()
+            self._state = _State(now_us, now_us, every_ms, is_recorded)
+            self._remote_ms = self._clock.monotonic_ms()
         if self._state.every_ms != self._saved.every_ms or self._clock.monotonic_ms() >= self._save_at_ms:
             self._save()
 
@@ -171,7 +145,7 @@ class RegularBackups(Job):
             self._saved, self._save_at_ms = self._state, self._clock.monotonic_ms() + SAVE_MS
 
     async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
-        state, path, own, served = self._state, self._config.backup_dir, self._own, self._served
+        state, path, own, served = self._state, self._config.backup_dir, self._runs.own, self._runs.served
         found = own.findings(f"to {path}") if own else []
         found += served.findings("for a client") if served else []
         now_ms = self._clock.monotonic_ms()
@@ -185,12 +159,10 @@ class RegularBackups(Job):
             found.append(Finding("backup-failed", "warning", what, "Check the disk or the share's server"))
         # Rounds pause during a long backup, which therefore only has to begin in time.
         due_ms = served.began_ms if served and served.is_running() and not served.is_stalled() else now_ms
-        if state.every_ms and _is_overdue(due_ms - self._remote_ms, state.every_ms):
+        is_ended = state.is_recorded and not self._promises.own(is_remote=True)
+        if state.every_ms and not is_ended and _is_overdue(due_ms - self._remote_ms, state.every_ms):
             what = f"the regular backups by another machine have stopped: the last was at {timestamp(state.remote_us)}"
-            remedy = (
-                "Check `shoal backup DIR --every` there. If they are to end, run `shoal backup DIR --last`"
-            )
-            found.append(Finding("backup-stopped", "warning", what, remedy))
+            found.append(Finding("backup-stopped", "warning", what, f"{_CHECK_REMOTE}. {_TO_END}"))
         if self._secrets and self._secrets.failure:
             found.append(self._secrets.failure)
         elif self._config.backup_key_file and path is None:
@@ -198,7 +170,34 @@ class RegularBackups(Job):
             found.append(Finding("backup-secrets", "info", what, "Set backup_dir, or remove backup_key_file"))
         if now_ms < self._warning[0]:
             found.append(Finding("backup-directory", "info", self._warning[1], ""))
-        return found
+        return [*found, *self._missed(now_ms)]
+
+    def _missed(self, now_ms: int) -> Iterator[Finding]:
+        """Report each kind of promise whose members have all been absent for too long."""
+        for is_remote, present_ms in self._present_ms.items():
+            promises = [each for each in self._promises.known if each.is_remote == is_remote]
+            if not promises or any(map(self._promises.is_present, promises)):
+                continue
+            if now_ms - present_ms > ABSENT_MS or _is_overdue(now_ms - present_ms, promises[-1].every_ms):
+                whose = "by another machine" if is_remote else f"of the node {promises[-1].node_id}"
+                what = f"the regular backups {whose} have stopped since a restore or the loss of a member"
+                remedy = _CHECK_REMOTE if is_remote else "Start that node, or set `backup_dir` on a member"
+                yield Finding("backup-stopped", "warning", what, f"{remedy}. {_TO_END}", whose)
+
+    async def _watch(self) -> None:
+        while True:
+            await sleep_in_step(WATCH_S)
+            await self._promise()
+            for is_remote in (False, True):
+                known = (each for each in self._promises.known if each.is_remote == is_remote)
+                if any(map(self._promises.is_present, known)) or is_remote not in self._present_ms:
+                    self._present_ms[is_remote] = self._clock.monotonic_ms()
+
+    async def _promise(self) -> None:
+        every_ms = round(self._config.backup_every * 1_000) if self._config.backup_dir else 0
+        # A missing leader and damage have their own findings, and `_watch` tries again.
+        with suppress(ShoalError):
+            await self._promises.set(every_ms, is_remote=False)
 
     async def _keep(self, path: Path) -> None:
         # Imported late, to save memory on a node without a directory for backups.
@@ -216,6 +215,7 @@ class RegularBackups(Job):
         try:
             with suppress(asyncio.CancelledError):  # by `close`, which waits for the last round
                 await asyncio.sleep(min(1.0, every_s))
+                await self._promise()  # now, so that the first backup has it
                 await keep_up(
                     keeper, every_s, stored=self._stored, ended=partial(self._ended, path), pause=pause
                 )
@@ -231,14 +231,14 @@ class RegularBackups(Job):
         if error is None:
             self._failure, self._failed_midway = None, False
         else:
-            self._failed_midway |= bool(self._own and self._own.share)
+            self._failed_midway |= bool(self._runs.own and self._runs.own.share)
             if failures >= MISSED_ROUNDS or not isinstance(error, Unavailable):
                 self._fail(error, path)
-        self._active_ms, self._own = self._clock.monotonic_ms(), None
+        self._active_ms, self._runs.own = self._clock.monotonic_ms(), None
 
     def _advance(self, _size: int) -> None:
         """Note on the worker's thread that the disk responds."""
-        if run := self._own:
+        if run := self._runs.own:
             run.advance()
         self._active_ms = self._clock.monotonic_ms()
 

@@ -6,13 +6,14 @@ import logging
 from collections.abc import AsyncGenerator
 from functools import partial
 from itertools import islice
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from shoal.errors import Unavailable
 from shoal.model.backup_rounds import Changes, Cursor
 from shoal.node.backups.files import Backups
+from shoal.node.backups.ports import BackedUpNode
 from shoal.raft.history import history_id
 from shoal.storage.disk.workers import run_job
 from shoal.storage.journal.journal import Journal
@@ -20,16 +21,13 @@ from shoal.storage.journal.segment import SegmentError
 from shoal.storage.journal.tail import Tail
 from shoal.storage.tables.schema import RESTORED_FROM, SALVAGED
 
-if TYPE_CHECKING:
-    from shoal.node.node import Node
-
 _log: Final = logging.getLogger("shoal.node")
 
 
 class NodeSource:
     """Implements `shoal.storage.backups.keeper.Source`."""
 
-    def __init__(self, node: Node, journal: Journal) -> None:
+    def __init__(self, node: BackedUpNode, journal: Journal) -> None:
         self._node = node
         self._journal = journal
         self._tail = Tail(journal)

@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, nullcontext, suppress
 from pathlib import Path
+from typing import Final
 
 import msgspec
 
@@ -17,16 +19,21 @@ from shoal.model.backup_rounds import Changes, Cursor
 from shoal.observe.released_texts import in_health
 from shoal.storage.backups.directory import LOCK, BackupDirectory
 from shoal.storage.backups.keeper import Keeper
+from shoal.storage.backups.layout import lines_in
 from shoal.storage.backups.loop import keep_up, last_round
 from shoal.storage.disk.files import NO_SPACE, RealFiles
 from shoal.storage.disk.workers import ThreadWorker, run_job
 from shoal.storage.transfer.archive_files import MARKER
 from shoal.storage.transfer.pieces import joined_size
+from shoal.system.durable import write_durably
 from shoal_host.admin.cluster_client import ClusterClient, decode_response, open_cluster
 from shoal_host.arguments.options import Target
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note, print_result
 from shoal_host.terminal.progress import ProgressBar
+
+BEAT_S: Final = 3.0
+MOST_REMEMBERED: Final = 100
 
 
 async def reported_damage(client: ClusterClient) -> str:
@@ -84,11 +91,11 @@ class HttpSource:
             async for piece in pieces:
                 yield piece
 
-    async def report(self, every_ms: int | None) -> None:
-        """Tell every node that the backup is stored, so that none misses it when another has served it."""
+    async def report(self, **report: int | None) -> None:
+        """Tell every node how the backup goes, so that none misses it when another has served it."""
         for url in self._client.urls:
             with suppress(NotFound, Unavailable):  # the backup is made, and a node that misses it says so
-                await self._client.report_backup(url, every_ms)
+                await self._client.report_backup(url, report)
 
 
 class _Rounds:
@@ -107,6 +114,7 @@ class _Rounds:
         """The error of the latest round, which is empty after a success."""
 
     async def run(self) -> None:
+        beating = asyncio.create_task(self._beat())
         try:
             await keep_up(self._keeper, (self._every_ms or 0) / 1_000, stored=self._stored, ended=self._ended)
         except asyncio.CancelledError:
@@ -114,8 +122,20 @@ class _Rounds:
                 await self._ended(None, 0)
             raise
         finally:
+            beating.cancel()
             self._hide_bar()
             self._worker.submit(self._worker.close)
+
+    async def _beat(self) -> None:
+        """Keep the nodes from missing rounds while a long one advances, unless it only repeats a failed one."""
+        while self._every_ms:
+            self._has_moved = False
+            await asyncio.sleep(BEAT_S)
+            if self._has_moved and self._bar and self._has_worked and not self._failure:
+                with suppress(
+                    ShoalError
+                ):  # earlier releases refuse this, and the round meets any other error
+                    await self._source.report(busy=True)
 
     def _require_mounted(self) -> None:
         path = self._directory.path
@@ -123,6 +143,8 @@ class _Rounds:
             raise OSError(
                 f"{path} has lost its backups: mount its disk. For a new disk, start this command again"
             )
+        if self._failure is None and _key(path) in _remembered() and not lines_in(path):
+            _warn(f"warning: {path} had backups, and now has none. Check that its disk is mounted")
 
     def _advance(self, size: int) -> None:
         bar = self._bar = self._bar or ProgressBar("backing up", in_bytes=True)
@@ -134,8 +156,12 @@ class _Rounds:
             self._bar = None
 
     async def _stored(self) -> None:
-        self._has_worked = True
-        await self._source.report(self._every_ms)
+        is_first, self._has_worked = not self._has_worked, True
+        await self._source.report(every_ms=self._every_ms)
+        if is_first:
+            await asyncio.to_thread(_remember, self._directory.path)
+        if is_first and self._every_ms is not None:
+            await self._keeper.add()  # the store has just recorded what to expect
 
     async def _ended(self, error: Exception | None, _failures: int) -> None:
         self._hide_bar()
@@ -161,6 +187,29 @@ async def keep(
     """Make one round, or with a positive `every_ms` continue until stopped."""
     async with open_cluster(target) as client:
         await _Rounds(path, HttpSource(client, params), every_ms, as_json=as_json).run()
+
+
+def _memory() -> Path:
+    home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111 - never raises
+    return Path(home, "shoal/backup-directories")
+
+
+def _remembered() -> list[bytes]:
+    with suppress(OSError):  # `_remember` reports it
+        return _memory().read_bytes().split()
+    return []
+
+
+def _key(path: Path) -> bytes:
+    return path.resolve().as_uri().encode()
+
+
+def _remember(path: Path) -> None:
+    try:
+        if _key(path) not in (known := _remembered()):
+            write_durably(_memory(), b"\n".join([*known, _key(path)][-MOST_REMEMBERED:]))
+    except OSError as error:
+        _warn(f"a disk that is not mounted will go unnoticed ({error}): set XDG_STATE_HOME")
 
 
 def _warn(text: str) -> None:

@@ -42,6 +42,7 @@ class BackupMade(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """With `every_ms`, the node expects further backups at that interval. With 0, it expects no more."""
 
     every_ms: Annotated[int, Meta(ge=0, le=2**40)] | None = None
+    busy: Annotated[bool, Meta(description="Nothing new is stored, but a long round is advancing.")] = False
 
 
 ROUTES: Final = RouteTable()
@@ -90,13 +91,14 @@ async def backup_changes(call: Call, query: ChangesQuery) -> web.StreamResponse:
     "Report that a backup is stored",
     Response("The report is noted", BackupMade),
     Body(BackupMade),
+    problems=(NoLeader, NoQuorum, ShuttingDown, Timeout),
     of_store=False,
     all_streams=True,
 )
 async def backup_made(call: Call, query: NoQuery) -> web.StreamResponse:
     """Set `last_backup_at` in this node's health."""
     made = await call.decoded(BackupMade)
-    call.context.node.jobs.backups.made(made.every_ms)
+    await call.context.node.jobs.backups.reported(made.every_ms, is_busy=made.busy)
     return call.respond(made)
 
 
@@ -139,6 +141,6 @@ async def _send(call: Call, query: BackupQuery) -> web.StreamResponse:
             await response.prepare(call.request)
             await response.write(part)
         if not query.reports:
-            call.context.node.jobs.backups.made()
+            await call.context.node.jobs.backups.reported(None, is_busy=False)
     await response.write_eof()
     return response

@@ -1,0 +1,39 @@
+"""What backups need of a node. The node owns its backups, so they cannot import its class."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from typing import Any, Protocol
+
+from shoal.config import Config
+from shoal.node.backups.runs import BackupRuns
+from shoal.node.journal_only import JournalOnly
+from shoal.node.others import Others
+from shoal.storage.dependencies import Dependencies
+from shoal.storage.disk.workers import Worker
+from shoal.storage.engine.damage import Damage
+from shoal.storage.engine.engine import Engine
+from shoal.store.common.ports import Consensus
+from shoal.store.local import LocalStore
+from shoal.store.pipeline.sequencer import Sequencer
+
+
+class BackedUpNode(Protocol):
+    """See `shoal.node.node.Node`."""
+
+    config: Config
+    dependencies: Dependencies
+    consensus: Consensus
+    sequencer: Sequencer
+    journal_only: JournalOnly
+    helper: Worker
+    backup_runs: BackupRuns
+
+    @property
+    def engine(self) -> Engine: ...
+    @property
+    def stores(self) -> Mapping[str, LocalStore]: ...
+    def others(self) -> Others: ...
+    def info(self) -> dict[str, Any]: ...
+    def report_damage(self, damage: Damage) -> None: ...
+    async def hold(self, job: Callable[[], object]) -> None: ...

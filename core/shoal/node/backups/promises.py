@@ -1,0 +1,75 @@
+"""Records in the store's data which members watch regular backups, so that the others miss such a member."""
+
+from __future__ import annotations
+
+import math
+
+import msgspec
+
+from shoal.model.machine.feature_levels import BACKUPS_EXPECTED
+from shoal.node.backups.ports import BackedUpNode
+
+
+class Promise(msgspec.Struct, frozen=True):
+    """A member makes regular backups, or with `is_remote` is told of those by another machine."""
+
+    node_id: str
+    incarnation: bytes
+    is_remote: bool
+    every_ms: int
+
+
+def _decode(content: bytes | None, _secrets: bytes | None) -> list[Promise]:
+    return msgspec.json.decode(content or b"[]", type=list[Promise])
+
+
+class Promises:
+    """One member's view of the record, which is empty below the feature level `BACKUPS_EXPECTED`."""
+
+    def __init__(self, node: BackedUpNode) -> None:
+        self._node = node
+        self.known: list[Promise] = []
+
+    def is_present(self, promise: Promise) -> bool:
+        """Return whether the member that made the promise is running. A restored or replaced one is another."""
+        if promise.node_id == self._node.consensus.own.node_id:
+            return promise.incarnation == self._node.consensus.own.incarnation
+        return self._node.others().is_running(promise.node_id)
+
+    def own(self, *, is_remote: bool) -> Promise | None:
+        """Return this member's promise."""
+        key = self._node.consensus.own.incarnation, is_remote
+        return next((each for each in self.known if (each.incarnation, each.is_remote) == key), None)
+
+    async def set(self, every_ms: int, *, is_remote: bool) -> bool:
+        """Make a promise, or withdraw it with 0, and return whether there is a record. Raises ShoalError."""
+        node = self._node
+        if not node.stores or node.consensus.configuration.feature_level < BACKUPS_EXPECTED:
+            return False
+        oldest = min(node.stores, key=lambda name: (node.engine.created.get(name, math.inf), name))
+        documents = node.stores[oldest].documents
+
+        async def save() -> None:
+            base = await documents.load("backups", _decode)
+            self.known = base.value
+            if (revised := self._revised(every_ms, is_remote=is_remote)) != base.value:
+                await documents.save(base, msgspec.json.encode(revised), urgent=True)
+                self.known = revised
+
+        self.known = (await documents.load("backups", _decode)).value
+        if self._revised(every_ms, is_remote=is_remote) != self.known:
+            await documents.update(save)
+        return True
+
+    def _revised(self, every_ms: int, *, is_remote: bool) -> list[Promise]:
+        own, member = self.own(is_remote=is_remote), self._node.consensus.own
+        before_ms = own.every_ms if own else 0
+        if is_remote and not every_ms:
+            return [each for each in self.known if self.is_present(each) and not each.is_remote]
+        # Of several machines the most frequent counts, or each of their rounds would change the record.
+        if 0 < before_ms <= every_ms if is_remote else before_ms == every_ms:
+            return self.known
+        # A member's own disk is no substitute for another machine. Other absent members are forgotten.
+        kept = [each for each in self.known if self.is_present(each) or (each.is_remote and not is_remote)]
+        new = Promise(member.node_id, member.incarnation, is_remote, every_ms)
+        return [each for each in (*kept, new) if each != own and each.every_ms]

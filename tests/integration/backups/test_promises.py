@@ -1,0 +1,100 @@
+"""That regular backups are expected survives a restore and the loss of a member."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+from msgspec.structs import replace
+
+from shoal.node.backups import promises, regular
+from shoal.node.node import Dependencies, Node
+from shoal.storage.transfer.archive_files import MARKER
+from shoal.testing.clock import FakeClock
+from tests.support.backup_directories import one_round, restore_beside
+from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.nodes import opened, small
+
+
+@pytest.fixture
+def disk(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
+    monkeypatch.setattr(regular, "WATCH_S", 0.005)
+    (tmp_path / "disk").mkdir()
+    (tmp_path / "disk" / MARKER).touch()
+    return tmp_path / "disk"
+
+
+async def report(node: Node, every_ms: int) -> None:
+    await node.jobs.backups.reported(every_ms, is_busy=False)
+
+
+async def misses(node, after_ms: int = 0) -> bool:
+    await until(lambda: node.jobs.backups._present_ms)
+    if after_ms:
+        node.dependencies.clock.advance(after_ms)
+    return any(each.kind == "backup-stopped" for each in await node.jobs.backups.findings(names=True))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("remedy", ["last", "every", "setting"])
+@pytest.mark.parametrize("is_remote", [True, False])
+async def test_a_restored_node_misses_the_backups_until_they_resume_or_end(tmp_path, disk, is_remote, remedy):
+    config = small(tmp_path / "data")
+    async with opened(config if is_remote else replace(config, backup_dir=disk)) as node:
+        assert not await misses(node)
+        if is_remote:
+            await report(node, 60_000)
+            await one_round(node, disk)
+    config = small(await asyncio.to_thread(restore_beside, disk))
+    async with opened(config, Dependencies(clock=FakeClock())) as node:
+        assert (await misses(node, 100_000), await misses(node, 100_000)) == (False, True)
+        if remedy != "setting":
+            await report(node, 0 if remedy == "last" else 60_000)
+            assert not await misses(node)
+            return
+    for each in (replace(config, backup_dir=disk), config):
+        async with opened(each, Dependencies(clock=FakeClock())) as node:
+            assert await misses(node, 200_000) == is_remote
+    assert len(node.jobs.backups._promises.known) == is_remote
+
+
+async def test_only_a_change_is_recorded_and_only_from_its_feature_level_on(tmp_path, monkeypatch):
+    async with opened(small(tmp_path), Dependencies(clock=FakeClock())) as node:
+        before = node.consensus.commit_index
+        with monkeypatch.context() as patch:
+            patch.setattr(promises, "BACKUPS_EXPECTED", 99)
+            await report(node, 1_000)
+        assert node.consensus.commit_index == before
+        for every_ms in (1_000, 60_000, 1_000, 60_000):
+            await report(node, every_ms)
+        assert node.consensus.commit_index == before + 1
+
+
+@pytest.mark.slow
+async def test_members_miss_the_one_that_backs_up_and_any_of_them_takes_the_last_report(
+    tmp_path, disk, monkeypatch
+):
+    async def becomes(node: Node, expected: bool) -> None:
+        async with asyncio.timeout(30):
+            while await misses(node) != expected:  # noqa: ASYNC110 - findings are only polled
+                await asyncio.sleep(0.01)
+
+    monkeypatch.setattr(regular, "_is_overdue", lambda *_: True)
+    async with in_process_cluster(tmp_path, monkeypatch) as cluster:
+        await cluster.grow()
+        first, second, _ = (each.node.node for each in cluster.up.values())
+        await report(second, 1_000)
+        await until(lambda: first.jobs.backups._promises.known)
+        assert (await misses(first), await misses(second)) == (False, True)
+        await report(first, 0)
+        await becomes(second, False)
+
+        await cluster.stop(name := [*cluster.up][-1])
+        await cluster.start(name, backup_dir=str(disk))
+        await until(lambda: second.jobs.backups._promises.known)
+        await becomes(second, False)
+        await cluster.stop(name)
+        await becomes(second, True)
+        await cluster.start(name)
+        await until(lambda: not second.jobs.backups._promises.known)
