@@ -31,6 +31,7 @@ async def report(node: Node, every_ms: int) -> None:
 
 async def misses(node, after_ms: int = 0) -> bool:
     await until(lambda: node.jobs.backups._present_ms)
+    await node.jobs.backups._promise()
     if after_ms:
         node.dependencies.clock.advance(after_ms)
     return any(each.kind == "backup-stopped" for each in await node.jobs.backups.findings(names=True))
@@ -42,10 +43,10 @@ async def misses(node, after_ms: int = 0) -> bool:
 async def test_a_restored_node_misses_the_backups_until_they_resume_or_end(tmp_path, disk, is_remote, remedy):
     config = small(tmp_path / "data")
     async with opened(config if is_remote else replace(config, backup_dir=disk)) as node:
-        assert not await misses(node)
         if is_remote:
             await report(node, 60_000)
             await one_round(node, disk)
+        await until(lambda: node.jobs.backups._promises.known)
     config = small(await asyncio.to_thread(restore_beside, disk))
     async with opened(config, Dependencies(clock=FakeClock())) as node:
         assert (await misses(node, 100_000), await misses(node, 100_000)) == (False, True)

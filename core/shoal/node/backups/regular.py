@@ -181,7 +181,7 @@ class RegularBackups(Job):
             if now_ms - present_ms > ABSENT_MS or _is_overdue(now_ms - present_ms, promises[-1].every_ms):
                 whose = "by another machine" if is_remote else f"of the node {promises[-1].node_id}"
                 what = f"the regular backups {whose} have stopped since a restore or the loss of a member"
-                remedy = _CHECK_REMOTE if is_remote else "Start that node, or set `backup_dir` on a member"
+                remedy = _CHECK_REMOTE if is_remote else "Set `backup_dir` on a running node"
                 yield Finding("backup-stopped", "warning", what, f"{remedy}. {_TO_END}", whose)
 
     async def _watch(self) -> None:
