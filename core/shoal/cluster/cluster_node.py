@@ -60,9 +60,6 @@ class _Wire:
     def __init__(self, transport: PeerTransport) -> None:
         self._transport = transport
 
-    def is_running(self, node_id: str) -> bool:
-        return super().is_running(node_id) and self.transport.connected(node_id)
-
     def send(self, node_id: str, value: Any, *, bulk: bool = False) -> bool:
         return self._transport.send(node_id, encode_message(value), bulk=bulk)
 
