@@ -9,12 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from shoal.node.backups import promises, regular
-from shoal.node.backups.restore import restore_files
 from shoal.node.node import Dependencies, Node
-from shoal.storage.backups.selection import select
 from shoal.storage.transfer.archive_files import MARKER
 from shoal.testing.clock import FakeClock
-from tests.support.backup_directories import one_round
+from tests.support.backup_directories import one_round, restore_beside
 from tests.support.fixtures.cluster import in_process_cluster, until
 from tests.support.fixtures.nodes import opened, small
 
@@ -49,8 +47,7 @@ async def test_a_restored_node_misses_the_backups_until_they_resume_or_end(tmp_p
             await report(node, 60_000)
             await one_round(node, disk)
         await until(lambda: node.jobs.backups._promises.known)
-    config = replace(small(tmp_path / "restored"), node_id=node.consensus.own.node_id)
-    await asyncio.to_thread(lambda: restore_files(select(disk).paths, config, Dependencies(), lambda _: None))
+    config = small(await asyncio.to_thread(restore_beside, disk, node_id=node.consensus.own.node_id))
     async with opened(config, Dependencies(clock=FakeClock())) as node:
         assert (await misses(node, 100_000), await misses(node, 100_000)) == (False, True)
         if remedy != "setting":

@@ -215,8 +215,9 @@ async def test_no_event_is_written_to_disk(tmp_path: Path) -> None:
         backup = await back_up(node, tmp_path / "backup")
     scratch, sizes = tmp_path / "scratch", []
 
-    def measure(_: int) -> None:
-        sizes.append(sum(path.stat().st_size for path in scratch.rglob("*")))
+    def measure(chunk_bytes: int) -> None:
+        if chunk_bytes:
+            sizes.append(sum(path.stat().st_size for path in scratch.rglob("*")))
 
     await asyncio.to_thread(scratch.mkdir)
     found = await asyncio.to_thread(verify_backups, [backup], scratch, RealFiles(), measure)
