@@ -125,6 +125,15 @@ def test_life_continues_after_each_of_two_dead_cards(pi, shoal, phone):
         shoal("input remove home")
 
 
+def test_a_shutdown_makes_a_last_round_before_the_stick_is_unmounted(pi, shoal):
+    assert "mnt-backup.mount" in pi.run("systemctl show --property=After shoald")
+    shoal("append log before_the_shutdown '{}'")
+    pi.restart_by("sudo systemctl disable shoald shoal-agent ds18b20; sudo reboot")
+    assert not pi.succeeds("systemctl is-active shoald")
+    pi.run("sudo shoal restore /mnt/backup --service --yes; sudo shoal service install")
+    assert "before_the_shutdown" in shoal("read log")
+
+
 def test_a_mistake_is_undone_without_the_key(pi, shoal, phone):
     pi.run(
         "sudo systemctl stop shoald; sudo cp -a /mnt/backup /srv/copy; sudo systemctl start shoald shoal-agent"

@@ -86,10 +86,10 @@ def test_the_newest_secret_wins_and_each_target_gets_another():
 
 
 @pytest.mark.parametrize(
-    ("input_id", "own_input", "wanted"), [("1", "", "own"), ("2", "", "old"), ("2", "home", "own")]
+    ("input_id", "own_input", "wanted"), [("1", "", "own"), ("2", "", "old"), ("2", "barn", "own")]
 )
 def test_the_session_that_the_broker_has_is_resumed(input_id, own_input, wanted):
-    name = "inputs/home/session"
+    name = "inputs/barn/session"
     restored, own = document({"input_id": "1", "carried_id": "old"}), document({"input_id": input_id}, "own")
     found = with_secrets({name: restored}, {name: own}, [], own_input, is_same_node=False)[name]
     assert (json.loads(found.content)["input_id"], json.loads(found.secrets)) == ("1", wanted)

@@ -132,9 +132,8 @@ class _Rounds:
             self._has_moved = False
             await asyncio.sleep(BEAT_S)
             if self._has_moved and self._bar and self._has_worked and not self._failure:
-                with suppress(
-                    ShoalError
-                ):  # earlier releases refuse this, and the round meets any other error
+                # Earlier releases refuse this, and the round meets any other error.
+                with suppress(ShoalError):
                     await self._source.report(busy=True)
 
     def _require_mounted(self) -> None:
