@@ -22,6 +22,7 @@ from shoal.client.transport import Attempt, HttpTransport, Request
 from shoal.errors import ShoalError, Timeout
 from shoal.model.append_frames import Stored
 from shoal.model.machine.commands import Write
+from shoal.store.common.spans import span_history
 
 MAX_CONCURRENT_APPENDS: Final = 1_024
 """Further appends wait, to avoid flooding the node."""
@@ -57,14 +58,14 @@ class Appends:
             encoded = wire.framed_append(write, reuse_ids, skip_known=skip_known)
             if encoded is None or len(encoded) > APPEND_BYTES:
                 return await self._resume(_request(write, reuse_ids, skip_known=skip_known), began_ms, None)
-            if not (channel := self._channel(now_ms)).accepts:
+            if not (channel := self._channel(now_ms)).accepts or span_history() not in {"", channel.history}:
                 return await self._resume(
                     _request(write, reuse_ids, skip_known=skip_known), began_ms, channel.node
                 )
             left_ms = began_ms + transport.options.call_ms() - now_ms
             progress = await channel.send(encoded, now_ms, min(transport.options.attempt_ms, left_ms))
-            transport.history = transport.history or channel.history
             if isinstance(progress, Stored):
+                transport.record_history(channel.history)
                 return progress
             request = _request(write, reuse_ids, skip_known=skip_known)
             if progress is None:
@@ -136,7 +137,7 @@ class Appends:
             )
         if isinstance(outcome, ShoalError):
             raise outcome
-        transport.history = transport.history or channel.history
+        transport.record_history(channel.history)
         return Response(200, {}, msgspec.json.encode({"stream_id": "", **msgspec.structs.asdict(outcome)}))
 
 

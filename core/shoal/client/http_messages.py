@@ -11,11 +11,7 @@ HISTORY = "Shoal-History"
 
 
 class HttpRequest(NamedTuple):
-    """A request to a node. `path` is already percent-encoded.
-
-    `history` is the store's history id, or "". A restore or recovery changes this id, which lets the node reject event
-    positions that the client obtained before the change.
-    """
+    """A request to a node. `path` is already percent-encoded. The node refuses an outdated `history`."""
 
     method: str
     path: str

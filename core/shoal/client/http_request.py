@@ -228,7 +228,7 @@ class HttpExchange:
 
     @asynccontextmanager
     async def websocket(
-        self, url: str, path: str, timeout_ms: int, connect_ms: int
+        self, url: str, path: str, timeout_ms: int, connect_ms: int, history: str
     ) -> AsyncIterator[aiohttp.ClientWebSocketResponse]:
         """Open a WebSocket, and abort its connection afterwards.
 
@@ -256,7 +256,8 @@ class HttpExchange:
         )
         try:
             try:
-                opened = await session.ws_connect(_url(url, path), headers=self._headers, ssl=self._tls)
+                headers = {**self._headers, **_history_header(history)}
+                opened = await session.ws_connect(_url(url, path), headers=headers, ssl=self._tls)
             except (aiohttp.ClientConnectorError, aiohttp.ConnectionTimeoutError) as error:
                 raise Unreachable(f"no connection to {url}: {error}") from error
             except (aiohttp.ClientError, OSError) as error:

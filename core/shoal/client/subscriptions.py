@@ -35,6 +35,7 @@ from shoal.model.machine.subscriptions import subscription_differs
 from shoal.store.api import Consumer, Subscriptions
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.checks import check_busy_streams, check_events, check_range
+from shoal.store.common.spans import Span, one_history
 from shoal.store.common.subscription_warnings import warn_of_removed, warn_of_selector, warn_of_unknown_stream
 from shoal.store.consumer.any_selector import despite_pool_size, despite_selector
 from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
@@ -349,9 +350,8 @@ class RemoteSubscriptions(Subscriptions):
 
     async def parked_page(self, name: str, after: int = 0, count: int = 100) -> ParkedPage:
         params = {"after": str(require_int(after, "after")), "limit": str(require_int(count, "count"))}
-        page = await self._transport.fetch(
-            Request("GET", f"{_path(name)}/parked", params=params), wire.ParkedEvents
-        )
+        request = Request("GET", f"{_path(name)}/parked", params=params, needs_history=after > 0)
+        page = await self._transport.fetch(request, wire.ParkedEvents)
         return ParkedPage([event.event() for event in page.events], page.next)
 
     async def replay_parked(self, name: str, limit: int | None = None, *, position: int | None = None) -> int:
@@ -380,13 +380,15 @@ class RemoteSubscriptions(Subscriptions):
         check_range("position", position, 0, MAX_VERSION)
         check_range("timeout_ms", timeout_ms, 0, MAX_VERSION)
         options = self._transport.options
+        span = Span(self._transport.latest_history if position in self._transport.appended else "")
         left_ms, deadline_ms = timeout_ms, options.clock.monotonic_ms() + timeout_ms
         while True:
             slice_ms = min(left_ms, PULL_SLICE_MS if self._transport.has_several_nodes else WAIT_SLICE_MS)
             try:
                 # The limit keeps the retries of one request from outlasting the caller's timeout by much.
                 async with asyncio.timeout((left_ms + options.attempt_ms) / 1_000):
-                    found = await self._processed(name, position, slice_ms, stream_id)
+                    with one_history(span):
+                        found = await self._processed(name, position, slice_ms, stream_id)
                 if found.unknown_stream:
                     warn_of_unknown_stream(stream_id)
                 if found.processed:
@@ -407,11 +409,9 @@ class RemoteSubscriptions(Subscriptions):
     ) -> response_json.Processed:
         of_stream = {} if stream_id is None else {"stream_id": stream_id}
         body = wire.plain_body({"position": position, "wait_ms": wait_ms, **of_stream})
-        request = Request(
-            "POST", f"{_path(name)}/wait", Effect.KEYED, body=body, wait_ms=wait_ms, needs_history=True
-        )
+        request = Request("POST", f"{_path(name)}/wait", Effect.KEYED, body=body, needs_history=position > 0)
         try:
-            return await self._transport.fetch(request, response_json.Processed)
+            return await self._transport.fetch(request._replace(wait_ms=wait_ms), response_json.Processed)
         except NotFound as error:
             if "subscription" in error.facts:
                 raise

@@ -15,6 +15,8 @@ from shoal.errors import ShoalError, Unreachable
 from shoal.model import event_json
 from shoal.model.reads.query import Matches, compile_filter, compile_within_stream
 from shoal.model.time.timestamps import beginning_of
+from shoal.store.common.checks import check_history
+from shoal.store.common.spans import Span, one_history
 from shoal.store.common.tails import Batch, BatchedTail
 from shoal.types import CaughtUp, Event, EventFilter
 
@@ -37,7 +39,7 @@ class RemoteTail:
         self._since = selection.since
         self._params = _params(selection) if stream_id is None else time_params(selection.since, None)
         self._matches = _matches(selection, stream_id)
-        self._history = history
+        self._span = Span(history or "")
         self._position = 0
         self._caught_up = False
         self._lost = False
@@ -54,9 +56,13 @@ class RemoteTail:
         return BatchedTail(self._batches(after), asks_start=after is None)
 
     async def _batches(self, after: int | None) -> AsyncGenerator[Batch, None]:
+        check_history(self._span.history)
         if after is None:
-            after = await self._head() if self._since is None else 0
+            with one_history(self._span):
+                after = await self._head() if self._since is None else 0
             yield ()
+        elif after:
+            self._span.history = self._span.history or self._transport.history
         self._position = require_int(after, "after")
         options, nodes = self._transport.options, self._transport.nodes
         connected, failures = False, 0
@@ -67,8 +73,8 @@ class RemoteTail:
                 self._waited_for.add(node)
             try:
                 async with self._transport.listen(
-                    node, self._path, self._params, str(self._position), self._history
-                ) as chunks:
+                    node, self._path, self._params, str(self._position), self._span.history
+                ) as (self._span.history, chunks):
                     connected = True
                     self._notify(None)
                     parser = Parser()
@@ -134,7 +140,8 @@ class RemoteTail:
         if event.position <= self._position:
             return None
         self._position = event.position
-        self._transport.record_position(event.position)
+        if self._span.history == self._transport.latest_history:
+            self._transport.record_position(event.position)
         return (
             event
             if self._matches is None

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import weakref
+from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
 from contextlib import asynccontextmanager
 from functools import partial
@@ -26,12 +28,13 @@ from shoal.model import append_frames
 from shoal.model.capabilities import CHECK_HASHES
 from shoal.store.common.checks import check_history
 from shoal.store.common.copying import COPYING
+from shoal.store.common.spans import SPAN, span_history
 from shoal.types import JSON, Consistency
 
 MAX_CONCURRENT_CALLS = 100
 """The maximum number of concurrent calls of one client, not counting live reads and long polls."""
-_READS = (Effect.NONE, Effect.LEASED)
 _NODE_FAILURES = (Unreachable, Timeout, ShuttingDown)
+_log = logging.getLogger(__name__)
 
 
 def ignore_tail_change(_change: ShoalError | None) -> None:
@@ -66,8 +69,7 @@ class Request(NamedTuple):
 
     - `path` is percent-encoded. It is relative to the store's URL, or to the node's URL if `of_node` is set.
     - `wait_ms` is how long the node may wait for events. It is added to the usual timeouts.
-    - `needs_history` makes a write carry the store's history id. Set it if the write contains positions or leases. The
-      node can then reject those that date from before a restore.
+    - `needs_history` marks a request with positions or leases, which a restore makes invalid.
     - `of_leader` marks a read of what only the leader knows. Such a route does not accept `wait_for`.
     - `history`, if set, is sent instead of the history id that the client knows.
     - `default_ms` is the time limit of the call, unless the client has an explicit one.
@@ -104,11 +106,10 @@ class HttpTransport:
         self.options = options
         self.seen_position = 0
         self.history = ""
-        """The id of the store's event history, taken from the first response.
-
-        A restore or recovery changes this id. A node that sees the old id knows that this client's event positions are
-        outdated.
-        """
+        """The history id of the first response. It stays, since any number from the program may date from then."""
+        self.latest_history = ""
+        self.appended = deque[int](maxlen=4_096)
+        """The positions of this client's recent appends. Like `seen_position`, they belong to `latest_history`."""
         self.members = MemberDiscovery(
             self.nodes, self._cluster, options.clock.monotonic_ms, tls=all_tls(urls)
         )
@@ -125,6 +126,7 @@ class HttpTransport:
         """Return a transport for a forked child, which has seen what this one has seen, and shares no connection."""
         child = HttpTransport(self._urls, self._path, self._exchange.for_child(), self.options)
         child.seen_position, child.history = self.seen_position, self.history
+        child.latest_history, child.appended = self.latest_history, self.appended
         return child
 
     async def close(self) -> None:
@@ -143,6 +145,14 @@ class HttpTransport:
         """Record that the client has seen `position`. Later reads from any node include all events up to it."""
         self.seen_position = max(self.seen_position, position)
 
+    def record_history(self, history: str) -> None:
+        """Record the history id of a response, and forget the positions of any other history."""
+        if history and self.latest_history not in {"", history}:
+            _log.warning("the store was restored or replaced: connect again for calls that name a position")
+            # Spans of the earlier history may still add to the earlier queue.
+            self.seen_position, self.appended = 0, deque(maxlen=self.appended.maxlen)
+        self.history, self.latest_history = self.history or history, history or self.latest_history
+
     def unhurried(self, request: Request) -> Request:
         """Return `request` with the call's whole timeout for an attempt, although it is sent only once."""
         timeout_ms = self.options.timeout_ms
@@ -155,7 +165,17 @@ class HttpTransport:
 
         The request's `Effect` determines when a retry is safe.
         """
-        return await self.resume(request, self.options.clock.monotonic_ms(), None)
+        began_ms = self.options.clock.monotonic_ms()
+        try:
+            reply = await self.resume(request, began_ms, None)
+        except OtherHistory as error:
+            self.record_history(error.actual_history)
+            if self._required_history(request):
+                raise
+            reply = await self.resume(request, began_ms, None)
+        if (span := SPAN.get()) and not span.history:
+            span.history, span.allow_wait = reply.headers.get(HISTORY, ""), self.appended.append
+        return reply
 
     async def fetch(self, request: Request, shape: type[wire.T]) -> wire.T:
         """Like `call`, but return the body of the response, decoded as `shape`."""
@@ -192,12 +212,12 @@ class HttpTransport:
         )
 
     def open_channel(self, node: Endpoint, *, on_trial: bool) -> Channel:
-        """Begin to open an append channel to `node`."""
-        options, exchange = self.options, self._exchange
+        """Begin to open an append channel to `node`, which refuses it if the current span is outdated."""
+        options, exchange, history = self.options, self._exchange, span_history()
         path = self._path + append_frames.PATH
-        socket = exchange.websocket(node.url, path, options.call_ms(), self._connect_ms())
+        socket = exchange.websocket(node.url, path, options.call_ms(), self._connect_ms(), history)
         return Channel(
-            socket, exchange.start, self.nodes, node, options.clock.monotonic_ms, on_trial=on_trial
+            socket, exchange.start, self.nodes, node, options.clock.monotonic_ms, history, on_trial=on_trial
         )
 
     async def send_once(self, node: Endpoint, request: Request, timeout_ms: int) -> Response:
@@ -208,14 +228,16 @@ class HttpTransport:
         """Prepare a request, and refresh the member list if that is due."""
         self.require_home()
         self.members.refresh_if_due()
-        reads = request.effect in _READS and not request.of_node
+        reads = request.effect is Effect.NONE and not request.of_node
+        # Without a history, a restored node would wait in vain for `seen_position`.
+        history = self._required_history(request) or (self.latest_history if reads else "")
         return HttpRequest(
             request.method,
             request.path if request.of_node else f"{self._path}{request.path}",
-            self._params(request),
+            self._params(request, self.seen_position if history == self.latest_history else 0),
             request.body,
             request.content_type,
-            self._history_of(request.history) if reads or request.needs_history else "",
+            history,
             {**request.headers, CHECK_HASHES: "true"} if COPYING.get() else request.headers,
         )
 
@@ -245,35 +267,31 @@ class HttpTransport:
             raise final_error(error, effect, unknown_before=not first.reply.done()) from cause
         return None
 
-    def _history_of(self, given: str | None) -> str:
-        """Return the history id to send with a request. A store gets a new history id when it is restored.
-
-        Uses `given` if it is set, and otherwise `self.history`. Raises OtherHistory if both are set and differ.
-        """
-        check_history(given or "")
-        if given and self.history not in {"", given}:
-            raise OtherHistory(given, self.history)
-        return given or self.history
+    def _required_history(self, request: Request) -> str:
+        """Return the only history in which the request is valid, or "" if it is valid in any."""
+        check_history(request.history or "")
+        # A pull counts too, because events that cannot be acknowledged would only use up their retries.
+        may_be_old = request.needs_history or request.effect is Effect.LEASED
+        return request.history or span_history() or (self.history if may_be_old else "")
 
     @asynccontextmanager
     async def listen(
-        self, node: Endpoint, path: str, params: Mapping[str, str], last_id: str, history: str | None = None
-    ) -> AsyncIterator[AsyncIterator[bytes]]:
-        """Yield an iterator over the bytes of an SSE stream from `node`. Raises Timeout if the stream stalls."""
+        self, node: Endpoint, path: str, params: Mapping[str, str], last_id: str, history: str
+    ) -> AsyncIterator[tuple[str, AsyncIterator[bytes]]]:
+        """Yield the history id and the bytes of an SSE stream from `node`. Raises Timeout if the stream stalls."""
         options = self.options
         self.require_home()
         self.members.refresh_if_due()
         async with self._exchange.stream(
             node.url,
-            HttpRequest("GET", f"{self._path}{path}", params, history=self._history_of(history)),
+            HttpRequest("GET", f"{self._path}{path}", params, history=history),
             {"Accept": "text/event-stream", "Last-Event-ID": last_id},
             self._connect_ms(),
             options.heartbeat_timeout_ms,
         ) as response:
-            self._record_response(node, response.headers)
-            self.history = self.history or response.headers.get(HISTORY, "")
+            self._record_response(node, response.headers, of_store=True)
             async with self._watch.monitor(node, response):
-                yield response.content.iter_any()
+                yield response.headers.get(HISTORY, history), response.content.iter_any()
 
     def _connect_ms(self) -> int:
         limits = timeouts.LONG if self.nodes.has_no_alternative else self._exchange.short
@@ -308,20 +326,16 @@ class HttpTransport:
         except ShoalError:
             self.nodes.responded(node)
             raise
-        return self._accept(node, outgoing, reply)
-
-    def _accept(self, node: Endpoint, outgoing: HttpRequest, reply: Response) -> Response:
-        self._record_response(node, reply.headers)
-        if not self.history and outgoing.path.startswith(self._path):
-            self.history = reply.headers.get(HISTORY, "")
+        self._record_response(node, reply.headers, of_store=outgoing.path.startswith(self._path))
         return reply
 
-    def _record_response(self, node: Endpoint, headers: Mapping[str, str]) -> None:
+    def _record_response(self, node: Endpoint, headers: Mapping[str, str], *, of_store: bool) -> None:
+        self.record_history(headers.get(HISTORY, "") if of_store else "")
         self.nodes.responded(node, headers.get("Shoal-Node"), headers.get("Shoal-Role"))
         position = headers.get("Shoal-Position", "")
         self.record_position(int(position) if position.isascii() and position.isdigit() else 0)
 
-    def _params(self, request: Request) -> Mapping[str, str]:
+    def _params(self, request: Request, seen_position: int) -> Mapping[str, str]:
         """Return the request's query parameters. Raises InvalidRequest if a caller passed something other than text.
 
         For a read, add `wait_for`, which makes a lagging node catch up to `seen_position` before it responds.
@@ -333,9 +347,9 @@ class HttpTransport:
             if not isinstance(value := params[name], str):
                 raise InvalidRequest(f"{name} must be a str, not {type(value).__name__}", pointer=name)
         reads_store = request.effect is Effect.NONE and not (request.of_node or request.of_leader)
-        if not (reads_store and self.has_several_nodes and self.seen_position):
+        if not (reads_store and self.has_several_nodes and seen_position):
             return params
-        return {**params, "wait_for": str(self.seen_position), "wait_ms": str(self.options.attempt_ms // 2)}
+        return {**params, "wait_for": str(seen_position), "wait_ms": str(self.options.attempt_ms // 2)}
 
 
 class _InFlight(NamedTuple):

@@ -87,10 +87,21 @@ async def test_the_history_of_a_stored_position_goes_with_the_first_request(clie
         assert sent(node) == ["before", "before"]
 
 
-async def test_a_client_refuses_a_position_of_another_history(clients):
-    async with ScriptedNode(PAGE) as node:
+async def test_a_given_history_replaces_the_clients_own(clients):
+    async with ScriptedNode(PAGE, RESTORED) as node:
         store = clients.connect(node)
         await store.streams.read_events(EventFilter())
         with pytest.raises(OtherHistory):
             await store.streams.query(Query((QueryItem(),)), 9, history="long before")
-        assert len(node.seen) == 1
+        assert sent(node) == [None, "long before"]
+
+
+async def test_a_paged_read_keeps_the_history_of_its_first_page(clients):
+    first = json_response({"events": [], "head": 9, "next": 4}, Shoal_History="after")
+    again = problem(409, "other-history", expected_history="after", actual_history="last")
+    async with ScriptedNode(PAGE, RESTORED, first, again) as node:
+        store = clients.connect(node)
+        await store.streams.read_all()
+        with pytest.raises(OtherHistory):
+            await store.streams.read_all()
+        assert sent(node) == [None, "before", "after", "after"]

@@ -39,7 +39,7 @@ class Store(Protocol):
         """The id of the store's event history. A saved position is valid only under the same id, so save both.
 
         A new history begins whenever the store may have lost acknowledged events: when it is restored from a backup,
-        recovered on a single node, or dropped and created again. A remote store returns "" until its first response.
+        recovered on a single node, or dropped and created again. A remote store keeps its first id, and has "" before.
         """
 
     @property

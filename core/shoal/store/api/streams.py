@@ -10,6 +10,7 @@ from shoal.errors import BeginningRemoved, RemovedEventsWarning, TruncatedReadWa
 from shoal.model.reads.query import batch, query_filter, tags_filter, types_filter
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.common.pages import follow, following, without_mark
+from shoal.store.common.spans import one_history
 from shoal.types import (
     ANY_VERSION,
     DEFAULT_COUNT,
@@ -247,13 +248,12 @@ class Streams(Protocol):
         arguments work as in `read_events`.
         """
         selection = query_filter(query, since, until)
-        page = await self.read_events(
-            selection, without_mark(after), without_mark(count), consistency=consistency, history=history
-        )
-        may_be_cut = after is FROM_THE_START and count is DEFAULT_COUNT and page.next < page.head
-        more = (
-            await self._read_selected(selection, page.next, 1, "forward", consistency) if may_be_cut else []
-        )
+        with one_history():
+            page = await self.read_events(
+                selection, without_mark(after), without_mark(count), consistency=consistency, history=history
+            )
+            may_be_cut = after is FROM_THE_START and count is DEFAULT_COUNT and page.next < page.head
+            more = may_be_cut and await self._read_selected(selection, page.next, 1, "forward", consistency)
         if more and more[0].position <= page.head:
             warn_caller(
                 TruncatedReadWarning(

@@ -10,6 +10,7 @@ from shoal.base.caller_warnings import warn_caller
 from shoal.errors import TruncatedReadWarning
 from shoal.model.machine.sizes import row_bytes
 from shoal.model.rows import Row
+from shoal.store.common.spans import one_history
 from shoal.store.common.tails import Batch, BatchedTail
 from shoal.types import CaughtUp, DefaultCount, Direction, Event, EventsPage
 
@@ -29,15 +30,17 @@ async def follow(
     TruncatedReadWarning if `count` is a DefaultCount and more items exist.
     """
     is_default, count = isinstance(count, DefaultCount), without_mark(count)
-    found, cursor = await read(start, PAGE_OF_ALL if count is None else count)
-    while cursor is not None and (count is None or len(found) < count):
-        before = cursor
-        more, cursor = await read(before, PAGE_OF_ALL if count is None else count - len(found))
-        found += more
-        if cursor == before:  # the cursor did not advance, so the loop would never end
-            return found
-    # A next-page cursor does not prove that more items match, so try to read one more item before warning.
-    if is_default and cursor is not None and await follow(read, cursor, 1):
+    with one_history():
+        found, cursor = await read(start, PAGE_OF_ALL if count is None else count)
+        while cursor is not None and (count is None or len(found) < count):
+            before = cursor
+            more, cursor = await read(before, PAGE_OF_ALL if count is None else count - len(found))
+            found += more
+            if cursor == before:  # the cursor did not advance, so the loop would never end
+                return found
+        # A next-page cursor does not prove that more items match, so try to read one more item before warning.
+        is_cut = is_default and cursor is not None and await follow(read, cursor, 1)
+    if is_cut:
         warn_caller(
             TruncatedReadWarning(
                 f"no count was given, so the read was truncated to {count} events: pass "

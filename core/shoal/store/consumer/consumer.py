@@ -17,6 +17,7 @@ from shoal.base.futures import cancel_and_wait, resolve
 from shoal.base.processes import Home
 from shoal.errors import LeaseExpired, NotFound, ShoalError, ShuttingDown
 from shoal.store.api import MAX_WORK_MS, Consumer, Subscriptions
+from shoal.store.common.spans import Span, one_history
 from shoal.store.consumer.worker_pool import Handler, Pool, nack_reason
 from shoal.types import Delivered, NackAction, Subscription, SubscriptionOptions
 
@@ -169,6 +170,7 @@ class PullingConsumer(Consumer):
         self.consumer = consumer
         self._subscriptions = subscriptions
         self._create = create
+        self._span = Span()
         self._store_id = store_id
         self._now_ms = now_ms
         self._options = SubscriptionOptions()
@@ -202,7 +204,8 @@ class PullingConsumer(Consumer):
     async def __aenter__(self) -> Self:
         if self._state != "new":
             raise RuntimeError("a consumer can only be entered once; call subscribe again")
-        self._options = (await self._create()).options
+        with one_history(self._span):
+            self._options = (await self._create()).options
         self._sizer = BatchSizer(self._options)
         self._state, self._home = "entered", Home("this consumer")
         if self._keep_alive is not None:
@@ -217,7 +220,8 @@ class PullingConsumer(Consumer):
         self._state = "left"
         error = exc[1] if len(exc) > 1 else None
         try:
-            await self._leave(error if isinstance(error, Exception) else None)
+            with one_history(self._span):
+                await self._leave(error if isinstance(error, Exception) else None)
         except Exception:
             # If an exception ended the `async with` block, do not hide it behind an error from the cleanup.
             if error is None:
@@ -357,7 +361,8 @@ class PullingConsumer(Consumer):
         """Make a call and retry it while errors are temporary. After `stop` or while closing, try only once."""
         while True:
             try:
-                result = await call()
+                with one_history(self._span):
+                    result = await call()
             except ShoalError as error:
                 ending = self._state == "left" or self.is_stopped
                 if self._on_attempt is None or not error.retryable or ending:

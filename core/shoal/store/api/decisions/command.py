@@ -103,6 +103,7 @@ class Command(Generic[S]):
             return None
         with suppress(NotFound):  # The command had only one event.
             first = await self._run(self._streams.find_event(self._id_of(0), self._stream_id))
+        self._fold.calls.span.allow_wait(last.position)
         return Appended(self._stream_id, first.version, last.version, last.position, duplicate=True)
 
     def _id_of(self, index: int) -> str:
@@ -151,6 +152,7 @@ class Command(Generic[S]):
         query = fold.source if isinstance(fold.source, Query) else None
         if not events:
             version = fold.version if query is None else await self._run(streams.get_version(stream_id))
+            fold.calls.span.allow_wait(fold.position)
             return Appended(stream_id, version + 1, version, fold.position, duplicate=False)
         if query is not None:
             write = StreamWrite(stream_id, ANY_VERSION, events)

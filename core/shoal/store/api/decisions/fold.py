@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import lru_cache
 from inspect import getattr_static
 from typing import Any, Final, Generic, Protocol, TypeVar
@@ -25,6 +25,7 @@ from shoal.store.api.decisions.states import S, apply, differences, kind_for
 from shoal.store.api.snapshots import Snapshots
 from shoal.store.api.streams import Streams
 from shoal.store.common.checks import UNLIMITED
+from shoal.store.common.spans import Span, one_history
 from shoal.types import NO_STREAM, Event, Query, Snapshot
 
 T = TypeVar("T")
@@ -43,11 +44,17 @@ class Run(Protocol):
 
 @dataclass
 class Calls:
-    """A store's calls. With `run`, `shoal.sync` sends them to its thread, and keeps the program's code off it."""
+    """A store's calls. With `send`, `shoal.sync` sends them to its thread, and keeps the program's code off it."""
 
     streams: Streams
     snapshots: Snapshots
-    run: Run = lambda call: call
+    send: Run = lambda call: call
+    span: Span = field(default_factory=Span)
+
+    async def run(self, call: Coroutine[Any, Any, T]) -> T:
+        """Carry out a call. Raises OtherHistory if the store was restored since the first."""
+        with one_history(self.span):
+            return await self.send(call)
 
 
 class Fold(Generic[S]):
