@@ -37,7 +37,8 @@ def test_only_the_named_part_is_set_aside_and_nothing_is_replaced(tmp_path: Path
 
 
 def test_tokens_and_clocks_outlast_a_restore() -> None:
-    assert set(KEPT_FILES) == {"tokens.json", "tokens-shared.json", "steady-clock.json", "time.json"}
+    tokens = {"tokens.json", "tokens-shared.json", "token-histories.json"}
+    assert set(KEPT_FILES) == {*tokens, "steady-clock.json", "time.json"}
 
 
 @pytest.mark.slow
