@@ -225,7 +225,7 @@ async def test_after_an_unused_invitation_the_node_can_be_restored_and_salvaged(
     await boards.run("salvage --data-dir one --to salvaged")
     monkeypatch.setattr(service_restore, "installed_config", lambda _: Board(boards.root / "one").config())
     restore = await asyncio.to_thread(service_restore.ServiceRestore, System(boards.root, running=False))
-    await asyncio.to_thread(restore.run, [boards.root / "monday.shoal"], lambda _: None)
+    await asyncio.to_thread(restore.run, [boards.root / "monday.shoal"], None, lambda _: None)
     for name in ("one", "salvaged"):
         await boards.start(name)
         assert "ordered" in await boards.run(f"read order-1 {boards.at(name)}")

@@ -51,6 +51,7 @@ SAMPLES: dict[str, tuple[str, str, Any]] = {
     "join_token_file": ('"/token"', "/token", Path("/token")),
     "agent_socket": ('"/agent"', "/agent", Path("/agent")),
     "backup_dir": ('"/mnt/usb"', "/mnt/usb", Path("/mnt/usb")),
+    "backup_key_file": ('"/etc/key"', "/etc/key", Path("/etc/key")),
     "backup_every": ('"5m"', "5m", 300),
     "archives": ('["usb=/mnt/usb"]', "usb=/mnt/usb", {"usb": Path("/mnt/usb")}),
     "storage.segment_bytes": ("65536", "65536", 65536),
