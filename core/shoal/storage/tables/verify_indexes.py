@@ -108,6 +108,8 @@ class Checksums(msgspec.Struct):
     of_index: dict[str, list[int]] = msgspec.field(
         default_factory=lambda: {index.title: [0] * RANGES for index in EVENT_INDEXES}
     )
+    checked_by_sqlite: bool = False
+    """Whether SQLite has just compared the events with its own indexes, which leaves those of tags and metadata."""
 
     def toggle(self, index: EventIndex, entry: Sequence[Any]) -> None:
         """Add an entry, or take it out again. Its last value is the position."""
@@ -116,10 +118,11 @@ class Checksums(msgspec.Struct):
 
     def toggle_event(self, event: Sequence[Any], unindexed: int) -> None:
         """Add all entries of an event. The arguments are those of `entries_of`."""
-        if 0 < event[0] <= self.head:
+        if 0 < event[0] <= self.head and (not self.checked_by_sqlite or event[5] or event[6]):
             at = (event[0] - 1) * RANGES // self.head
             for index, entry in entries_of(event, unindexed):
-                self.of_index[index.title][at] ^= xxh3_64(_encode(entry))
+                if not (self.checked_by_sqlite and index.tree.by):
+                    self.of_index[index.title][at] ^= xxh3_64(_encode(entry))
 
     def differ_at(self, index: EventIndex, position: int) -> bool:
         """Whether the index and the events seemed to differ in the range that contains `position`."""
@@ -183,7 +186,10 @@ class IndexScans:
                 self._compare_entry(index, entry)
             self._sums.toggle(index, entry)
 
-        return self._of(index, check)
+        scan = self._of(index, check)
+        if scan and self._sums.checked_by_sqlite and index.tree.by:
+            return scan._replace(ends=lambda _: True)  # SQLite does not notice that a whole index is missing
+        return scan
 
     def surplus(self, index: EventIndex) -> Scan | None:
         """Find the entries that no event calls for, in the ranges whose checksums differ."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import partial
+from functools import cache, partial
 from typing import Any, Final, Literal
 
 import apsw
@@ -158,7 +158,7 @@ class StoreVerifier:
         self._where = where
         self._found = found
         self._pause = pause
-        self._at = bookmark or Bookmark()
+        self._at, self._is_in_one_go = bookmark or Bookmark(), bookmark is None
         self._slice_rows = slice_rows or SLICE_ROWS
         self._indexes = IndexScans(connection, self._at.sums, self._look_up, self._report, self._at.altered)
         self._last_of_stream: dict[int, tuple[int, bytes]] = {}
@@ -321,6 +321,8 @@ class StoreVerifier:
     def _structure(self, *, wanted: bool) -> Iterator[None]:
         if wanted:
             check_structure(self._connection, self._where, self._found, len(STORE_MIGRATIONS))
+            # A check in small steps lasts long enough for an index to be damaged meanwhile.
+            self._at.sums.checked_by_sqlite = self._found.ok and self._is_in_one_go
             yield
 
     def _meta(self) -> Iterator[None]:
@@ -608,10 +610,28 @@ class StoreVerifier:
         self._report(f"{table} {name!r}", what, FAILS)  # the counts only inform, and decide nothing
 
 
+def unproven(connection: apsw.Connection, rows: Sequence[Any], last: dict[int, Any]) -> list[int]:
+    """Hash whole event rows, and return the positions that need `altered_events`. `last` keeps each stream's hash."""
+    name = cache(lambda table, key: connection.execute(f"SELECT name FROM {table} WHERE id = ?", (key,)).get)  # noqa: S608 - constants
+    if len(last) > FOLLOWED_STREAMS:
+        last.clear()
+    # A scan passes by the keys in inner pages, so each row is also searched for.
+    sql = "SELECT value FROM json_each(?) WHERE NOT EXISTS (SELECT 1 FROM event WHERE position = value)"
+    found = [at for (at,) in connection.execute(sql, (json.dumps([row[0] for row in rows]),))]
+    for row in rows:
+        at, stream, version, kind, event_id, own_id, epoch_us, reading_us = row[:8]
+        before, last[stream] = last.get(stream), row[13]
+        fields = (name("stream", stream), version, at, event_id, name("type", kind), epoch_us, *row[8:13])
+        read_us = epoch_us if reading_us is None else reading_us
+        if type(before) is not bytes or link(before, fields, bool(own_id), read_us, *row[14:]) != row[13]:
+            found.append(at)
+    return found
+
+
 def altered_events(connection: apsw.Connection, positions: Sequence[int]) -> list[int]:
     """Return those of `positions`, which were read in this transaction, whose events do not match their hashes."""
     verifier = partial(StoreVerifier, connection, "", Verification())
-    if not (suspects := {*positions} - verifier().intact(positions)):
+    if not positions or not (suspects := {*positions} - verifier().intact(positions)):
         return []
     # An event also fails if only the hash of the one before it is altered, which shows when both are checked together.
     before = connection.execute(

@@ -26,7 +26,7 @@ from shoal.storage.tables import roll_ups_db
 from shoal.storage.tables.database import file_bytes, open_connection, read_meta, read_transaction, wal_bytes
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import RECHAINED, SALVAGED, SCHEMAS
-from shoal.storage.tables.verify_store import Findings, StoreVerifier, altered_events, are_indexed
+from shoal.storage.tables.verify_store import Findings, StoreVerifier, altered_events, are_indexed, unproven
 from shoal.storage.transfer.chunk_format import (
     CATALOG_STORE,
     CHUNK_BYTES,
@@ -232,6 +232,7 @@ class Exporter:
         """Yield each chunk with its event count, until no committed events remain."""
         connection = self._connection(self._file(store))
         sql = "SELECT * FROM event WHERE position > ? ORDER BY position"
+        chains: dict[int, bytes] = {}
         while True:
             after = self._sent.get(store.key, 0)
             with (
@@ -242,7 +243,7 @@ class Exporter:
                 read, rows = _packed(found)
                 if not read:
                     return
-                if altered := altered_events(connection, [row[0] for row in read]):
+                if altered := altered_events(connection, unproven(connection, read, chains)):
                     self._stop_at(
                         Damage(
                             store.name,

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
+from contextlib import nullcontext
 from pathlib import Path
 from typing import Any
 
@@ -81,7 +82,8 @@ class Incoming:
         # During the transfer, the sender may delete an event that it has already sent, and reuse the id for a new
         # event. REPLACE then overwrites the deleted event.
         sql = f'INSERT OR {"REPLACE" if table == "event" else "ABORT"} INTO "{table}" VALUES ({marks})'  # noqa: S608 - names of our own schema
-        with self.connection:  # insert all rows or none
+        # A savepoint makes REPLACE four times as slow. Events need none: a transfer resumes after the last stored one.
+        with nullcontext() if table == "event" else self.connection:
             self.connection.executemany(sql, rows)
 
     def digest_of(self, table: str) -> bytes:
