@@ -24,7 +24,7 @@ class Changes(msgspec.Struct, frozen=True):
     - `entries`: `content` is a round that ends at `end`, or is empty if nothing has changed. `mark` is the cursor's.
     - `gone`: the journal no longer has the entries, so an increment is needed.
     - `other`: this is a different store, or an older copy of the same one.
-    - `successor`: this store was restored or salvaged from that of the cursor.
+    - `successor`: this store was restored, recovered or salvaged from that of the cursor.
     """
 
     verdict: Literal["entries", "gone", "other", "successor"]

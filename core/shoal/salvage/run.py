@@ -38,6 +38,7 @@ from shoal.storage.journal.segment import Identity
 from shoal.storage.recovery import new_identity
 from shoal.storage.tables.database import Database
 from shoal.storage.tables.hash_chain import row_digest
+from shoal.storage.tables.origins import with_origins
 from shoal.storage.tables.schema import (
     CATALOG_MIGRATIONS,
     RECHAINED,
@@ -120,13 +121,13 @@ def salvage(
                 f"{damaged.data_dir} belongs to a witness, which stores no events: remove the member and add it again"
             )
         paths = [each if isinstance(each, Path) else each.path for each in backups]
-        stores, given, notes = _survey(directory, paths, progress)
+        stores, given, history, notes = _survey(directory, paths, progress)
         stack.enter_context(claiming(layout))
         stack.enter_context(_explaining(target.data_dir))
         begin_restoring(dependencies.files, layout)
         _clear(layout, dependencies.files)
         try:
-            report = _fill(directory, stores, given, target, dependencies, progress)
+            report = _fill(directory, stores, given, history, target, dependencies, progress)
         except BaseException:
             _clear(layout, dependencies.files)  # the target may be on the same disk, which must not stay full
             raise
@@ -137,8 +138,8 @@ def salvage(
 
 def _survey(
     directory: DamagedDirectory, paths: Sequence[Path], progress: Progress
-) -> tuple[list[DamagedStore], list[Backup], list[str]]:
-    """Return the stores, the backups and notes about them, and complete the journal from rounds."""
+) -> tuple[list[DamagedStore], list[Backup], str | None, list[str]]:
+    """Return the stores, the backups, their history and notes, and complete the journal from rounds."""
     stores, identity = directory.stores(), directory.identity
     history = None if identity is None else history_id(directory.configuration, identity.cluster_id, 0)
     given, rounds, notes = open_backups(paths, history, progress)
@@ -167,13 +168,14 @@ def _survey(
             "to three' in docs/operate/cluster.md with this result as the single node, and with new certificates. "
             "So copy neither of the directories member and shoal-ca."
         )
-    return stores, given, notes
+    return stores, given, max(own, key=lambda each: each.whole).history if own else history, notes
 
 
 def _fill(
     directory: DamagedDirectory,
     stores: Sequence[DamagedStore],
     backups: Sequence[Backup],
+    history: str | None,
     target: Config,
     dependencies: Dependencies,
     progress: Progress,
@@ -227,8 +229,10 @@ def _fill(
         "configuration": msgspec.msgpack.encode(configuration),
         "configuration_index": index,
     }
-    if directory.is_replaced and backups:
-        meta[RESTORED_FROM] = stand_in(backups).history
+    if history:
+        earlier = {k: v for each in backups if each.same_history for k, v in each.file.head.origins.items()}
+        meta |= with_origins(directory.catalog or {}, earlier | {history: index - 1})
+        meta[RESTORED_FROM] = history
     if report.tokens == "kept" and directory.shared_tokens.index:
         meta[TOKENS] = encode_shared(directory.shared_tokens)
     _seal(layout.directory(FIRST_GENERATION) / CATALOG, identity, state, dependencies, meta, rows)

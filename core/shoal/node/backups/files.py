@@ -21,6 +21,7 @@ from shoal.errors import DatabaseCorrupt, InvalidRequest, TooBusy, Unavailable
 from shoal.node.backups.ports import BackedUpNode
 from shoal.raft.history import history_id
 from shoal.storage.disk.workers import Worker, run_job
+from shoal.storage.tables.origins import ended_by, origins_in
 from shoal.storage.transfer.backup_file import BackupHead, BackupWriter, Foot, Since, decode_since
 from shoal.storage.transfer.chunk_format import Manifest, encode_cursor
 from shoal.storage.transfer.exporter import Exporter
@@ -28,6 +29,13 @@ from shoal.storage.transfer.exporter import Exporter
 PART_BYTES: Final = 256 * 1024
 IN_MEMORY_BYTES: Final = 1024 * 1024
 """The size up to which a backup buffers its non-event data in memory. Larger data goes to a temporary file."""
+
+
+def origins_of(node: BackedUpNode) -> dict[str, int]:
+    """Return the origins of a node's store, also of a recovery that has not reached the catalogue yet."""
+    meta, index = dict(node.engine.catalog.meta), node.sequencer.decider.applied_index
+    ended = ended_by(node.consensus.configuration, meta, node.engine.identity.cluster_id, index)
+    return {} if node.engine.is_new else origins_in(meta) | ended
 
 
 class Backups:
@@ -125,15 +133,16 @@ class Backups:
         node = self._node
         history = history_id(node.consensus.configuration, node.info()["cluster_id"], 0)
         made_us = node.dependencies.clock.epoch_ms() * 1_000
+        origins = origins_of(node)
         if before is None:
-            return BackupHead(shoal.__version__, made_us, history)
+            return BackupHead(shoal.__version__, made_us, history, origins=origins)
         if before.history != history:
             raise InvalidRequest(
                 f"{before.base_name} is a backup of another node or cluster, or this node has since been restored "
                 "or recovered: make a full backup, without --after",
                 pointer="since",
             )
-        return BackupHead(shoal.__version__, made_us, history, before.base, before.base_name)
+        return BackupHead(shoal.__version__, made_us, history, before.base, before.base_name, origins)
 
     def _has_space(self) -> bool:
         """Whether a temporary file may grow without taking disk space that appends need."""

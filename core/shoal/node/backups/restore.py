@@ -41,6 +41,7 @@ from shoal.storage.journal.journal import open_journal
 from shoal.storage.journal.segment import Identity, Record
 from shoal.storage.journal.segment_files import DISK_FULL
 from shoal.storage.recovery import Lock, new_identity
+from shoal.storage.tables.origins import with_origins
 from shoal.storage.tables.schema import RESTORED_FROM
 from shoal.storage.transfer.backup_file import BackupFile, require_chain, salvage_remedy
 from shoal.storage.transfer.chunk_format import ChunkReader, Manifest, TransferState
@@ -146,7 +147,9 @@ def import_backups(
     with changing(layout, identity, dependencies) as engine:
         engine.replay(_records(rounds, progress), state.configuration.feature_level)
         engine.catalog.begin()
-        engine.catalog.put_meta(**{RESTORED_FROM: backups[-1].head.history})
+        head = backups[-1].head
+        origins = with_origins(engine.catalog.meta, head.origins | {head.history: engine.applied_index})
+        engine.catalog.put_meta(**origins, **{RESTORED_FROM: head.history})
         for store in () if replaces else engine.stores.values():
             write_documents(
                 store.db, dict(without_sessions(read_documents(store.db.connection, sessions=True)))

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from shoal.errors import Unavailable
 from shoal.model.backup_rounds import Changes, Cursor
-from shoal.node.backups.files import Backups
+from shoal.node.backups.files import Backups, origins_of
 from shoal.node.backups.ports import BackedUpNode
 from shoal.raft.history import history_id
 from shoal.storage.disk.workers import run_job
@@ -56,14 +56,10 @@ class NodeSource:
         is_same = cursor.history == history_id(
             node.consensus.configuration, self._journal.identity.cluster_id, 0
         )
-        salvaged = int(meta.get(SALVAGED, -1))
         if not is_same:
-            return Changes(
-                "successor"
-                if meta.get(RESTORED_FROM) == cursor.history or cursor.index <= salvaged
-                else "other"
-            )
-        if cursor.index < salvaged:
+            is_origin = cursor.history in (meta.get(RESTORED_FROM), *origins_of(node))
+            return Changes("successor" if is_origin else "other")
+        if cursor.index < int(meta.get(SALVAGED, -1)):
             return Changes("successor")
         if cursor.index > decider.applied_index:
             return Changes("other")

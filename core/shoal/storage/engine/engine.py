@@ -31,7 +31,7 @@ from shoal.model.machine.commands import (
 from shoal.model.machine.feature_levels import FIRST_LEVEL
 from shoal.model.machine.machine import Change, StoreState, decide
 from shoal.model.machine.shared_tokens import SharedTokens, change, decode_shared, encode_shared
-from shoal.raft.log import Kind, feature_level_of
+from shoal.raft.log import Configuration, Kind, feature_level_of
 from shoal.storage.disk.files import Files, make_directory
 from shoal.storage.engine.damage import Damage, is_corrupt, load_damage, save_damage, with_damage
 from shoal.storage.engine.soundness import Misleading, check_file
@@ -40,6 +40,7 @@ from shoal.storage.engine.store_db import RECLAIM_ROWS, StoreDb
 from shoal.storage.journal.segment import Identity, Record
 from shoal.storage.tables.database import STEP_PAGES, Database
 from shoal.storage.tables.hash_chain import row_digest
+from shoal.storage.tables.origins import ended_by, with_origins
 from shoal.storage.tables.oversized import ROW_BYTES, without_oversized
 from shoal.storage.tables.related_index import has_backlog, index_older
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS, SCHEMAS, TOKENS, level_of_catalog
@@ -549,6 +550,9 @@ class Engine:
     def put_configuration(self, index: int, configuration: bytes) -> None:
         """Store the encoded Raft configuration of the entry at `index` in the catalogue."""
         self.catalog.begin()
+        meta, later = self.catalog.meta, msgspec.msgpack.decode(configuration, type=Configuration)
+        if not self.is_new and (ended := ended_by(later, meta, self.identity.cluster_id, index - 1)):
+            self.catalog.put_meta(**with_origins(meta, ended))
         self.catalog.put_meta(configuration=configuration, configuration_index=index)
 
     def databases(self) -> list[Database]:

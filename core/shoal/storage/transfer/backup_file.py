@@ -54,7 +54,7 @@ class BackupHead(msgspec.Struct, frozen=True, array_like=True):
 
     `history` is an id that changes whenever the store may have lost events, for example in a restore. Positions are
     comparable only under the same id. In an incremental backup, `base` and `base_name` are the digest and name of the
-    preceding file. In a full backup they are empty.
+    preceding file. In a full backup they are empty. `origins` are those of `shoal.storage.tables.origins`.
     """
 
     release: str
@@ -62,6 +62,7 @@ class BackupHead(msgspec.Struct, frozen=True, array_like=True):
     history: str
     base: bytes = b""
     base_name: str = ""
+    origins: dict[str, int] = {}
 
 
 class Foot(msgspec.Struct, frozen=True, array_like=True):
@@ -252,6 +253,15 @@ class BackupFile:
             f"{self.path} is damaged, or was not copied completely: its content does not match its digest. "
             "Use another copy of it"
         )
+
+
+def read_start(path: Path) -> tuple[BackupHead, bytes]:
+    """Return the header and the first chunk, without checking the digest. Raises OSError and ValueError."""
+    with path.open("rb") as file:
+        file.seek(_LEAD.size)
+        lengths = (int.from_bytes(file.read(_LENGTH.size), "little") for _ in range(2))
+        head, chunk = (file.read(min(length, _PIECE_BYTES)) for length in lengths)
+    return msgspec.msgpack.decode(head, type=BackupHead), chunk
 
 
 def salvage_remedy(paths: Sequence[Path]) -> str:
