@@ -5,11 +5,10 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from pathlib import Path
 
-from shoal.errors import InvalidRequest
 from shoal.salvage.backups.reading import Chunks
 from shoal.salvage.backups.rows import Backup
-from shoal.storage.backups.layout import lines_in, needed
-from shoal.storage.backups.selection import choose_line
+from shoal.storage.backups.layout import needed
+from shoal.storage.backups.selection import choose, folders_in
 
 
 def open_backups(
@@ -20,14 +19,10 @@ def open_backups(
     rounds: dict[str, list[Path]] = {}
     notes = []
     for directory in filter(Path.is_dir, paths):
-        lines = {line: points for line in lines_in(directory) if (points := line.points())}
-        if not lines:
-            raise InvalidRequest(
-                f"{directory} has no regular backups: check that its disk is mounted, or name each file with --backup"
-            )
-        points, warnings = choose_line({k: v for k, v in lines.items() if k.history == history} or lines)
+        folders = folders_in(directory)
+        family, warnings = choose(directory, [f for f in folders if f.line.history == history] or folders)
         notes += [f"{warning}." for warning in warnings]
-        own = next(line.history for line in lines if lines[line] is points)
+        own, points = family[-1].line.history, family[-1].points
         rounds.setdefault(own, []).extend(each.path for each in points if each.kind == "round")
         files = [each for each in points if each.kind != "round"]
         chain = needed(files[-1], files) if files else []

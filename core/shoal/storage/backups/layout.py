@@ -77,6 +77,12 @@ def lines_in(directory: Path) -> list[Line]:
     return sorted(Line(int(m[1]), m[2], int(m[3] or 0), path) for m, path in named if m and path.is_dir())
 
 
+def line_of(path: Path) -> Line | None:
+    """Return the line of which `path` is a point, if any. Raises OSError."""
+    folders = path.resolve().parents[:2] if POINT.fullmatch(path.name) else ()
+    return next((lines_in(each)[0] for each in folders if _LINE.fullmatch(each.name)), None)
+
+
 def new_line(directory: Path, history: str, origin: int) -> Line:
     """Name the next line of a directory. Raises OSError, and ValueError unless `history` is the id of one."""
     number = max((each.number for each in lines_in(directory)), default=0) + 1

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -25,6 +26,7 @@ from shoal_host.arguments.times import When
 from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import ProgressBar
+from shoal_host.terminal.prompts import asking
 
 if TYPE_CHECKING:
     from shoal.config import Config
@@ -79,7 +81,7 @@ _ON_AN_EARLIER_CARD: Final = (
     metavar="FILE",
     help="With --url or --service: the backup key, which brings back tokens and secrets, and which the node adopts.",
 )
-@click.option("--yes", is_flag=True, help="Do not ask.")
+@click.option("--yes", is_flag=True, help="Replace the data without asking. This chooses no folder.")
 @click.option(
     "--nats",
     metavar="URLS",
@@ -125,8 +127,8 @@ def restore(
 ) -> None:
     """Restore backup FILES to a directory, a card, a service or JetStream.
 
-    Pass a directory of backups, or a full backup and then its increments in the order they were made. If a restore
-    is interrupted, run the same command again.
+    Pass a directory of backups, one of its folders or files, or a full backup and then its increments in the order
+    they were made. If a restore is interrupted, run the same command again.
 
     --url and --service replace the original, which must be off. The target keeps its identity, keys, tokens and
     secrets, and its former data is set aside. --url needs an admin token for all streams.
@@ -219,24 +221,35 @@ def _restore_new(
 
 def chosen_files(files: tuple[Path, ...], until_us: int | None) -> list[Path]:
     """Return the files to restore. For a directory, find them, and say which backup they make up."""
-    from shoal.storage.backups.selection import select
+    from shoal.storage.backups.layout import line_of
+    from shoal.storage.backups.selection import Selection, select
 
-    if not any(each.is_dir() for each in files):
+    def find(source: Path) -> Selection:
+        with ProgressBar("finding the files", in_bytes=True) as work:
+            return select(source, until_us, work.advance)
+
+    if not any(each.is_dir() for each in files) and (len(files) > 1 or not line_of(files[0])):
         if until_us is not None:
             raise click.UsageError("--until chooses from a directory of backups: name the directory")
         return [*files]
     if len(files) > 1:
         raise click.UsageError("name either one directory or files")
-    with ProgressBar("finding the files", in_bytes=True) as work:
-        chosen = select(files[0], until_us, work.advance)
+    chosen = asking(find, files)
     made = timestamp(chosen.made_us)
     for warning in chosen.warnings:
         note(one_line(f"warning: {warning}"))
     if not chosen.is_latest:
-        raise Failure(
-            f"the latest backup cannot be restored. For the last intact one, pass --until {made}", DAMAGED
-        )
+        how = f"name {chosen.paths[-1]} in place of the directory, or pass --until {made}"
+        raise Failure(f"the latest backup cannot be restored. For the last intact one, {how}", DAMAGED)
     note(f"taking the backup of {made}")
+    if chosen.later:
+        note("to keep the readings that arrived since then, run these commands once the restored node is up:")
+        note(one_line(f"  shoal restore {shlex.quote(str(chosen.later))} --data-dir later"))
+        note(
+            "  shoald --data-dir later --listen 127.0.0.1:4599  # in another terminal, until the export ends"
+        )
+        note("  shoal export later.jsonl --url http://127.0.0.1:4599  # --pattern can leave streams out")
+        note("  shoal import later.jsonl --no-snapshot  # with the restored node's --url and token")
     return chosen.paths
 
 

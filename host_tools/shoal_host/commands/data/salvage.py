@@ -24,6 +24,7 @@ from shoal_host.local.data_dir import in_use, refuse_cluster
 from shoal_host.terminal.exits import DAMAGED, exiting_with, one_line
 from shoal_host.terminal.output import note, print_result
 from shoal_host.terminal.progress import steps
+from shoal_host.terminal.prompts import asking
 
 if TYPE_CHECKING:
     from shoal.config import Config
@@ -100,7 +101,7 @@ def salvage(
     # The target does not get the node's configuration, whose store directories hold the damaged files.
     target = read_config({"data_dir": str(to), **names}, {})
     with explaining_failure(after_ctrl_c=f"{to} is not complete yet: run the same command again"):
-        report = _run(damaged, target, backups, quiet=as_json)
+        report = asking(lambda *paths: _run(damaged, target, paths, quiet=as_json), backups)
     new = shlex.quote(str(to))
     document = {"data_dir": str(to), "complete": report.complete} | msgspec.structs.asdict(report)
     create = f"Create new ones: shoal tokens create --role admin --data-dir {new}"

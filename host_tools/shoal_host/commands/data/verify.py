@@ -15,6 +15,7 @@ from shoal_host.local.data_dir import require_node_data
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure, exiting_with, one_line
 from shoal_host.terminal.output import print_json, print_result
 from shoal_host.terminal.progress import ProgressBar
+from shoal_host.terminal.prompts import asking
 
 
 @click.command(
@@ -63,12 +64,15 @@ def verify(
 
     The exit code is 2 for a file of another kind, and for backups that are incomplete or in the wrong order.
     """
-    if until is not None or any(each.is_dir() for each in file):
+    from shoal.storage.backups.layout import line_of
+
+    chooses = len(file) == 1 and (file[0].is_dir() or ("-full-" not in file[0].name and line_of(file[0])))
+    if chooses or until is not None or any(each.is_dir() for each in file):
         from shoal_host.commands.data.verify_backups import report_on_directory
 
-        if len(file) != 1 or key is not None or not file[0].is_dir():
+        if key is not None or not chooses:
             raise click.UsageError("name one directory of backups, without files or --key")
-        report_on_directory(file[0], until, as_json=as_json)
+        asking(lambda source: report_on_directory(source, until, as_json=as_json), file)
         return
     if file:
         _verify_files(file, key, as_json=as_json)

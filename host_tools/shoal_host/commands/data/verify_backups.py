@@ -13,9 +13,8 @@ import click
 from shoal.errors import DatabaseCorrupt, DiskFull, InvalidRequest, StorageError, TransferRefused
 from shoal.model.machine.commands import Append, CodecError, decode
 from shoal.raft.log import Kind
-from shoal.storage.backups.layout import lines_in
 from shoal.storage.backups.round_file import decode_round
-from shoal.storage.backups.selection import flaw_of, open_files, select
+from shoal.storage.backups.selection import flaw_of, folders_in, open_files, select
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.tables.verify_store import Verification
 from shoal.storage.transfer.backup_file import BackupFile, LaterFormat, require_chain, salvage_remedy
@@ -66,7 +65,6 @@ def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool)
     backups: list[BackupFile] = []
     rounds: list[Path] = []
     with ProgressBar("checking the files", in_bytes=True) as work:
-        _check_every_file(directory, until_us, work, found)
         try:
             chosen = select(directory, until_us, work.advance)
         except DatabaseCorrupt as error:
@@ -74,6 +72,7 @@ def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool)
         else:
             backups, rounds = open_files(chosen.paths, work.advance)
             made_at = timestamp(chosen.made_us)
+        _check_every_file(directory, until_us, work, found)
         appended = sum(map(_appended, rounds))
     verdict = (
         "the backup is damaged: use another copy, or move the damaged files away and back up again. "
@@ -103,8 +102,7 @@ def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool)
 
 
 def _check_every_file(directory: Path, until_us: int | None, work: ProgressBar, found: Verification) -> None:
-    for line in lines_in(directory):
-        points = line.points()
+    for _, points, _ in folders_in(directory):
         ids = {"", *(each.id for each in points)}
         for point in points:
             if until_us is None or point.made_us <= until_us:
