@@ -250,3 +250,59 @@ def test_a_new_feature_level_during_a_check_is_not_damage(tmp_path):
     assert steps[1] == ([], False)
     assert steps[-1] == ([], True)
     assert not any(found for found, _ in steps)
+
+
+def is_sound(path: Path) -> bool:
+    """Verify with SQLite's integrity check, which takes the place of the scans of its own indexes."""
+    found = Findings()
+    with closing(open_connection(path, cache_bytes=0, read_only=True)) as connection:
+        StoreVerifier(connection, "main", found).verify(structure=True)
+    return found.ok
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    "sql",
+    [
+        "DELETE FROM tagged WHERE position = 2; UPDATE tag SET events = events - 1",
+        "DELETE FROM related WHERE position = 1",
+        "DROP INDEX event_by_id",
+    ],
+)
+def test_damage_to_indexes_that_sqlite_accepts_is_found(path, sql):
+    execute(path, sql)
+    assert execute(path, "PRAGMA integrity_check") == [("ok",)]
+    assert not is_sound(path)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("kind", ["leaf", "internal"])
+@pytest.mark.parametrize("index", ["event_by_stream", "event_by_id", "event_by_type"])
+def test_sqlite_finds_the_changed_entries_that_a_scan_finds(path, index, kind):
+    end, intact = pages(path, index, kind)[0][0] * PAGE, path.read_bytes()
+    for at in (end - 1, end - 3):
+        path.write_bytes(intact)
+        overwrite(path, at, bytes([intact[at] ^ 16]))
+        assert not is_sound(path) or verified(path).ok
+
+
+def doubted(path: Path) -> set[int]:
+    """The events that a copy reads again, apart from the first of each stream."""
+    with closing(apsw.Connection(str(path))) as connection:
+        rows = connection.execute("SELECT * FROM event").fetchall()
+        return {at for at in verify_store.unproven(connection, rows, {}) if at > STREAMS}
+
+
+def test_a_copy_doubts_an_event_with_any_changed_column(path):
+    assert doubted(path) == set()
+    columns = dict(enumerate(execute(path, "SELECT name FROM pragma_table_info('event') WHERE NOT pk"), 700))
+    for position, (name,) in columns.items():
+        execute(path, f"UPDATE event SET {name} = 777 WHERE position = ?", position)
+    execute(path, "DELETE FROM event WHERE position = 2000")
+    assert doubted(path) >= {*columns, 2_000 + STREAMS}
+
+
+def test_a_copy_doubts_an_event_that_a_search_misses(path):
+    end = pages(path, "event", "internal")[0][0] * PAGE
+    overwrite(path, end - 1, bytes([path.read_bytes()[end - 1] + STREAMS]))
+    assert doubted(path)

@@ -100,3 +100,26 @@ async def test_members_take_turns_at_one_directory(cluster: InProcessCluster, tm
         added += await one_round(node, disk)
     assert [kind for kind in added if kind != "day"] == ["full", "round", "round", "round"]
     assert await content_of(disk) == await everything(node)
+
+
+@pytest.mark.slow
+async def test_the_backups_of_a_recovered_cluster_name_their_origin(
+    cluster: InProcessCluster, tmp_path: Path
+) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    await cluster.grow(2)
+    last = await cluster.leader()
+    (own,), (other,) = (
+        [name for name, each in cluster.up.items() if (each is last) is it] for it in (True, False)
+    )
+    await one_round(last.node.node, disk)
+    await cluster.stop(other)
+    await until(lambda: last.node.members.margin < 0 and last.node._driver.leader is None)
+    await last.change("recover", node_id=own, cluster_id="reef")
+    await cluster.stop(own)
+    last = await cluster.start(own)
+    await cluster.ready(own)
+    assert (await last.http.append("s", 1)).status == 201
+    await one_round(last.node.node, disk)
+    assert await asyncio.to_thread(list, disk.glob("*-from-1"))
+    assert await content_of(disk) == await everything(last.node.node)

@@ -177,4 +177,10 @@ async def test_a_directory_is_restored_to_jetstream_and_continued_there(log: Log
         await node.store("main").streams.append("a", ANY_VERSION, events(1))
         assert "round" in await one_round(node, disk)
         (folder,) = await asyncio.to_thread(list, disk.glob("*-from-1"))
-        assert await content_of(folder) == await everything(node)
+        assert await content_of(folder) == await content_of(disk) == await everything(node)
+        cache = node.config.data_dir
+    (cache / "CACHE").unlink()
+    async with opened(small(cache)) as alone:
+        await alone.store("main").streams.append("a", ANY_VERSION, events(1))
+        await one_round(alone, disk)
+        assert await content_of(disk) == await everything(alone)

@@ -238,6 +238,32 @@ def test_a_transfer_resumes_from_its_cursor(source, make_target, crash):
     assert make_target().rows() == source.rows()
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize("crash", [True, False])
+def test_a_transfer_resumes_in_the_middle_of_a_chunk_that_failed(source, make_target, monkeypatch, crash):
+    source.engine.commit()
+    target, insert = make_target(), IncomingStore._insert
+    importer = target.importer()
+
+    def one_row(rows):
+        yield rows[0]
+        raise apsw.FullError
+
+    with monkeypatch.context() as patch:
+        patch.setattr(IncomingStore, "_insert", lambda self, table, rows: insert(self, table, one_row(rows)))
+        with pytest.raises(DiskFull):
+            feed(importer, list(chunks(source)))
+    assert any(each.after for each in decode_cursor(importer.cursor).values())
+    if crash:
+        importer.close()
+        importer = target.importer()
+    feed(importer, chunks(source, importer.cursor))
+    target.close_databases()
+    importer.finish(target.journal)
+    target.journal.close()
+    assert make_target().rows() == source.rows()
+
+
 def test_a_store_that_was_dropped_meanwhile_is_not_missed_after_a_crash(source, make_target):
     target = make_target()
     importer = target.importer()
