@@ -36,9 +36,8 @@ from shoal.storage.disk.generation import FIRST_GENERATION, DataLayout, layout_o
 from shoal.storage.engine.engine import CATALOG, STORES_DIGEST
 from shoal.storage.journal.segment import Identity
 from shoal.storage.recovery import new_identity
-from shoal.storage.tables.database import Database
+from shoal.storage.tables.database import Database, with_origins
 from shoal.storage.tables.hash_chain import row_digest
-from shoal.storage.tables.origins import with_origins
 from shoal.storage.tables.schema import (
     CATALOG_MIGRATIONS,
     RECHAINED,

@@ -134,3 +134,9 @@ until_option: Final = click.option(
     metavar="TIME",
     help="Events that happened at or before this time; a date includes the whole day.",
 )
+backup_until_option: Final = click.option(
+    "--until",
+    type=When("until"),
+    metavar="TIME",
+    help="Take a directory's last backup up to this time: 2h (ago), '2026-12-12 18:00'.",
+)

@@ -96,6 +96,13 @@ def test_folders_of_earlier_releases_show_where_they_began(
         select(disk)
 
 
+@pytest.mark.slow
+async def test_a_new_node_that_finds_other_backups_names_the_restore(tmp_path: Path, disk: Path) -> None:
+    await asyncio.to_thread(live, tmp_path / "first", disk)
+    async with running_node(tmp_path / "new") as server:
+        assert "`shoal restore`" in await asyncio.to_thread(shoal, "backup", disk, "--url", server.url)
+
+
 @pytest.fixture
 def rehearsed(tmp_path: Path, disk: Path) -> Path:
     """A disk with a store of two events, and its copy, which has ten."""

@@ -9,7 +9,7 @@ import pytest
 from shoal.errors import InvalidRequest
 from shoal.storage.backups.layout import Line, Point
 from shoal.storage.backups.selection import Folder, last_by, lineage
-from shoal.storage.tables.origins import MOST_ORIGINS, origins_in, with_origins
+from shoal.storage.tables.database import MOST_ORIGINS, origins_in, with_origins
 
 HOUR_US = 3_600_000_000
 

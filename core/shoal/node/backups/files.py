@@ -21,7 +21,7 @@ from shoal.errors import DatabaseCorrupt, InvalidRequest, TooBusy, Unavailable
 from shoal.node.backups.ports import BackedUpNode
 from shoal.raft.history import history_id
 from shoal.storage.disk.workers import Worker, run_job
-from shoal.storage.tables.origins import ended_by, origins_in
+from shoal.storage.tables.database import ended_by, origins_in
 from shoal.storage.transfer.backup_file import BackupHead, BackupWriter, Foot, Since, decode_since
 from shoal.storage.transfer.chunk_format import Manifest, encode_cursor
 from shoal.storage.transfer.exporter import Exporter
@@ -133,16 +133,17 @@ class Backups:
         node = self._node
         history = history_id(node.consensus.configuration, node.info()["cluster_id"], 0)
         made_us = node.dependencies.clock.epoch_ms() * 1_000
-        origins = origins_of(node)
         if before is None:
-            return BackupHead(shoal.__version__, made_us, history, origins=origins)
+            return BackupHead(shoal.__version__, made_us, history, origins=origins_of(node))
         if before.history != history:
             raise InvalidRequest(
                 f"{before.base_name} is a backup of another node or cluster, or this node has since been restored "
                 "or recovered: make a full backup, without --after",
                 pointer="since",
             )
-        return BackupHead(shoal.__version__, made_us, history, before.base, before.base_name, origins)
+        return BackupHead(
+            shoal.__version__, made_us, history, before.base, before.base_name, origins_of(node)
+        )
 
     def _has_space(self) -> bool:
         """Whether a temporary file may grow without taking disk space that appends need."""

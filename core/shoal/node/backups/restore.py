@@ -41,7 +41,7 @@ from shoal.storage.journal.journal import open_journal
 from shoal.storage.journal.segment import Identity, Record
 from shoal.storage.journal.segment_files import DISK_FULL
 from shoal.storage.recovery import Lock, new_identity
-from shoal.storage.tables.origins import with_origins
+from shoal.storage.tables.database import with_origins
 from shoal.storage.tables.schema import RESTORED_FROM
 from shoal.storage.transfer.backup_file import BackupFile, require_chain, salvage_remedy
 from shoal.storage.transfer.chunk_format import ChunkReader, Manifest, TransferState

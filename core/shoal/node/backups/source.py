@@ -53,10 +53,7 @@ class NodeSource:
             for store in islice(node.stores.values(), 1):
                 await store.read_barrier("linearizable")
         meta = node.engine.catalog.meta
-        is_same = cursor.history == history_id(
-            node.consensus.configuration, self._journal.identity.cluster_id, 0
-        )
-        if not is_same:
+        if cursor.history != history_id(node.consensus.configuration, self._journal.identity.cluster_id, 0):
             is_origin = cursor.history in (meta.get(RESTORED_FROM), *origins_of(node))
             return Changes("successor" if is_origin else "other")
         if cursor.index < int(meta.get(SALVAGED, -1)):

@@ -38,9 +38,8 @@ from shoal.storage.engine.soundness import Misleading, check_file
 from shoal.storage.engine.sql_view import SqlView, fetch_one
 from shoal.storage.engine.store_db import RECLAIM_ROWS, StoreDb
 from shoal.storage.journal.segment import Identity, Record
-from shoal.storage.tables.database import STEP_PAGES, Database
+from shoal.storage.tables.database import STEP_PAGES, Database, ended_by, with_origins
 from shoal.storage.tables.hash_chain import row_digest
-from shoal.storage.tables.origins import ended_by, with_origins
 from shoal.storage.tables.oversized import ROW_BYTES, without_oversized
 from shoal.storage.tables.related_index import has_backlog, index_older
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS, SCHEMAS, TOKENS, level_of_catalog

@@ -12,13 +12,17 @@ from pathlib import Path
 from typing import Any
 
 import apsw
+from msgspec import msgpack
 
 from shoal.errors import DatabaseCorrupt, StorageError
+from shoal.raft.history import history_id, mark_of
+from shoal.raft.log import Configuration
 from shoal.storage.disk.files import inode_of
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import migrate, schema_of
 from shoal.system.ownership import prepare_file
 
+MOST_ORIGINS = 32
 _SAFE_FROM = (3, 51, 3)
 STEP_PAGES = 256
 """How many pages are returned to the file system in one step, which takes the writer thread a few milliseconds."""
@@ -282,6 +286,24 @@ def read_meta(connection: apsw.Connection) -> dict[str, Any]:
 def meta_digest(meta: dict[str, Any]) -> bytes:
     """Return the digest of the meta table, which is stored in that table under the key `digest`."""
     return row_digest(sorted((key, value) for key, value in meta.items() if key != "digest"))
+
+
+def origins_in(meta: dict[str, Any]) -> dict[str, int]:
+    """Return the histories from which a catalogue descends, each with the last log entry that it has of them."""
+    return msgpack.decode(meta["origins"], type=dict[str, int]) if "origins" in meta else {}
+
+
+def with_origins(meta: dict[str, Any], added: dict[str, int]) -> dict[str, bytes]:
+    """Return the meta value that records further origins."""
+    return {"origins": msgpack.encode(dict([*{**origins_in(meta), **added}.items()][-MOST_ORIGINS:]))}
+
+
+def ended_by(later: Configuration, meta: dict[str, Any], cluster_id: str, index: int) -> dict[str, int]:
+    """Return the catalogue's own history as an origin, if a configuration after entry `index` begins another."""
+    own = msgpack.decode(meta.get("configuration", msgpack.encode(later)), type=Configuration)
+    # A configuration from a backup has neither members nor a mark, and so names no history.
+    has_ended = (own.members or mark_of(own)) and mark_of(own) != mark_of(later)
+    return {history_id(own, cluster_id, 0): index} if has_ended else {}
 
 
 def open_connection(

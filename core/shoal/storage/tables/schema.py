@@ -204,7 +204,7 @@ RECHAINED: Final = "rechained"
 """The `meta` key for the entry at which a salvage computed the hashes of events again."""
 
 RESTORED_FROM: Final = "restored_from"
-"""The key in the catalogue's meta table for the history from whose backup the databases were restored."""
+"""The key in the catalogue's meta table for the history that was restored. Earlier releases know no other origin."""
 SALVAGED: Final = "salvaged"
 """The `meta` key for the entry at which a salvage wrote the roll-ups again, from feature level 4 on."""
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from functools import cache, partial
+from functools import partial
 from typing import Any, Final, Literal
 
 import apsw
@@ -612,18 +612,24 @@ class StoreVerifier:
 
 def unproven(connection: apsw.Connection, rows: Sequence[Any], last: dict[int, Any]) -> list[int]:
     """Hash whole event rows, and return the positions that need `altered_events`. `last` keeps each stream's hash."""
-    name = cache(lambda table, key: connection.execute(f"SELECT name FROM {table} WHERE id = ?", (key,)).get)  # noqa: S608 - constants
+
+    def select(sql: str, values: Iterable[Any]) -> Any:
+        return connection.execute(sql, (msgspec.json.encode(values).decode(),)).fetchall()
+
     if len(last) > FOLLOWED_STREAMS:
         last.clear()
+    sql = "SELECT t.id, t.name FROM json_each(?) j CROSS JOIN {} t ON t.id = j.value"
+    name_of = dict(select(sql.format("stream"), {row[1] for row in rows})).get
+    type_of = dict(select(sql.format("type"), {row[3] for row in rows})).get
     # A scan passes by the keys in inner pages, so each row is also searched for.
-    sql = "SELECT value FROM json_each(?) WHERE NOT EXISTS (SELECT 1 FROM event WHERE position = value)"
-    found = [at for (at,) in connection.execute(sql, (json.dumps([row[0] for row in rows]),))]
-    for row in rows:
-        at, stream, version, kind, event_id, own_id, epoch_us, reading_us = row[:8]
-        before, last[stream] = last.get(stream), row[13]
-        fields = (name("stream", stream), version, at, event_id, name("type", kind), epoch_us, *row[8:13])
-        read_us = epoch_us if reading_us is None else reading_us
-        if type(before) is not bytes or link(before, fields, bool(own_id), read_us, *row[14:]) != row[13]:
+    sql = "SELECT value FROM json_each(?) LEFT JOIN event ON position = value WHERE position IS NULL"
+    found = [at for (at,) in select(sql, [row[0] for row in rows])]
+    for row in rows if has_times(connection) else [(*row, None) for row in rows]:
+        at, stream, version, kind, key, own, us, read_us, data, form, meta, meta_form, tags, chain, when = row
+        before, last[stream] = last.get(stream), chain
+        fields = (name_of(stream), version, at, key, type_of(kind), us, data, form, meta, meta_form, tags)
+        read_us = us if read_us is None else read_us
+        if type(before) is not bytes or link(before, fields, bool(own), read_us, when) != chain:
             found.append(at)
     return found
 

@@ -54,7 +54,7 @@ class BackupHead(msgspec.Struct, frozen=True, array_like=True):
 
     `history` is an id that changes whenever the store may have lost events, for example in a restore. Positions are
     comparable only under the same id. In an incremental backup, `base` and `base_name` are the digest and name of the
-    preceding file. In a full backup they are empty. `origins` are those of `shoal.storage.tables.origins`.
+    preceding file. In a full backup they are empty. `origins` are those of `shoal.storage.tables.database.origins_in`.
     """
 
     release: str

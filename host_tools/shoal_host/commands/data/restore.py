@@ -22,7 +22,7 @@ from shoal_host.arguments.options import (
     examples,
     json_option,
 )
-from shoal_host.arguments.times import When
+from shoal_host.arguments.times import backup_until_option
 from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import ProgressBar
@@ -55,12 +55,7 @@ _ON_AN_EARLIER_CARD: Final = (
     )
 )
 @click.argument("files", nargs=-1, required=True, type=click.Path(exists=True, path_type=Path))
-@click.option(
-    "--until",
-    type=When("until"),
-    metavar="TIME",
-    help="Take a directory's last backup up to this time: 2h (ago), '2026-12-12 18:00'.",
-)
+@backup_until_option
 @click.option(
     "--data-dir",
     type=DIRECTORY,

@@ -9,8 +9,9 @@ from pathlib import Path
 import click
 import msgspec
 
+from shoal.storage.backups.layout import line_of
 from shoal_host.arguments.options import data_dir_option, examples, json_option
-from shoal_host.arguments.times import When
+from shoal_host.arguments.times import backup_until_option
 from shoal_host.local.data_dir import require_node_data
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure, exiting_with, one_line
 from shoal_host.terminal.output import print_json, print_result
@@ -33,12 +34,7 @@ from shoal_host.terminal.prompts import asking
     metavar="PUBLIC_KEY",
     help="Check FILE.sig with this public key: a key file, or the key printed by `shoal export`.",
 )
-@click.option(
-    "--until",
-    type=When("until"),
-    metavar="TIME",
-    help="Take a directory's last backup up to this time: 2h (ago), '2026-12-12 18:00'.",
-)
+@backup_until_option
 @data_dir_option
 @json_option
 def verify(
@@ -64,8 +60,6 @@ def verify(
 
     The exit code is 2 for a file of another kind, and for backups that are incomplete or in the wrong order.
     """
-    from shoal.storage.backups.layout import line_of
-
     chooses = len(file) == 1 and (file[0].is_dir() or ("-full-" not in file[0].name and line_of(file[0])))
     if chooses or until is not None or any(each.is_dir() for each in file):
         from shoal_host.commands.data.verify_backups import report_on_directory
