@@ -286,10 +286,10 @@ def test_sqlite_finds_the_changed_entries_that_a_scan_finds(path, index, kind):
         assert not is_sound(path) or verified(path).ok
 
 
-def doubted(path: Path) -> set[int]:
+def doubted(path: Path, step: int = 1) -> set[int]:
     """The events that a copy reads again, apart from the first of each stream."""
     with closing(apsw.Connection(str(path))) as connection:
-        rows = connection.execute("SELECT * FROM event").fetchall()
+        rows = connection.execute("SELECT * FROM event").fetchall()[::step]
         return {at for at in verify_store.unproven(connection, rows, {}) if at > STREAMS}
 
 
@@ -303,6 +303,7 @@ def test_a_copy_doubts_an_event_with_any_changed_column(path):
 
 
 def test_a_copy_doubts_an_event_that_a_search_misses(path):
+    assert not doubted(path, 2)
     end = pages(path, "event", "internal")[0][0] * PAGE
     overwrite(path, end - 1, bytes([path.read_bytes()[end - 1] + STREAMS]))
-    assert doubted(path)
+    assert doubted(path, 2)  # SQLite reaches the very next position without a search

@@ -60,10 +60,11 @@ def test_restores_in_a_row_are_followed_whatever_the_clocks_say(tmp_path: Path, 
     live(tmp_path / "new card", disk, 400, appends=0)
     for count, day in enumerate((200, 100, 0), 2):
         assert live(restore_beside(disk), disk, day) == count
-    for line in lines_in(disk)[:3:2]:
+    for line in lines_in(disk)[2:4]:
         shutil.rmtree(line.path)
     for top in (disk, disk.parent, disk.parent.parent):
         assert select(top).paths[0].parent == lines_in(disk)[-1].path
+        assert ["shoal-2-" in each for each in select(top).warnings] == [True]
 
 
 @pytest.mark.slow

@@ -25,7 +25,7 @@ from shoal.storage.transfer.backup_file import BackupFile
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.backups import back_up, fill, restored
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.nodes import events, everything, opened, small
+from tests.support.fixtures.nodes import commit, events, everything, opened, small
 from tests.support.jetstream_copies import Log, new_log
 
 
@@ -182,5 +182,7 @@ async def test_a_directory_is_restored_to_jetstream_and_continued_there(log: Log
     (cache / "CACHE").unlink()
     async with opened(small(cache)) as alone:
         await alone.store("main").streams.append("a", ANY_VERSION, events(1))
+        await commit(alone)
         await one_round(alone, disk)
+        assert await asyncio.to_thread(list, disk.glob("*-from-2"))
         assert await content_of(disk) == await everything(alone)
