@@ -96,14 +96,12 @@ def _restored(paths: BoardPaths, request: StartRestore, progress: Progress) -> R
     progress("unpacking the backup", 0, 0)
     files = _split(backup_uploads(paths).file(request.sha256 or ""), request.sizes)
     secrets = [*filter(is_sealed, files)]
+    sealed = Sealed(request.backup_key, secrets) if request.backup_key else None
     backups = [each for each in files if each not in secrets]
     replacement = Replacement(backups, config, replaceable_node(config), paths.salvaged_store, advance)
     progress("adding the secrets", 0, 0)
     copy_kept_files(paths.store, paths.salvaged_store)
-    sealed, settings = (
-        Sealed(request.backup_key, secrets) if request.backup_key else None,
-        saved_provisioning(paths),
-    )
+    settings = saved_provisioning(paths)
     own_input = broker_input_name(settings) if settings and settings.mqtt_password else ""
     restored = replacement.complete(former_node(config), sealed, paths.salvaged_store, own_input)
     if sealed:

@@ -15,7 +15,7 @@ from shoal.config import Config
 from shoal.errors import InvalidRequest
 from shoal.firmware.device import Restored
 from shoal.node.backups.restore import changing, restore
-from shoal.node.backups.sealed import Sealed, unseal
+from shoal.node.backups.sealed import Sealed
 from shoal.node.backups.secret_rows import read_documents, write_documents
 from shoal.node.backups.secrets import Documents, Secrets, missing_secrets, with_secrets
 from shoal.node.backups.token_histories import note_histories
@@ -83,7 +83,7 @@ class Replacement:
 
         `own_input` names an input whose broker runs on this machine. The caller sets `former_data` in the result.
         """
-        carried = [unseal(file, sealed.key) for file in reversed(sealed.files)] if sealed else []
+        carried = sealed.newest_first if sealed else []
         had = note_histories(tokens_dir, *former.histories)
         set_again: list[str] = []
         with changing(self._layout, self._node, Dependencies()) as engine:

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 from cryptography.exceptions import InvalidTag
@@ -28,11 +28,12 @@ _DIGEST_BYTES: Final = 32
 _MOST_BYTES: Final = 64 * 1024 * 1024
 
 
-class Sealed(NamedTuple):
-    """A key, and the files of secrets that a restore opens with it, oldest first."""
+class Sealed:
+    """A key and its `files`, oldest first. They are opened at once, because a running node may replace them."""
 
-    key: str
-    files: Sequence[Path]
+    def __init__(self, key: str, files: Sequence[Path]) -> None:
+        self.key, self.files = key, files
+        self.newest_first = [unseal(file, key) for file in reversed(files)]
 
 
 def seal(secrets: Secrets, key: str, nonce: bytes) -> bytes:
