@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import re
 from collections.abc import Callable, Mapping, Sequence
+from os.path import normpath
+from pathlib import PurePath
 from typing import Any, Final
 
 import msgspec
@@ -566,11 +568,8 @@ def _check(config: Config) -> Config:
         raise ConfigError(missing, "set both the certificate and its key")
     if limits.event_bytes > limits.body_bytes:
         raise ConfigError("limits.event_bytes", f"must be at most limits.body_bytes ({limits.body_bytes})")
-    if (
-        config.backup_dir
-        and config.backup_key_file
-        and config.backup_key_file.is_relative_to(config.backup_dir)
-    ):
+    key, disk = config.backup_key_file, config.backup_dir
+    if key and disk and PurePath(normpath(key)).is_relative_to(normpath(disk)):
         raise ConfigError(
             "backup_key_file", "keep it outside backup_dir, or whoever has the disk can read the secrets"
         )

@@ -66,6 +66,9 @@ def directories_of(config: Config, state_dir: Path, root: Path) -> list[Director
             path, here = real, resolved
         if not real.is_relative_to(state_dir):
             found.append(Directory(path, real, here, is_archive, given == config.backup_dir))
+    key = Path(os.path.normpath(state_dir / (config.backup_key_file or "")))
+    if _is_below(key, HOMES + TEMPORARY) and not any(key.is_relative_to(each.path) for each in found):
+        raise Failure(f"systemd hides the backup_key_file {key} from the node: keep it in /etc/shoal", USAGE)
     return found
 
 
