@@ -80,7 +80,7 @@ def test_the_newest_secret_wins_and_each_target_gets_another():
     carried = StoreSecrets(
         {"alarm/warm": ["https://a/old", "https://b/1", "https://b/2"], "alarm/x": ["https://c/1"]}
     )
-    found = with_secrets({"alarms/3": document(alarm)}, own, [carried], "", is_same_node=False)
+    found = with_secrets({"alarms/3": document(alarm)}, own, [carried], "", is_related=False)
     urls = ["https://a/new", "https://b/1", "https://b/2", "https://c/***"]
     assert json.loads(found["alarms/3"].secrets) == {"warm": urls}
 
@@ -91,5 +91,5 @@ def test_the_newest_secret_wins_and_each_target_gets_another():
 def test_the_session_that_the_broker_has_is_resumed(input_id, own_input, wanted):
     name = "inputs/barn/session"
     restored, own = document({"input_id": "1", "carried_id": "old"}), document({"input_id": input_id}, "own")
-    found = with_secrets({name: restored}, {name: own}, [], own_input, is_same_node=False)[name]
+    found = with_secrets({name: restored}, {name: own}, [], own_input, is_related=False)[name]
     assert (json.loads(found.content)["input_id"], json.loads(found.secrets)) == ("1", wanted)

@@ -51,10 +51,11 @@ def require_replaceable(config: Config, role: str) -> None:
 
 
 class Former(NamedTuple):
-    """The node that is replaced: its history if that can be read, and the documents of its stores."""
+    """The node that is replaced: the documents of its stores, and its history and origins if they can be read."""
 
     histories: tuple[str, ...]
     stores: Mapping[str, Documents]
+    origins: Mapping[str, int] | None = None
 
 
 class Replacement:
@@ -74,6 +75,7 @@ class Replacement:
         make_directory_like(to, config.data_dir)
         backups, rounds = open_files(files, progress)
         self._layout, self._origin = layout_of(target), backups[-1].head.history
+        self._lineage = {self._origin, *backups[-1].head.origins}
         self._node = restore(backups, target, Dependencies(), progress, rounds, replaces=True)
 
     def complete(
@@ -85,6 +87,9 @@ class Replacement:
         """
         carried = sealed.newest_first if sealed else []
         had = note_histories(tokens_dir, *former.histories)
+        # Tokens are a poor sign of this: they come only with a key, and stay after an interrupted restore.
+        lineage = had if former.origins is None else (*former.histories, *former.origins)
+        is_related = not self._lineage.isdisjoint(lineage)
         set_again: list[str] = []
         with changing(self._layout, self._node, Dependencies()) as engine:
             for name, store in engine.stores.items():
@@ -93,12 +98,14 @@ class Replacement:
                     former.stores.get(name, {}),
                 )
                 sources = [each.stores[name] for each in carried if name in each.stores]
-                changed = with_secrets(restored, own, sources, own_input, is_same_node=self._origin in had)
+                changed = with_secrets(restored, own, sources, own_input, is_related=is_related)
                 write_documents(store.db, changed)
                 set_again += missing_secrets(changed, "" if name == "main" else f" --store {name}")
         file, added = TokenFile(tokens_dir), list[Token]()
         lacking = _lacking(carried[0], file) if carried else []
-        if self._origin in had:
+        if self._origin in had or (carried and carried[0].histories[-1] in had):
+            if carried and not is_related:  # an interrupted restore has added them
+                added = [each for each in without_those_of_boards(carried[0].tokens) if each not in lacking]
             set_again += (f"the token {each.id} {each.name}, unless you have revoked it" for each in lacking)
         elif carried:
             if added := lacking:

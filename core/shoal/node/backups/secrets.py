@@ -69,7 +69,7 @@ def with_secrets(
     carried: Sequence[StoreSecrets],
     own_input: str,
     *,
-    is_same_node: bool,
+    is_related: bool,
 ) -> Documents:
     """Return restored documents with the target's `own` secrets, or else with the `carried` ones, newest first."""
     found = dict(_with_urls(restored, [secrets_in(own), *carried])) | dict(
@@ -78,9 +78,7 @@ def with_secrets(
     versions = [restored.get(DEVICE_REGISTRY), *(each.registry for each in reversed(carried))]
     registry = own.get(DEVICE_REGISTRY)
     registry = (
-        _newest_registry([*versions, registry], None)
-        if is_same_node
-        else _newest_registry(versions, registry)
+        _newest_registry([*versions, registry], None) if is_related else _newest_registry(versions, registry)
     )
     return found | ({DEVICE_REGISTRY: registry} if registry else {})
 

@@ -17,6 +17,7 @@ from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.logged import commands_of
 from shoal.salvage.sources import open_source
 from shoal.salvage.sqlite_pages import Found, open_database
+from shoal.storage.tables.database import origins_in
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import STORE_MIGRATIONS
 
@@ -55,4 +56,4 @@ def former_node(config: Config) -> Former:
         return Former((), {})
     identity = directory.identity
     histories = (history_id(directory.configuration, identity.cluster_id, 0),) if identity else ()
-    return Former(histories, stores)
+    return Former(histories, stores, origins_in(directory.catalog) if directory.catalog else None)
