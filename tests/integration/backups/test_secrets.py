@@ -1,6 +1,7 @@
 """A restore that replaces a node brings back its secrets, tokens and MQTT sessions, and a copy gets none of them."""
 
 import asyncio
+import errno
 import json
 import shutil
 import time
@@ -11,8 +12,9 @@ import pytest
 
 from shoal.node.backups import secrets_writer
 from shoal.security.tokens import TokenFile, find
+from shoal.storage.backups.directory import BackupDirectory
 from shoal.types import timestamp
-from shoal_host.local import service
+from shoal_host.local import service, service_restore
 from tests.support.fakes.device_sender import Sender
 from tests.support.fixtures.alarms import SECRET, measure, set_alarm, webhook
 from tests.support.fixtures.cli import run
@@ -57,6 +59,7 @@ class Service:
     async def restore(self, *options, source=None, fails=False):
         arguments = (source or self.stick, "--service", "--root", self.root, "--yes", "--json", *options)
         result = await asyncio.to_thread(run, "restore", *map(str, arguments))
+        self.said = result.stderr
         assert bool(result.exit_code) == fails, result.output
         return result.stderr if fails else json.loads(result.stdout)
 
@@ -225,3 +228,73 @@ async def test_secrets_are_written_when_they_change_and_only_then(services, monk
         await asyncio.to_thread(first.key.unlink)
         health = await poll(node, "/v1/health", lambda health: "key has changed" in str(health))
         assert "backup-secrets" not in str(health)
+
+
+def no_space(*_):
+    raise OSError(errno.ENOSPC, "full")
+
+
+@pytest.mark.slow
+async def test_a_key_that_is_found_later_revives_nothing_and_hides_no_loss(services):
+    first, new, _ = services
+    async with first.running() as node:
+        for name in ("revoked", "kept"):
+            await Sender(node, name).register()
+    (folder,) = await first.files("shoal-1-*")
+    await new.restore()
+    new.key = first.key  # as on two cards from one authority
+    async with new.running() as node:
+        await Sender(node, "revoked").admin("DELETE")
+    await new.restore("--key-file", first.key)
+    assert f"{folder} has tokens and secrets" in new.said
+    await new.restore("--key-file", first.key, source=folder)
+    assert "to keep the readings" in new.said
+    async with new.running() as node:
+        assert [(await Sender(node, name).post("hello")).status for name in ("revoked", "kept")] == [401, 200]
+
+
+@pytest.mark.slow
+async def test_going_back_to_a_former_folder_needs_the_newest_key(services):
+    first, second, third = services
+    async with first.running() as node:
+        until = await backed_up(node)
+    await second.restore("--key-file", first.key)
+    await revoke(second.data, first.admin)
+    await asyncio.to_thread(second.key.unlink)
+    async with second.running():
+        pass
+    assert "does not open" in await third.restore("--key-file", first.key, "--until", until, fails=True)
+    await third.restore("--key-file", second.key, "--until", until)
+    assert await third.admits(first.admin, second.admin) == [False, True]
+    await third.restore("--key-file", first.key, source=(await first.files("shoal-1-*"))[0])
+    assert "may have revoked" in third.said
+
+
+@pytest.mark.slow
+async def test_a_repeated_restore_ends_like_one_that_was_not_interrupted(services, monkeypatch):
+    first, new, _ = services
+    for each in (first, new):
+        async with each.running() as node:
+            await Sender(node, each.root.name).register()
+    (folder,) = await first.files("shoal-1-*")
+    with monkeypatch.context() as patch:
+        patch.setattr(service_restore, "exchange", no_space)
+        await new.restore("--key-file", first.key, source=folder, fails=True)
+    report = await new.restore("--key-file", first.key, source=folder)
+    async with new.running() as node:
+        assert [(await Sender(node, name).post("hello")).status for name in ("first", "second")] == [200, 200]
+    assert [each["name"] for each in report["tokens"]] == ["first"]
+
+
+@pytest.mark.slow
+async def test_a_revocation_reaches_a_disk_that_has_no_room_for_events(services, monkeypatch):
+    first, new, _ = services
+    sensor = await add(first.data, "append")
+    async with first.running():
+        pass
+    monkeypatch.setattr(BackupDirectory, "publish", no_space)
+    async with first.running() as node:
+        await measure(node, "freezer", 9)
+        await revoke(first.data, sensor)
+    await new.restore("--key-file", first.key)
+    assert await new.admits(first.admin, sensor) == [True, False]

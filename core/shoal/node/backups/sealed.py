@@ -20,7 +20,6 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from shoal.errors import DatabaseCorrupt, InvalidRequest
 from shoal.node.backups.secrets import Secrets
-from shoal.storage.backups.layout import lines_in
 
 MAGIC: Final = b"shoal secrets 1\n"
 NONCE_BYTES: Final = 12
@@ -84,15 +83,16 @@ def next_version(folder: Path, versions: Sequence[Path]) -> Path:
     return folder / f"{int(versions[-1].stem) + 1 if versions else 1:08d}.secrets"
 
 
-def find_sealed(folder: Path, key: str) -> Sealed:
-    """Find a folder's newest secrets, and those of any node that has continued with them. Raises as `unseal` does."""
-    files = versions_in(folder)[-1:]
+def find_sealed(restored: Path, chosen: Path, successors: Sequence[Path], key: str) -> Sealed:
+    """Find the secrets of the `chosen` folder, and those of any node that has continued with them.
+
+    `restored` is that folder, or with `--until` one of its origins. Raises as `unseal` does.
+    """
+    files = versions_in(chosen)[-1:] or versions_in(restored)[-1:]
     if files:
         history = unseal(files[0], key).histories[-1]
-        later = []
-        for line in lines_in(folder.parent):
-            for file in versions_in(line.path)[-1:] if line.origin else ():
-                with suppress(InvalidRequest, DatabaseCorrupt):  # it may be of any other store
-                    later += [file] if history in unseal(file, key).histories else []
-        files = [*dict.fromkeys((*files, *later[-1:]))]
-    return Sealed(key, files)
+        for folder in (restored, *successors):
+            for file in versions_in(folder)[-1:]:
+                with suppress(InvalidRequest, DatabaseCorrupt):  # the caller warns of unused files
+                    files.insert(len(files) if history in unseal(file, key).histories else 0, file)
+    return Sealed(key, [*dict.fromkeys(files)])

@@ -154,10 +154,13 @@ def restore(
         )
     if url is not None and "://" not in url:
         raise click.UsageError("--url needs a scheme, as in https://barn.local:4589")
+    from shoal.storage.backups.selection import relatives_of
     from shoal_host.commands.data.restore_in_place import chosen_secrets, into_service, onto_card
 
-    paths = chosen_files(files, until)
-    sealed = chosen_secrets(paths[0], key_file)
+    paths, later = chosen_files(files, until)
+    folder = paths[0].resolve().parent
+    sealed = chosen_secrets(folder, (later or folder).resolve(), key_file)
+    _note_later(later or next((each.path for each in reversed(relatives_of(folder)[1])), None))
     if url is None:
         restored = into_service(paths, sealed, root or Path("/"), yes=yes)
     else:
@@ -192,7 +195,8 @@ def _restore_new(
         "nats.monitor_urls": nats_monitor,
     }
     settings = _settings(data_dir, for_nats, {"config": config, "node_id": node_id, "cluster_id": cluster_id})
-    paths = chosen_files(files, until)
+    paths, later = chosen_files(files, until)
+    _note_later(later)
     with ProgressBar("checking the files", in_bytes=True) as work:
         backups, rounds = open_files(paths, work.advance)
     with ProgressBar("restoring", in_bytes=True) as work:
@@ -214,8 +218,8 @@ def _restore_new(
     _report(data_dir, node_id, cluster_id, as_json=as_json)
 
 
-def chosen_files(files: tuple[Path, ...], until_us: int | None) -> list[Path]:
-    """Return the files to restore. For a directory, find them, and say which backup they make up."""
+def chosen_files(files: tuple[Path, ...], until_us: int | None) -> tuple[list[Path], Path | None]:
+    """Return the files to restore, and any folder with later changes. For a directory, say which backup is taken."""
     from shoal.storage.backups.layout import line_of
     from shoal.storage.backups.selection import Selection, select
 
@@ -226,7 +230,7 @@ def chosen_files(files: tuple[Path, ...], until_us: int | None) -> list[Path]:
     if not any(each.is_dir() for each in files) and (len(files) > 1 or not line_of(files[0])):
         if until_us is not None:
             raise click.UsageError("--until chooses from a directory of backups: name the directory")
-        return [*files]
+        return [*files], None
     if len(files) > 1:
         raise click.UsageError("name either one directory or files")
     chosen = asking(find, files)
@@ -237,15 +241,18 @@ def chosen_files(files: tuple[Path, ...], until_us: int | None) -> list[Path]:
         how = f"name {chosen.paths[-1]} in place of the directory, or pass --until {made}"
         raise Failure(f"the latest backup cannot be restored. For the last intact one, {how}", DAMAGED)
     note(f"taking the backup of {made}")
-    if chosen.later:
+    return chosen.paths, chosen.later
+
+
+def _note_later(later: Path | None) -> None:
+    if later:
         note("to keep the readings that arrived since then, run these commands once the restored node is up:")
-        note(one_line(f"  shoal restore {shlex.quote(str(chosen.later))} --data-dir later"))
+        note(one_line(f"  shoal restore {shlex.quote(str(later))} --data-dir later"))
         note(
             "  shoald --data-dir later --listen 127.0.0.1:4599  # in another terminal, until the export ends"
         )
         note("  shoal export later.jsonl --url http://127.0.0.1:4599  # --pattern can leave streams out")
         note("  shoal import later.jsonl --no-snapshot  # with the restored node's --url and token")
-    return chosen.paths
 
 
 def _settings(data_dir: Path | None, for_nats: dict[str, str | None], given: dict[str, str | None]) -> Config:

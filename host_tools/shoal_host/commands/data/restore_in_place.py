@@ -11,7 +11,7 @@ from msgspec import UNSET
 from shoal.firmware.device import Restored, StartRestore
 from shoal.node.backups.sealed import Sealed, find_sealed, versions_in
 from shoal.security.backup_key import read_key
-from shoal.storage.backups.selection import open_files
+from shoal.storage.backups.selection import open_files, relatives_of
 from shoal.storage.transfer.backup_file import require_chain
 from shoal.storage.transfer.pieces import joined_size, open_joined
 from shoal_host.admin.board_restore import AGAIN, check_board, restore_board
@@ -24,24 +24,20 @@ from shoal_host.terminal.prompts import ask_yes_no
 from shoal_host.terminal.risks import warn
 
 
-def chosen_secrets(full_backup: Path, key_file: Path | None) -> Sealed | None:
-    """Find the secrets that lie beside a backup, and check the key before anything is changed."""
-    folder = full_backup.resolve().parent
+def chosen_secrets(restored: Path, chosen: Path, key_file: Path | None) -> Sealed | None:
+    """Find the secrets as `find_sealed` does, and check the key before anything is changed."""
+    unused = "has tokens and secrets too: if the target lacks them, restore that folder with its --key-file"
     if key_file is None:
-        if versions_in(folder):
-            warn(
-                [
-                    f"{folder} also has tokens and secrets: to bring them back, restore that folder with --key-file"
-                ]
-            )
+        warn([f"{each} {unused}" for each in (chosen, restored) if versions_in(each)][:1])
         return None
-    sealed = find_sealed(folder, read_key(key_file))
+    origins, successors = relatives_of(chosen)
+    sealed = find_sealed(restored, chosen, [each.path for each in successors], read_key(key_file))
     if not sealed.files:
-        warn(
-            [
-                f"{folder} has no secrets: only a node with SHOAL_BACKUP_KEY_FILE writes them, into its own backup_dir"
-            ]
-        )
+        warn([f"{chosen} has no secrets: only a node with SHOAL_BACKUP_KEY_FILE writes them, to backup_dir"])
+    covered = {history for each in sealed.newest_first for history in each.histories}
+    unread = "has secrets that cannot be opened, and its node may have revoked tokens or microcontrollers"
+    for lines, what in ((origins, unused), (successors, unread)):
+        warn([f"{own.path} {what}" for own in lines if own.history not in covered and versions_in(own.path)])
     return sealed
 
 
