@@ -426,9 +426,9 @@ def test_the_disk_for_backups_stays_mounted_until_the_node_has_stopped(root: Pat
     assert r"mnt-usb\x2d1.mount" in directives(root, "After")
 
 
-@pytest.mark.parametrize("key", ["/home/pi/key", "/root/key", "/var/tmp/key", "/srv/../mnt/usb/key"])
-def test_a_backup_key_is_refused_where_it_would_be_of_no_use(root: Path, calls: Path, key: str) -> None:
-    put(root / SETTINGS, f"SHOAL_BACKUP_DIR=/mnt/usb\nSHOAL_BACKUP_KEY_FILE={key}\n")
+@pytest.mark.parametrize("folder", [*service_python.HOMES, *service_python.TEMPORARY, "/srv/../mnt/usb"])
+def test_a_backup_key_is_refused_where_it_would_be_of_no_use(root: Path, calls: Path, folder: str) -> None:
+    put(root / SETTINGS, f"SHOAL_BACKUP_DIR=/mnt/usb\nSHOAL_BACKUP_KEY_FILE={folder}/key\n")
     result = run("service", "install", "--root", str(root))
     assert result.exit_code == 2
     assert "backup_key_file" in result.stderr
