@@ -298,3 +298,19 @@ async def test_a_revocation_reaches_a_disk_that_has_no_room_for_events(services,
         await revoke(first.data, sensor)
     await new.restore("--key-file", first.key)
     assert await new.admits(first.admin, sensor) == [True, False]
+
+
+@pytest.mark.slow
+async def test_a_successor_revives_no_token_of_an_origin_that_has_continued(services):
+    first, second, third = services
+    sensor = await add(first.data, "append")
+    async with first.running():
+        pass
+    await second.restore("--key-file", first.key)
+    await revoke(first.data, sensor)
+    for each in (second, first):
+        async with each.running():
+            pass
+    report = await third.restore("--key-file", first.key, source=(await first.files("shoal-1-*"))[0])
+    assert await third.admits(first.admin, sensor) == [True, False]
+    assert "second, unless you have revoked it" in str(report["set_again"])

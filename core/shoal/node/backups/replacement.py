@@ -101,25 +101,31 @@ class Replacement:
                 changed = with_secrets(restored, own, sources, own_input, is_related=is_related)
                 write_documents(store.db, changed)
                 set_again += missing_secrets(changed, "" if name == "main" else f" --store {name}")
-        file, added = TokenFile(tokens_dir), list[Token]()
-        lacking = _lacking(carried[0], file) if carried else []
-        if self._origin in had or (carried and carried[0].histories[-1] in had):
-            if carried and not is_related:  # an interrupted restore has added them
-                added = [each for each in without_those_of_boards(carried[0].tokens) if each not in lacking]
-            set_again += (f"the token {each.id} {each.name}, unless you have revoked it" for each in lacking)
-        elif carried:
-            if added := lacking:
-                file.keep(*added)
-            note_histories(tokens_dir, *carried[0].histories)
-        else:
+        added: list[Token] = []
+        if sealed and sealed.current:
+            is_own = not {self._origin, *(each.histories[-1] for each in sealed.current)}.isdisjoint(had)
+            added, doubtful = _add_tokens(tokens_dir, sealed.current, is_own=is_own, is_related=is_related)
+            set_again += (f"the token {each.id} {each.name}, unless you have revoked it" for each in doubtful)
+        elif self._origin not in had:
             set_again.insert(0, _NO_TOKENS)
         return Restored(self._node.node_id, self._node.cluster_id, "", [*map(shown, added)], set_again)
 
 
-def _lacking(carried: Secrets, file: TokenFile) -> list[Token]:
+def _add_tokens(
+    directory: Path, carried: Sequence[Secrets], *, is_own: bool, is_related: bool
+) -> tuple[list[Token], list[Token]]:
+    """Return the tokens that were added, and those that were not because one of the nodes may have revoked them."""
+    file = TokenFile(directory)
     file.clear_if_wiped()
     own = {each.id for each in file.tokens()}
-    return [each for each in without_those_of_boards(carried.tokens) if each.id not in own]
+    tokens = without_those_of_boards([*dict.fromkeys(token for each in carried for token in each.tokens)])
+    lacking = [each for each in tokens if each.id not in own]
+    if is_own:  # An unrelated node has got them from a restore that was interrupted.
+        return [each for each in tokens if each.id in own and not is_related], lacking
+    if added := [token for token in lacking if all(token in each.tokens for each in carried)]:
+        file.keep(*added)
+    note_histories(directory, *carried[0].histories)
+    return added, [each for each in lacking if each not in added]
 
 
 def copy_kept_files(source: Path, target: Path) -> None:

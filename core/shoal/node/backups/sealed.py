@@ -28,11 +28,14 @@ _MOST_BYTES: Final = 64 * 1024 * 1024
 
 
 class Sealed:
-    """A key and its `files`, oldest first. They are opened at once, because a running node may replace them."""
+    """A key and its `files`, the chosen folder's first. They are opened at once, as a running node may replace them."""
 
     def __init__(self, key: str, files: Sequence[Path]) -> None:
         self.key, self.files = key, files
-        self.newest_first = [unseal(file, key) for file in reversed(files)]
+        opened = [unseal(file, key) for file in reversed(files)]
+        self.current = [each for each in opened if opened[-1].histories[-1] in each.histories]
+        """The secrets of any nodes that have continued with the chosen folder's, and then that folder's own."""
+        self.newest_first = [*self.current, *(each for each in opened if each not in self.current)]
 
 
 def seal(secrets: Secrets, key: str, nonce: bytes) -> bytes:
@@ -84,15 +87,14 @@ def next_version(folder: Path, versions: Sequence[Path]) -> Path:
 
 
 def find_sealed(restored: Path, chosen: Path, successors: Sequence[Path], key: str) -> Sealed:
-    """Find the secrets of the `chosen` folder, and those of any node that has continued with them.
+    """Find the secrets of the `chosen` folder, and then those of the others that the key opens.
 
     `restored` is that folder, or with `--until` one of its origins. Raises as `unseal` does.
     """
     files = versions_in(chosen)[-1:] or versions_in(restored)[-1:]
-    if files:
-        history = unseal(files[0], key).histories[-1]
-        for folder in (restored, *successors):
-            for file in versions_in(folder)[-1:]:
-                with suppress(InvalidRequest, DatabaseCorrupt):  # the caller warns of unused files
-                    files.insert(len(files) if history in unseal(file, key).histories else 0, file)
+    for folder in (restored, *successors) if files else ():
+        for file in versions_in(folder)[-1:]:
+            with suppress(InvalidRequest, DatabaseCorrupt):  # the caller warns of unused files
+                unseal(file, key)
+                files.append(file)
     return Sealed(key, [*dict.fromkeys(files)])
