@@ -6,12 +6,15 @@ that every digit is compared.
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections.abc import Iterable, Iterator
 from typing import Any
 from urllib.parse import quote
 
 import aiohttp
+
+from tests.support.waiting import TIMEOUT_S
 
 Responses = dict[str, Any]
 
@@ -41,8 +44,15 @@ async def get_response(session: aiohttp.ClientSession, url: str, path: str) -> A
 
 
 async def get_all(session: aiohttp.ClientSession, url: str, paths: Iterable[str]) -> Responses:
-    """A node's responses to the given paths."""
-    return {path: await get_response(session, url, path) for path in paths}
+    """A node's responses to the given paths, once it has evaluated its alarms, which it does just after its start."""
+    found: Responses = {}
+    for path in paths:
+        found[path] = await get_response(session, url, path)
+        async with asyncio.timeout(TIMEOUT_S):
+            while "/alarms" in path and "has not been evaluated yet" in str(found[path]):
+                await asyncio.sleep(0.01)
+                found[path] = await get_response(session, url, path)
+    return found
 
 
 async def everything(session: aiohttp.ClientSession, url: str, deleted: Iterable[str] = ()) -> Responses:
