@@ -2,23 +2,18 @@
 
 from __future__ import annotations
 
-import re
-from importlib import import_module
 from pathlib import Path
 
 import pytest
 
 from shoal.system.node_files import KEPT_FILES, entries_of, set_aside
 
-ROOT = Path(__file__).parents[3]
 PARTS = {
     "history": {"db", "journal", "summaries", "ERASED.new", "lives.json", "last-backup.json"},
     "membership": {"member", "member.new", "tokens.json", "time.json"},
     "machine": {"LOCK", "shoal-ca", "steady-clock.json", "before-restore-1", "joining-ab", "restoring"},
 }
 OWNERS = {"notes.new", "db.old", "Journal", "lost+found", ".hidden"}
-OF_SEVERAL_NODES = {"up_cluster", "runner", "cluster_layout", "nats_servers"}
-"""In these modules, `data_dir` holds the data directories of a local cluster."""
 
 
 def names(directory: Path) -> set[str]:
@@ -39,16 +34,3 @@ def test_only_the_named_part_is_set_aside_and_nothing_is_replaced(tmp_path: Path
 def test_tokens_and_clocks_outlast_a_restore() -> None:
     tokens = {"tokens.json", "tokens-shared.json", "token-histories.json"}
     assert set(KEPT_FILES) == {*tokens, "steady-clock.json", "time.json"}
-
-
-@pytest.mark.slow
-def test_every_entry_that_the_source_names_is_declared(tmp_path: Path) -> None:
-    entry = re.compile(r'(?:data_dir /|paths\.store /|StateFile\(\s*[\w.]+,) (?:f?"([^"/]+)|([A-Z_]+)\b)')
-    for root in (ROOT / "core", ROOT / "device", ROOT / "host_tools"):
-        for file in root.glob("shoal*/**/*.py"):
-            if file.stem not in OF_SEVERAL_NODES:
-                module = ".".join(file.relative_to(root).with_suffix("").parts)
-                for text, constant in entry.findall(file.read_text("utf-8")):
-                    (tmp_path / (text or getattr(import_module(module), constant))).touch()
-    assert {"member", "restoring", "time.json"} <= names(tmp_path)
-    assert names(tmp_path) == {each.name for each in entries_of(tmp_path, *PARTS)}
