@@ -38,7 +38,7 @@ RETRY_MS: Final = 60_000
 """Another machine notices within this time that the node is back."""
 WATCH_S: Final = 2.0
 ABSENT_MS: Final = 3_600_000
-"""The longest wait for a member that watches backups, because every restart begins the wait anew."""
+"""The longest wait for a member that watches backups, because every restart begins the wait again."""
 WARNING_MS: Final = 86_400_000
 """How long the keeper's latest warning is shown."""
 _CHECK_REMOTE: Final = "Check `shoal backup DIR --every` there, with its address and token"
