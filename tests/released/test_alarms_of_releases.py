@@ -89,14 +89,17 @@ async def test_alarms_survive_an_update_a_rollback_and_the_confirmation(level_2,
 
 
 @pytest.mark.slow
-async def test_a_problem_alarm_waits_for_the_update_and_its_confirmation(tmp_path):
-    rule = AlarmRule(ProblemCondition(warnings=True))
+@pytest.mark.parametrize(
+    ("commit", "level", "heartbeat"), [("0c4588e", 5, None), ("58db03c", 6, "http://127.0.0.1:1/a")]
+)
+async def test_a_problem_alarm_waits_for_the_update_and_its_confirmation(tmp_path, commit, level, heartbeat):
+    rule = AlarmRule(ProblemCondition(warnings=True), heartbeat=heartbeat)
     for running in (
-        released_node(tmp_path, await asyncio.to_thread(built, "0c4588e")),
+        released_node(tmp_path, await asyncio.to_thread(built, commit)),
         running_node(tmp_path),
     ):
         async with running as node, shoal.connect(node.url) as store:
-            with pytest.raises(InvalidRequest, match="needs feature level 5"):
+            with pytest.raises(InvalidRequest, match=f"needs feature level {level}"):
                 await store.alarms.set("trouble", rule)
     async with running_node(tmp_path) as node, shoal.connect(node.url) as store:
         await node.call("POST", "/v1/cluster/confirm", {"level": LATEST_LEVEL})

@@ -6,11 +6,12 @@ import msgspec
 
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
-from shoal.client.support import lacks
+from shoal.client.support import lacks, lacks_field
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest
 from shoal.features.alarms.rules import AlarmRule, ProblemCondition, check_level_2
 from shoal.features.alarms.views import Alarm, AlarmList, AlarmTest
+from shoal.model.machine.feature_levels import HEARTBEATS, require_level
 from shoal.outbound.attempt import TIMEOUT_S
 
 
@@ -22,10 +23,14 @@ class RemoteAlarms:
 
     async def set(self, name: str, rule: AlarmRule) -> Alarm:
         """Create or replace an alarm."""
+        if rule.heartbeat is None:  # earlier releases refuse the field
+            rule = msgspec.structs.replace(rule, heartbeat=msgspec.UNSET)
         request = Request("PUT", _path(name), Effect.KEYED, body=msgspec.json.encode(rule))
         try:
             return await self._transport.fetch(request, Alarm)
         except InvalidRequest as error:
+            if lacks_field(error, "heartbeat"):
+                require_level(HEARTBEATS - 1, HEARTBEATS, "a heartbeat", pointer="/heartbeat")
             if lacks(
                 error, "problem-alarms" if isinstance(rule.condition, ProblemCondition) else "alarm-filters"
             ):

@@ -401,7 +401,14 @@ _STORE_KEYS: Final[Mapping[str, Converter]] = {
 _STORE_ALIASES: Final = {"id": "name", "timeout": "timeout_ms"}
 _BY_NAME: Final = {name: key for key in CONFIGURATION for name in (key.path, key.alias) if name}
 _SECTIONS: Final = frozenset(key.path.split(".")[0] for key in CONFIGURATION if "." in key.path)
-_CLIENTS_VARIABLES = ("SHOAL_URL", "SHOAL_TOKEN", "SHOAL_TOKEN_FILE", "SHOAL_CA_FILE", "SHOAL_NOTIFY")
+_CLIENTS_VARIABLES = (
+    "SHOAL_URL",
+    "SHOAL_TOKEN",
+    "SHOAL_TOKEN_FILE",
+    "SHOAL_CA_FILE",
+    "SHOAL_NOTIFY",
+    "SHOAL_HEARTBEAT",
+)
 _OTHER_VARIABLES: Final = frozenset({CONFIG_FILE_VARIABLE, "SHOAL_PURE", *_CLIENTS_VARIABLES})
 
 Values = dict[str, Any]

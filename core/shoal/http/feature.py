@@ -18,7 +18,7 @@ from shoal.http.protocol.budget import Share
 from shoal.http.protocol.context import Call, Context
 from shoal.http.protocol.routing import Route
 from shoal.observe.metrics import Metric
-from shoal.store.leader_work import LeaderNode
+from shoal.store.leader_work import LeaderNode, Outages
 
 Section = Literal["reading", "managing", "operating"]
 """The sections of the HTTP API that features add to: reading a store, managing a store, and operating a node."""
@@ -50,6 +50,11 @@ class Host(Protocol):
 
     @property
     def node(self) -> LeaderNode: ...
+    @property
+    def outages(self) -> Outages: ...
+    async def probe_disk(self) -> None:
+        """Return when the disk has responded to a read. Raises OSError."""
+
     def start_task(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
         """Run a task until the server stops, and restart it if it fails."""
 
@@ -83,6 +88,10 @@ class Feature:
 
     def listening(self, host: Host, urls: Sequence[str]) -> None:
         """Start the background work that needs the URLs at which the server now listens."""
+
+    async def node_failed(self, _error: BaseException, /) -> Awaitable[None] | None:
+        """React briefly before a failed node closes. The process waits for what this returns before it exits."""
+        return None
 
     async def stats(self, _access: Access, /) -> Mapping[str, float]:
         """Return the values of the metrics that a token may see, with keys of the form `name:label:label`."""

@@ -156,6 +156,7 @@ class Node:
             self._threads.writer, partial(recover, config, self.dependencies, self._layout, self._reserve)
         )
         self._opened, self.notes = opened, opened.notes
+        self.last_event_at_start_us = opened.last_event_us
         self._journal, self._engine = opened.journal, opened.engine
         self._damage = NodeDamage(config, self._engine, self._journal, self._threads.writer, self.fail)
         self.random = Random(int.from_bytes(self.dependencies.entropy(8)))  # noqa: S311 - only for jitter

@@ -32,6 +32,7 @@ from shoal.http.protocol.context import Diagnostics
 from shoal.http.tls import ServedCertificate
 from shoal.node.backups.files import Backups
 from shoal.node.node import Dependencies, Node
+from shoal.node.outages import OutageRecord
 from shoal.observe.recent_log import RecentLog
 from shoal.observe.wear import WARM_UP_S
 from shoal.security.served_files import ServedFiles
@@ -93,6 +94,13 @@ class _Host(NamedTuple):
     node: Node
     supervisor: Supervisor
     stack: AsyncExitStack
+    outages: OutageRecord
+
+    async def probe_disk(self) -> None:
+        # Run in a worker thread, because even listing the directory can block.
+        await run_job(
+            self.node.journal_worker, partial(read_past_cache, self.node.config.data_dir / "journal")
+        )
 
     def start_task(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
         self.supervisor.start(name, run)
@@ -123,6 +131,7 @@ class Shoald:
         self._never = asyncio.Event()
         self._watches: list[KeyWatch[Any]] = []
         self._trimmer = HeapTrimmer()
+        self._after_failure: list[Awaitable[None] | None] = []
         self.urls: list[str] = []
 
     async def __aenter__(self) -> Shoald:
@@ -134,7 +143,10 @@ class Shoald:
         return self
 
     async def __aexit__(self, *exc: object) -> None:
-        await self._stack.aclose()
+        try:
+            await self._stack.aclose()
+        finally:
+            await asyncio.gather(*filter(None, self._after_failure))
 
     async def _start(self) -> None:
         config, stack = self._config, self._stack
@@ -155,6 +167,7 @@ class Shoald:
         clock = SystemClock()
         mode = await self._open_node(clock)
         await self._node.clock.keep_in(self._node.workplace)
+        outages = await self._record_outages()
         for note in (*self._node.notes, *notes_of(config.limits)):
             _log.warning("%s", note)
         if config.plain_http:
@@ -181,7 +194,8 @@ class Shoald:
         )
         if self._cluster is not None and mode is not None:
             self._attach_cluster(self._cluster, mode)
-        host = _Host(self._node, self._supervisor, stack)
+        host = self._host = _Host(self._node, self._supervisor, stack, outages)
+        host.start_task("outages", outages.run)
         for feature in self._service.features:
             feature.start(host)
         stack.push_async_callback(self._drain, listeners)
@@ -225,6 +239,25 @@ class Shoald:
         self._node = await enter(await Node.open(config, dependencies=dependencies, clock=clock))
         await asyncio.to_thread(mark_standalone, config.data_dir)
         return None
+
+    async def _record_outages(self) -> OutageRecord:
+        node = self._node
+        outages = OutageRecord(node.clock, node.workplace)
+        await outages.start(node.last_event_at_start_us)
+
+        def follow() -> None:
+            leader = node.leadership.leader
+            outages.follow(has_leader=leader is not None, leads=leader == node.consensus.own.node_id)
+
+        def close() -> None:
+            node.leadership.on_change.remove(follow)
+            if not node.failed.done():
+                outages.stop()
+
+        follow()
+        node.leadership.on_change.append(follow)
+        self._stack.callback(close)
+        return outages
 
     async def _unless_stopped(self, opening: Awaitable[JetStreamNode]) -> JetStreamNode:
         """Await `opening`, which may wait for NATS or a download. On a stop signal, cancel it and raise `_Stopped`."""
@@ -350,9 +383,7 @@ class Shoald:
 
     async def probe_disk(self) -> None:
         """Return when the disk has responded to a read. Raises OSError."""
-        journal = self._config.data_dir / "journal"
-        # Run in a worker thread, because even listing the directory can block.
-        await run_job(self._node.journal_worker, partial(read_past_cache, journal))
+        await self._host.probe_disk()
 
     @property
     def must_reopen(self) -> asyncio.Event:
@@ -369,6 +400,8 @@ class Shoald:
         finally:
             stopping.cancel()
             reopening.cancel()
+        if self._node.failed.done() and (error := self._node.failed.exception()) is not None:
+            self._after_failure = [await each.node_failed(error) for each in self._service.features]
         for future in failing:
             if future.done():
                 future.result()

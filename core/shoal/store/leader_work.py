@@ -8,6 +8,7 @@ from typing import Generic, Protocol, TypeVar
 
 from shoal.base.clock import Clock
 from shoal.errors import NoLeader
+from shoal.model.time.outages import Outage
 from shoal.store.local import LocalStore
 
 
@@ -22,6 +23,21 @@ class LeaderNode(Protocol):
     def stores(self) -> Mapping[str, LocalStore]: ...
     def store(self, name: str) -> LocalStore:
         """The store with this name. Raises NotFound."""
+
+
+class Outages(Protocol):
+    """The periods in which no leader worked. See shoal.model.time.outages."""
+
+    def grace_left_ms(self, silent_ms: int, limit_ms: int) -> int:
+        """Return how much longer an outage excuses a silence of this length and with this limit."""
+
+    def untold(self) -> list[tuple[Outage, str]]:
+        """Return the outages of which the owner is to be told now, with their reports."""
+
+    def may_be_untold(self) -> bool:
+        """Return whether `untold` has something, or may have once the clock is set."""
+
+    def mark_told(self, outage: Outage) -> None: ...
 
 
 class StoreTasks(Protocol):

@@ -40,6 +40,8 @@ GROWTH_FILE: Final = _declare("growth.history", "history", "rebuild")
 """The measurements for the forecast of a full disk."""
 BACKUP_FILE: Final = _declare("last-backup.json", "history", "copy")
 """When the node was last backed up, and how often another machine does that."""
+OUTAGES_FILE: Final = _declare("outages.json", "history", "rebuild")
+"""When the server last worked, and its latest outages."""
 CLOCK_FILE: Final = _declare("steady-clock.json", "machine", "copy")
 """For how long the clock has been synchronised."""
 TIME_FILE: Final = _declare("time.json", "membership", "copy")

@@ -31,7 +31,7 @@ from shoal.outbound import attempt
 from shoal.security.certificates import make_ca, make_key, make_request, sign
 from shoal_host.local.cluster_layout import free_ports
 from tests.support.fakes.tcp_server import tcp_server
-from tests.support.fixtures.alarms import HOT, SECRET, measure, set_alarm, webhook
+from tests.support.fixtures.alarms import HOT, SECRET, hurry, measure, set_alarm, webhook
 from tests.support.fixtures.cluster import until
 from tests.support.fixtures.http_node import running_node
 
@@ -166,15 +166,19 @@ async def test_a_mail_password_is_sent_unencrypted_only_to_loopback():
         assert await send(f"smtp://ada:{SECRET}@127.0.0.1:{inbox.port}{ADDRESSES}", NOTE) is None
 
 
-async def test_the_name_of_a_stream_adds_no_mail_header(tmp_path):
+async def test_the_name_of_a_stream_adds_no_mail_header(tmp_path, monkeypatch):
+    hurry(monkeypatch)
     async with mail_server() as inbox, running_node(tmp_path) as node:
-        for stream in ("a\r\nBcc: eve@x.test", "=?utf-8?q?a=0D=0ABcc:_eve@x.test?="):
-            await measure(node, quote(stream), 31)
         await set_alarm(node, "hot", HOT, URLS[2].format(inbox.port))
-        await until(lambda: len(inbox.mails) == 2)
-    for _, mail in inbox.mails:
-        assert "Bcc" not in mail
-        assert "eve@x.test" in mail["Subject"]
+        for count, stream in enumerate(("a\r\nBcc: eve@x.test", "=?utf-8?q?a=0D=0ABcc:_eve@x.test?="), 1):
+            await measure(node, quote(stream), 31)
+            await until(lambda count=count: len(inbox.mails) == count)
+        await set_alarm(node, "both", HOT, URLS[2].format(inbox.port))
+        await until(lambda: len(inbox.mails) == 3)
+    assert not any("Bcc" in mail for _, mail in inbox.mails)
+    *lone, group = (mail["Subject"] for _, mail in inbox.mails)
+    assert all("eve@x.test" in subject for subject in lone)
+    assert group == "[firing] both: 2 notifications"
 
 
 async def test_a_subscriber_of_a_broker_gets_the_notification(broker, trust):

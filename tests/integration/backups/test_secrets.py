@@ -91,6 +91,9 @@ async def test_secrets_outlive_two_cards_with_one_key(services):
     async with webhook() as hook:
         async with first.running() as node:
             await set_alarm(node, "warm", WARM, hook.url)
+            await node.call(
+                "PUT", "/v1/alarms/trouble", {"condition": {"kind": "problem"}, "heartbeat": hook.url}
+            )
             await Sender(node).register()
         for file in await first.files("*.s*"):
             assert SECRET.encode() not in await asyncio.to_thread(file.read_bytes)
@@ -104,6 +107,9 @@ async def test_secrets_outlive_two_cards_with_one_key(services):
                 while f"freezer-{number}" not in await hook.next():
                     pass
                 assert await Sender(node).send(1) == (200, 1)
+                assert (await node.call("POST", "/v1/alarms/trouble/test")).json["results"][0][
+                    "error"
+                ] is None
     assert "KEY_FILE=/etc/shoal/backup-key" in await asyncio.to_thread(
         new.key.with_name("shoald.env").read_text
     )

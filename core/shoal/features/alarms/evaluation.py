@@ -152,6 +152,10 @@ class Evaluator:
         observed = {name: self._subjects[name].since_ms for name in self.holding if name not in self._firing}
         return self._restored | observed
 
+    def holds(self, name: str) -> bool:
+        """Return whether a subject met the condition when last observed."""
+        return name in self._subjects and self._subjects[name].latest.holds
+
     def observe(self, observation: Observation) -> None:
         """Record an observation, which stays valid until the same subject is observed again."""
         since_ms = self._restored.pop(observation.subject, observation.at_ms)

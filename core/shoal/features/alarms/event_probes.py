@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shoal.base.clock import WallReading
-from shoal.errors import StreamNotFound, StreamTombstoned
+from shoal.errors import ShoalError, StreamNotFound, StreamTombstoned
 from shoal.features.alarms.evaluation import (
     MAX_FIRING,
     MAX_SUBJECTS,
@@ -30,8 +30,10 @@ from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.timeline import UNDELAYED_US, Reading, Timeline, age_ms, time_of
 from shoal.features.alarms.watched_sensors import WatchedSensors
 from shoal.features.alarms.wording import judge, mismatch, unannounced
+from shoal.model.descriptions.types import Override
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.time.timestamps import EARLIEST_US, duration
+from shoal.sensors.shown import heading
 from shoal.store.common.pages import following
 from shoal.types import NO_STREAM, Event, EventFilter, StreamsPage, timestamp
 
@@ -222,8 +224,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         for stream_id, version in versions.items():
             if stream_id not in self._silences or version != self._silences[stream_id].version:
                 await self._check(stream_id, version)
-            if self._silences[stream_id].lasted_ms(began_ms) >= self._for_ms:
-                self._report_silence(stream_id, version)
+            if self._is_overdue(self._silences[stream_id].lasted_ms(began_ms)):
+                await self._report_silence(stream_id, version)
         if versions:
             counted = any(each.timeline.latest for each in self._silences.values())
             self.warning = (
@@ -238,14 +240,28 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             self.warning = f"no stream matches {short(pattern)}"
             if self._unmatched_since_ms is None:
                 self._unmatched_since_ms = began_ms
-            if began_ms - self._unmatched_since_ms >= self._for_ms:
-                self._report_silence(pattern, NO_STREAM)
+            if self._is_overdue(began_ms - self._unmatched_since_ms):
+                await self._report_silence(pattern, NO_STREAM)
         self._clear_all_but(versions or [pattern], "was deleted")
         if self._started:
             self._quiet_pause_ms = self._quiet_ms()
             pause_ms = max(self._quiet_pause_ms, (self._now_ms() - began_ms) * PAUSE_FACTOR)
             self.interval_s = max(Probe.interval_s, pause_ms / 1000)
         self._started = True
+
+    def _is_overdue(self, silent_ms: int) -> bool:
+        if silent_ms < self._for_ms:
+            return False
+        return not (self._outages and self._outages.grace_left_ms(silent_ms, self._for_ms))
+
+    async def _title(self, stream_id: str) -> str:
+        try:
+            index = await self._store.descriptions.index()
+        except ShoalError:  # the silence matters more than its name
+            return stream_id
+        return heading(
+            stream_id, index.described(stream_id), index.overrides.get(stream_id, Override())
+        ).title
 
     def _quiet_ms(self) -> int:
         """Return how long the next poll can wait, because no known stream can reach the limit before then."""
@@ -283,7 +299,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
                 # clear the alarm, because a clock change can make an old event look recent.
                 fired_at = self._fired_at.get(stream_id)
                 if silence.age_ms < self._for_ms and (fired_at is None or newest.version > fired_at):
-                    self._observe_now(stream_id, "gets events again", holds=False)
+                    await self._report_end(stream_id)
         self._fired_at.pop(stream_id, None)
         silence.version = version
         self._silences[stream_id] = silence
@@ -297,8 +313,16 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             (age_ms(event, self._clock.wall(), just_arrived=False) for event in page.events), default=0
         )
 
-    def _report_silence(self, subject: str, version: int) -> None:
-        message = f"{short(subject)} {self._silence_text} for {duration(self._for_ms)}"
+    async def _report_end(self, stream_id: str) -> None:
+        if self.evaluator.holds(stream_id):
+            message = f"{short(await self._title(stream_id))} gets events again"
+            self.evaluator.observe(Observation(stream_id, holds=False, message=message, at_ms=self._now_ms()))
+
+    async def _report_silence(self, subject: str, version: int) -> None:
+        if self.evaluator.holds(subject):
+            return
+        name = subject if version == NO_STREAM else await self._title(subject)
+        message = f"{short(name)} {self._silence_text} for {duration(self._for_ms)}"
         self.evaluator.observe(
             Observation(subject, holds=True, message=message, at_ms=self._now_ms(), version=version)
         )

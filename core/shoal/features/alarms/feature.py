@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Awaitable
+
 from shoal.base.findings import Finding
 from shoal.features.alarms.members import ClusterMembers
 from shoal.features.alarms.routes import ROUTES
@@ -16,9 +18,22 @@ class Alarms(Feature):
     routes = ROUTES
 
     def start(self, host: Host) -> None:
-        runner = AlarmRunner(host.node, ClusterMembers(self.context))
+        runner = AlarmRunner(host.node, ClusterMembers(self.context, host.probe_disk), host.outages)
         self.context.parts.add(runner)
         host.start_leader_work("alarms", runner)
+        host.start_task("outage reports", runner.report_outages)
+
+    async def node_failed(self, error: BaseException) -> Awaitable[None] | None:
+        node, runner = self.context.node, self.context.parts.get(AlarmRunner)
+        # A process that has never written only finds what the one before it has reported.
+        if runner is None or not node.stats()["journal_syncs_total"]:
+            return None
+        info = node.info()
+        message = (
+            f"{info['node_id']} cannot write and stops, so it stores no events and checks no alarms: {error}. "
+            "Check its card or disk, and its log"
+        )
+        return await runner.begin_failure_report(message, info["incarnation"])
 
     async def findings(self, access: Access) -> list[Finding]:
         runner = self.context.parts.get(AlarmRunner)

@@ -3,8 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import time
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
@@ -18,7 +19,8 @@ from shoal.http.protocol.context import Context
 class ClusterMembers:
     """Implements `shoal.features.alarms.probes.Members`. A standalone node is its only member."""
 
-    def __init__(self, context: Context) -> None:
+    def __init__(self, context: Context, probe_disk: Callable[[], Awaitable[None]]) -> None:
+        self._probe_disk = probe_disk
         self._cluster = context.cluster
         self._context = context
         self._proxy = context.leader_proxy
@@ -40,6 +42,17 @@ class ClusterMembers:
             return await collect(self._context, EVERYTHING)
         health = await self._health(node_id)
         return None if health is None else health.findings
+
+    async def can_write(self) -> bool:
+        node = self._context.node
+        if node.failed.done() or node.info()["disk_full"] or self._cluster.why_unavailable() is not None:
+            return False
+        try:
+            await self._probe_disk()
+        except OSError:
+            return False
+        # An idle node does not notice that its file system has turned read-only.
+        return await asyncio.to_thread(os.access, self._context.config.data_dir, os.W_OK)
 
     def _is_own(self, node_id: str) -> bool:
         return self._proxy is None or node_id == self._cluster.view()["node_id"]

@@ -19,6 +19,7 @@ from shoal.features.alarms.fields import FieldCache
 from shoal.features.alarms.rules import AwayCondition, DiskCondition, LagCondition, ProblemCondition
 from shoal.features.alarms.state import AlarmState
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
+from shoal.store.leader_work import Outages
 from shoal.store.local import LocalStore
 
 C = TypeVar("C")
@@ -42,6 +43,9 @@ class Members(Protocol):
     async def findings(self, node_id: str) -> Sequence[Finding] | None:
         """Return the findings of a member, or None if the member does not respond."""
 
+    async def can_write(self) -> bool:
+        """Return whether appends would be accepted, as far as that shows without a write."""
+
 
 class Sources(NamedTuple):
     """The data sources of probes."""
@@ -50,6 +54,7 @@ class Sources(NamedTuple):
     members: Members
     clock: Clock
     fields: FieldCache
+    outages: Outages | None = None
 
 
 class Probe(ABC, Generic[C]):
@@ -64,7 +69,8 @@ class Probe(ABC, Generic[C]):
 
     def __init__(self, condition: C, state: AlarmState, sources: Sources) -> None:
         self._condition = condition
-        self._store, self._members, self._clock, self._fields = sources
+        self._store, self._members, self._clock = sources.store, sources.members, sources.clock
+        self._fields, self._outages = sources.fields, sources.outages
         self._now_ms = self._clock.monotonic_ms
         self.position = state.position
         self.warning: str | None = None

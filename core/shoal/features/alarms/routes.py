@@ -15,7 +15,7 @@ from shoal.http.protocol.bodies import decode
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
-from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.model.machine.feature_levels import HEARTBEATS, LATEST_LEVEL, require_level
 
 _ONE: Final = "/alarms/{name}"
 _ALARM: Final = Response("The alarm", Alarm)
@@ -31,6 +31,8 @@ def _explain_refusal(call: Call, body: bytes) -> None:
     if (level := call.context.node.feature_level.status().confirmed) < LATEST_LEVEL:
         rule = decode(body, call.request.headers.get("Content-Type"), AlarmRule, call.context.limits)
         check_level(rule.condition, level)
+        if rule.heartbeat:
+            require_level(level, HEARTBEATS, "a heartbeat", pointer="/heartbeat")
 
 
 @ROUTES.add(

@@ -12,10 +12,10 @@ from msgspec import Meta
 from shoal.errors import InvalidRequest
 from shoal.features.alarms.notify.targets import parse_target
 from shoal.model.encoding.names import check_event_type, check_stream_id, check_text
-from shoal.model.machine.feature_levels import PROBLEM_ALARMS, SEPARATE_ALARMS, require_level
+from shoal.model.machine.feature_levels import HEARTBEATS, PROBLEM_ALARMS, SEPARATE_ALARMS, require_level
 from shoal.model.series.series import field_path, number_in
 from shoal.model.time.timestamps import duration
-from shoal.outbound.urls import hide_secrets, lacks_secrets
+from shoal.outbound.urls import hide_secrets, lacks_secrets, parse_server
 from shoal.types import MAX_VERSION, Limits
 
 MAX_TYPES: Final = 16
@@ -118,6 +118,8 @@ class AlarmRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `notify` lists the target URLs: `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
     `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`. When you update an alarm, you can keep an existing
     target by sending its URL as the API shows it, with the secrets hidden.
+
+    A `problem` alarm can have a `heartbeat`: a URL that the leader requests every minute while it can write.
     """
 
     condition: AlarmCondition
@@ -125,6 +127,7 @@ class AlarmRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     notify: Annotated[
         tuple[Annotated[str, Meta(max_length=URL_CHARACTERS)], ...], Meta(max_length=MAX_TARGETS)
     ] = ()
+    heartbeat: Annotated[str, Meta(max_length=URL_CHARACTERS)] | msgspec.UnsetType | None = msgspec.UNSET
 
 
 def at_level_2(condition: AlarmCondition) -> AlarmCondition:
@@ -179,6 +182,22 @@ def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -
         except ValueError as error:
             raise InvalidRequest(str(error), pointer=f"/notify/{index}") from None
     return msgspec.structs.replace(rule, notify=tuple(dict.fromkeys(targets)))
+
+
+def check_heartbeat(rule: AlarmRule, former: AlarmRule | None, level: int) -> AlarmRule:
+    """Return `rule` with the complete URL of its heartbeat, as `check_rule` does for targets. Raises InvalidRequest."""
+    if not isinstance(url := rule.heartbeat, str):
+        return msgspec.structs.replace(rule, heartbeat=msgspec.UNSET)  # earlier releases refuse even null
+    require_level(level, HEARTBEATS, "a heartbeat", pointer="/heartbeat")
+    if not isinstance(rule.condition, ProblemCondition):
+        raise InvalidRequest("only an alarm of the kind problem can have a heartbeat", pointer="/heartbeat")
+    try:
+        parse_server(url, {"http": 80, "https": 443})
+        if lacks_secrets(url):
+            (url,) = _unmasked_urls(url, 1, [former.heartbeat] if former and former.heartbeat else [])
+    except ValueError as error:
+        raise InvalidRequest(str(error), pointer="/heartbeat") from None
+    return msgspec.structs.replace(rule, heartbeat=url)
 
 
 def _unmasked_urls(hidden: str, count: int, former_targets: Sequence[str]) -> list[str]:

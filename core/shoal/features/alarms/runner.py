@@ -1,18 +1,84 @@
-"""Runs the alarms of all stores while this node is the leader. Idle if none are defined."""
+"""Runs the alarms of all stores while this node is the leader, and reports the failures of the node itself."""
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING
+import asyncio
+import logging
+import os
+from typing import TYPE_CHECKING, Final
 
-from shoal.features.alarms.store_alarms import StoreAlarms
-from shoal.store.leader_work import LeaderNode, LeaderRunner
+from shoal.errors import NotFound, Unavailable
+from shoal.features.alarms.rules import ProblemCondition
+from shoal.features.alarms.store_alarms import StoreAlarms, stored_rules
+from shoal.features.alarms.views import Notification, notice_of, notification_of
+from shoal.store.leader_work import LeaderNode, LeaderRunner, Outages
 
 if TYPE_CHECKING:
     from shoal.features.alarms.probes import Members
+
+OUTAGE_POLL_S: Final = 2.0
+READ_RULES_S: Final = 1.0
+
+_log = logging.getLogger("shoal.alarms")
 
 
 class AlarmRunner(LeaderRunner[StoreAlarms]):
     """Runs the alarms of all stores on the leader."""
 
-    def __init__(self, node: LeaderNode, members: Members) -> None:
-        super().__init__(node, lambda store, failed: StoreAlarms(store, members, node.clock, failed))
+    def __init__(self, node: LeaderNode, members: Members, outages: Outages) -> None:
+        super().__init__(node, lambda store, failed: StoreAlarms(store, members, node.clock, failed, outages))
+        self._outages = outages
+        self._changed = asyncio.Event()
+
+    def wake(self) -> None:
+        super().wake()
+        self._changed.set()
+
+    async def report_outages(self) -> None:
+        """Tell the targets of the `problem` alarms of each outage, until cancelled."""
+        while True:
+            self._changed.clear()
+            while self._node.leads and self._outages.may_be_untold():
+                try:
+                    await self._report_untold()
+                except (Unavailable, NotFound) as error:
+                    _log.warning("an outage cannot be reported yet: %s", error)
+                await asyncio.sleep(OUTAGE_POLL_S)
+            await self._changed.wait()
+
+    async def _report_untold(self) -> None:
+        for outage, report in self._outages.untold():
+            loaded = [await self.of(name) for name in sorted(self._node.stores)]
+            told: set[str] = set()
+            for alarms in loaded:
+                alarms.report("outage", report, told)
+            try:
+                for alarms in loaded:
+                    await alarms.save()
+            finally:  # each alarm repeats a save that has failed
+                self._outages.mark_told(outage)
+            _log.info("%s", report)
+
+    async def begin_failure_report(self, message: str, incarnation: str) -> asyncio.Task[None]:
+        """Find the targets of the `problem` alarms, and return the task that tells them. It needs no open node."""
+        from shoal.features.alarms.notify.failure import marker_of, report_failure
+
+        rules = {name: alarms.rules() for name, alarms in self._stores.items()}
+        try:
+            async with asyncio.timeout(READ_RULES_S):
+                for name in self._node.stores.keys() - rules.keys():  # only the leader has them in memory
+                    rules[name] = await stored_rules(self._node.store(name))
+        except Exception as error:  # noqa: BLE001 - the storage has failed, in any way
+            _log.warning("not all alarms can be read, so their targets are not told: %r", error)
+        now_us = self._node.clock.wall().epoch_us
+        notifications: dict[str, Notification] = {}
+        for store in self._node.stores.values():
+            for name, rule in rules.get(store.name, {}).items():
+                if isinstance(rule.condition, ProblemCondition):
+                    notice = notice_of(store.name, store.history, now_us, "firing", "stopped", message)
+                    notifications |= dict.fromkeys(
+                        rule.notify, notification_of(notice, store.name, name, rule)
+                    )
+        return asyncio.create_task(
+            report_failure(notifications, marker_of(incarnation, os.environ), now_us / 1e6)
+        )

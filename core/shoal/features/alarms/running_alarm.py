@@ -7,7 +7,6 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
-from uuid import uuid4
 
 import msgspec
 
@@ -16,7 +15,8 @@ from shoal.base.polling import sleep_in_step
 from shoal.errors import NotFound, ShoalError
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more
 from shoal.features.alarms.event_probes import PAUSE_FACTOR, SilenceProbe, ValueProbe
-from shoal.features.alarms.notify.outbox import Outbox, Source
+from shoal.features.alarms.notify.heartbeat import Heartbeat
+from shoal.features.alarms.notify.outbox import Outbox, SharedQueues, Source
 from shoal.features.alarms.probes import AwayProbe, DiskProbe, LagProbe, Probe, ProblemProbe, Sources
 from shoal.features.alarms.rules import (
     AlarmRule,
@@ -29,11 +29,19 @@ from shoal.features.alarms.rules import (
     describe,
 )
 from shoal.features.alarms.state import MAX_WAITING, AlarmState, Notice, Status
-from shoal.features.alarms.views import Alarm, AlarmTest, Firing, More, Notification, of_alarm
+from shoal.features.alarms.views import (
+    Alarm,
+    AlarmTest,
+    Firing,
+    More,
+    Notification,
+    notice_of,
+    notification_of,
+    of_alarm,
+)
 from shoal.features.alarms.watched_sensors import WatchedSensors
-from shoal.outbound.marked_ids import marked_id
 from shoal.outbound.urls import hide_secrets
-from shoal.types import timestamp
+from shoal.outbound.views import TargetResult
 
 FIRST_CHECK_S: Final = 2.0
 """How long a request to create or replace an alarm waits for the alarm's first check."""
@@ -70,6 +78,7 @@ class AlarmContext(NamedTuple):
     changed: Callable[[], None]
     save: Callable[[], Awaitable[None]]
     stores_waits: Callable[[], bool]
+    queues: SharedQueues
 
 
 class RunningAlarm:
@@ -78,7 +87,7 @@ class RunningAlarm:
     def __init__(self, name: str, state: AlarmState, context: AlarmContext) -> None:
         self.name = name
         self.state = state
-        sources, self._changed, self._save, self._stores_waits = context
+        sources, self._changed, self._save, self._stores_waits, queues = context
         self._store, self._clock = sources.store, sources.clock
         self._probe = _PROBES[type(state.rule.condition)](state.rule.condition, state, sources)
         self._sensors = self._probe.sensors if isinstance(self._probe, ValueProbe) else None
@@ -91,7 +100,9 @@ class RunningAlarm:
         self._first_check_ms: int | None = None
         # The wall clock may not be set yet, for example after booting without a hardware clock.
         self._awaits_clock = self._clock.wall().quality == "unknown"
-        self._outbox = Outbox(Source(name, state, self._notification, self._changed, self._save))
+        self._outbox = Outbox(Source(name, state, self._notification, self._changed, self._save), queues)
+        self._members = sources.members
+        self._heartbeat = Heartbeat(state.rule.heartbeat, self._can_write) if state.rule.heartbeat else None
 
     def view(self) -> Alarm:
         """The alarm as clients see it."""
@@ -101,7 +112,11 @@ class RunningAlarm:
         beyond = [*self._probe.evaluator.overflow.subjects]
         more = More(len(beyond), and_more(beyond)) if beyond else None
         warnings = (self._sensors.warning() if self._sensors else None, self._warning())
-        error, warning = self._outbox.error, "; ".join(filter(None, warnings)) or None
+        warning = "; ".join(filter(None, warnings)) or None
+        error = (
+            "; ".join(filter(None, (self._outbox.error, self._heartbeat.error if self._heartbeat else None)))
+            or None
+        )
         return Alarm(
             self.name,
             rule.condition,
@@ -113,6 +128,7 @@ class RunningAlarm:
             warning,
             more,
             past=self.state.past,
+            heartbeat=self._heartbeat.shown if self._heartbeat else msgspec.UNSET,
         )
 
     def findings(self) -> list[Finding]:
@@ -159,13 +175,35 @@ class RunningAlarm:
         return state
 
     async def test(self) -> AlarmTest:
-        """Send a test notification to all targets, once."""
-        return await self._outbox.test(self._notice("test", "", "this is a test"))
+        """Send a test notification to all targets once, and a heartbeat unless that is paused."""
+        testing = self._outbox.test(self._notice("test", "", "this is a test"))
+        if self._heartbeat is None:
+            return await testing
+        tested, error = await asyncio.gather(testing, self._heartbeat.beat())
+        return AlarmTest([*tested.results, TargetResult(self._heartbeat.shown, error)])
+
+    def report(self, subject: str, message: str) -> None:
+        """Queue a notification of something that is already over, and so gets no all-clear."""
+        self._announce(notice := self._notice("firing", subject, message))
+        self.state.queue(notice)
+
+    def withdraw(self) -> None:
+        """Take the notifications of a replaced or removed alarm out of the queues that it shares."""
+        self._outbox.withdraw()
+
+    async def _can_write(self) -> bool:
+        try:
+            await self._store.read_barrier(None)
+        except ShoalError:
+            return False
+        return await self._members.can_write()
 
     async def run(self) -> None:
         """Evaluate the alarm and deliver its notifications until cancelled."""
         async with asyncio.TaskGroup() as tasks:
             tasks.create_task(self._outbox.run())
+            if self._heartbeat is not None:
+                tasks.create_task(self._heartbeat.run())
             if self._sensors is not None:
                 # Surveys queue behind the reads of charts, which must not delay a notification.
                 surveyed = asyncio.Event()
@@ -276,15 +314,9 @@ class RunningAlarm:
         self._outbox.wake()
 
     def _notice(self, status: Status, subject: str, message: str) -> Notice:
-        notice_id = marked_id(str(uuid4()), self._store.name, self._store.history)
-        return Notice(notice_id, status, subject, message, timestamp(self._clock.wall().epoch_us))
+        return notice_of(
+            self._store.name, self._store.history, self._clock.wall().epoch_us, status, subject, message
+        )
 
     def _notification(self, notice: Notice) -> Notification:
-        text = f"[{notice.state}] {self.name}: {notice.message}"
-        return Notification(
-            **msgspec.structs.asdict(notice),
-            store=self._store.name,
-            alarm=self.name,
-            description=describe(self.state.rule),
-            text="".join(character if character.isprintable() else " " for character in text),
-        )
+        return notification_of(notice, self._store.name, self.name, self.state.rule)

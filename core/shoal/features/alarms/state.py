@@ -54,6 +54,8 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     - `position`: the position of the last event that was evaluated.
     - `waiting[i]`: how many of the newest notices in `outbox` have not been delivered to target i.
     - `pending`: when the condition began (microseconds since 1970), for each subject that is not firing yet.
+    - `groups[i]`: for each notice that target i may have been sent, by its id, the number of the message that has it.
+      Earlier releases ignore it.
     - `overflow`: how many subjects exceeded `MAX_FIRING`, as reported in the last notification.
     - `past`: the latest incidents that have ended, oldest first.
     - `announced`: the streams of a value alarm that have had a description. Earlier releases ignore it.
@@ -67,6 +69,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     outbox: list[Notice] = []
     firing: dict[str, Incident] = {}
     pending: dict[str, int] = {}
+    groups: dict[int, dict[str, int]] = {}
     overflow: int = 0
     past: tuple[PastIncident, ...] = ()
     announced: tuple[str, ...] = ()
@@ -122,6 +125,11 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
             self,
             rule=rule,
             waiting=waiting,
+            groups={
+                rule.notify.index(url): {**numbers}
+                for target, numbers in self.groups.items()
+                if (url := self.rule.notify[target]) in rule.notify
+            },
             outbox=[*self.outbox],
             firing={**self.firing},
             pending={**self.pending},
@@ -129,19 +137,33 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
 
     def _trim(self) -> None:
         del self.outbox[: len(self.outbox) - max(self.waiting, default=0)]
+        self.groups = {
+            target: kept
+            for target, numbers in self.groups.items()
+            if (
+                kept := {each.id: numbers[each.id] for each in self.waiting_for(target) if each.id in numbers}
+            )
+        }
 
 
 def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:
-    """Encode an alarm as two JSON documents: its state with secrets hidden, and its notification URLs in full."""
-    public = replace(alarm, rule=replace(alarm.rule, notify=tuple(map(hide_secrets, alarm.rule.notify))))
+    """Encode an alarm as two JSON documents: its state with secrets hidden, and its URLs in full."""
+    urls = (*alarm.rule.notify, alarm.rule.heartbeat) if alarm.rule.heartbeat else alarm.rule.notify
+    public = replace(alarm, rule=_with_urls(alarm.rule, tuple(map(hide_secrets, urls))))
     if level_2:
         public = replace(public, pending={}, overflow=0, past=())
-    return msgspec.json.encode(public), msgspec.json.encode(alarm.rule.notify)
+    return msgspec.json.encode(public), msgspec.json.encode(urls)
 
 
 def decode(content: bytes, secrets: bytes | None) -> AlarmState:
-    """Decode the output of `encode`. If `secrets` is None, as after a restore, notification URLs stay redacted."""
+    """Decode the output of `encode`. If `secrets` is None, as after a restore, the URLs stay redacted."""
     alarm = msgspec.json.decode(content, type=AlarmState)
     if secrets is not None:
-        alarm.rule = replace(alarm.rule, notify=msgspec.json.decode(secrets, type=tuple[str, ...]))
+        alarm.rule = _with_urls(alarm.rule, msgspec.json.decode(secrets, type=tuple[str, ...]))
     return alarm
+
+
+def _with_urls(rule: AlarmRule, urls: tuple[str, ...]) -> AlarmRule:
+    return (
+        replace(rule, notify=urls[:-1], heartbeat=urls[-1]) if rule.heartbeat else replace(rule, notify=urls)
+    )

@@ -3,41 +3,64 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, MutableSet
 from functools import partial
 from typing import TYPE_CHECKING, Final
+from weakref import WeakValueDictionary
 
 from shoal.base.clock import Clock
 from shoal.base.findings import Finding
 from shoal.base.futures import cancel_and_wait
 from shoal.errors import InvalidRequest, NotFound
 from shoal.features.alarms.fields import FieldCache
-from shoal.features.alarms.rules import AlarmRule, ValueCondition, check_level, check_rule
+from shoal.features.alarms.rules import (
+    AlarmRule,
+    ProblemCondition,
+    ValueCondition,
+    check_heartbeat,
+    check_level,
+    check_rule,
+)
 from shoal.features.alarms.state import AlarmState, decode, encode
 from shoal.features.alarms.views import Alarm, AlarmList
 from shoal.model.encoding.names import ALARM_COLLECTION
 from shoal.model.machine.feature_levels import SEPARATE_ALARMS
 from shoal.store.documents import CollectionWriter, Item, PrivateCollection
+from shoal.store.leader_work import Outages
 from shoal.store.local import LocalStore
 
 if TYPE_CHECKING:
+    from shoal.features.alarms.notify.outbox import SharedQueues
     from shoal.features.alarms.probes import Members
     from shoal.features.alarms.running_alarm import RunningAlarm
 
 MAX_ALARMS: Final = 50
 
 
+async def stored_rules(store: LocalStore) -> dict[str, AlarmRule]:
+    """Read the rules of a store's alarms from this node's own database."""
+    items = await PrivateCollection(store.private_document, ALARM_COLLECTION, SEPARATE_ALARMS).load()
+    return {name: decode(*item).rule for name, item in items.items()}
+
+
 class StoreAlarms:
     """The running alarms of a store. Call `start` first. `on_failure` is called if an alarm's tasks fail."""
 
     def __init__(
-        self, store: LocalStore, members: Members, clock: Clock, on_failure: Callable[[BaseException], None]
+        self,
+        store: LocalStore,
+        members: Members,
+        clock: Clock,
+        on_failure: Callable[[BaseException], None],
+        outages: Outages | None = None,
     ) -> None:
         self._store = store
         self._collection = PrivateCollection(store.private_document, ALARM_COLLECTION, SEPARATE_ALARMS)
         self._fields = FieldCache()
         self._members = members
         self._clock = clock
+        self._outages = outages
+        self._queues: SharedQueues = WeakValueDictionary()
         self._on_failure = on_failure
         self._alarms: dict[str, RunningAlarm] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
@@ -65,6 +88,22 @@ class StoreAlarms:
         for name in sorted(self._alarms):
             yield from self._alarms[name].findings()
 
+    def rules(self) -> dict[str, AlarmRule]:
+        """Return the rules by name, with their secrets."""
+        return {name: alarm.state.rule for name, alarm in self._alarms.items()}
+
+    def report(self, subject: str, message: str, told: MutableSet[str]) -> None:
+        """Notify through each `problem` alarm that has a target which is not in `told`, and add its targets."""
+        for alarm in sorted(self._alarms.values(), key=lambda each: -len(each.state.rule.notify)):
+            rule = alarm.state.rule
+            if isinstance(rule.condition, ProblemCondition) and not {*rule.notify} <= told:
+                alarm.report(subject, message)
+                told |= {*rule.notify}
+
+    async def save(self) -> None:
+        """Save the alarms that have changed. Raises Unavailable."""
+        await self._writer.save_changes()
+
     def list(self) -> AlarmList:
         """Return all alarms."""
         return AlarmList([self._alarms[name].view().listed() for name in sorted(self._alarms)])
@@ -82,6 +121,7 @@ class StoreAlarms:
             former = self._alarms.get(name)
             rule = check_rule(rule, () if former is None else former.state.rule.notify, self._store.limits)
             check_level(rule.condition, self._store.feature_level)
+            rule = check_heartbeat(rule, former.state.rule if former else None, self._store.feature_level)
             if former is None:
                 if len(self._alarms) >= MAX_ALARMS:
                     raise InvalidRequest(
@@ -103,7 +143,8 @@ class StoreAlarms:
     async def _replace(self, name: str, state: AlarmState | None) -> None:
         """Save an alarm's new state, or delete the alarm if `state` is None. Apply the change only after saving."""
         await self._writer.write({name: None if state is None else self._encode(state)})
-        self._alarms.pop(name, None)
+        if name in self._alarms:
+            self._alarms.pop(name).withdraw()
         if name in self._tasks:
             self._tasks.pop(name).cancel()
         if state is not None:
@@ -115,10 +156,11 @@ class StoreAlarms:
         from shoal.features.alarms.running_alarm import AlarmContext, RunningAlarm
 
         context = AlarmContext(
-            Sources(self._store, self._members, self._clock, self._fields),
+            Sources(self._store, self._members, self._clock, self._fields, self._outages),
             partial(self._writer.changed, name),
             self._writer.save_changes,
             lambda: self._collection.separate,
+            self._queues,
         )
         alarm = self._alarms[name] = RunningAlarm(name, state, context)
         conditions = (each.state.rule.condition for each in self._alarms.values())

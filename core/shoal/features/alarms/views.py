@@ -4,13 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
+from uuid import uuid4
 
 import msgspec
 
 from shoal.base.findings import Finding, Level, command, label
-from shoal.features.alarms.rules import AlarmCondition, ProblemCondition, at_level_2
-from shoal.features.alarms.state import Notice, PastIncident
+from shoal.features.alarms.rules import AlarmCondition, AlarmRule, ProblemCondition, at_level_2, describe
+from shoal.features.alarms.state import Notice, PastIncident, Status
+from shoal.outbound.marked_ids import marked_id
 from shoal.outbound.views import TargetResult
+from shoal.types import timestamp
 
 _SUBJECTS_NAMED: Final = 3
 
@@ -34,7 +37,7 @@ class More(msgspec.Struct, frozen=True):
 
 
 class Alarm(msgspec.Struct, frozen=True):
-    """An alarm. Secrets in `notify` are shown as `***`.
+    """An alarm. Secrets in `notify` and `heartbeat` are shown as `***`.
 
     `delivery_error` says why notifications cannot be delivered. `warning` says why the alarm may fail to fire, for
     example because it has seen no value. `past` lists the latest incidents that have ended, oldest first.
@@ -57,6 +60,7 @@ class Alarm(msgspec.Struct, frozen=True):
     full_condition: AlarmCondition | None = None
     past: tuple[PastIncident, ...] = ()
     problem: ProblemCondition | msgspec.UnsetType = msgspec.UNSET
+    heartbeat: str | msgspec.UnsetType = msgspec.UNSET
 
     def listed(self) -> Alarm:
         """Return the form for a list, which the clients of all releases can read."""
@@ -84,12 +88,30 @@ class AlarmTest(msgspec.Struct, frozen=True):
 
 
 class Notification(Notice, frozen=True):
-    """The notification that is sent to a target. `text` is a one-line summary."""
+    """The notification that is sent to a target. `text` is a summary, with one line unless it is of a group."""
 
     store: str
     alarm: str
     description: str
     text: str
+
+
+def notice_of(store: str, history: str, now_us: int, status: Status, subject: str, message: str) -> Notice:
+    """Return a notice with a new id."""
+    return Notice(marked_id(str(uuid4()), store, history), status, subject, message, timestamp(now_us))
+
+
+def notification_of(notice: Notice, store: str, alarm: str, rule: AlarmRule) -> Notification:
+    """Return a notice as it is sent."""
+    text = one_line(f"[{notice.state}] {alarm}: {notice.message}")
+    return Notification(
+        **msgspec.structs.asdict(notice), store=store, alarm=alarm, description=describe(rule), text=text
+    )
+
+
+def one_line(text: str) -> str:
+    """Replace line breaks and control characters, with which a stream's name could pose as another notification."""
+    return "".join(character if character.isprintable() else " " for character in text)
 
 
 def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> Iterator[Finding]:

@@ -70,6 +70,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     ),
     6: (
         "The store records that regular backups are expected, so it misses them after a restore or a member's loss.",
+        "An alarm can have a heartbeat.",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -152,6 +153,9 @@ TOKEN_CREATORS: Final = 5
 
 SELECTORS_CHANGE: Final = 5
 """From this level on, the selector of a subscription can be changed."""
+
+HEARTBEATS: Final = 6
+"""From this level on, an alarm can have a `heartbeat`."""
 
 BACKUPS_EXPECTED: Final = 6
 """From this level on, the oldest store records that regular backups are expected."""

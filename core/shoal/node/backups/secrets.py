@@ -91,7 +91,10 @@ def _with_urls(restored: Documents, sources: Sequence[StoreSecrets]) -> Iterator
             for key, item in decode(document.content).items():
                 known = [url for source in sources for url in source.urls.get(_item_of(name, key), ())]
                 if name.startswith(ALARM_COLLECTION):
-                    full[key] = _unmasked(item["rule"].get("notify", ()), known)
+                    rule = item["rule"]
+                    full[key] = _unmasked(
+                        [*rule.get("notify", ()), *filter(None, [rule.get("heartbeat")])], known
+                    )
                 else:
                     (full[key],) = _unmasked([item["definition"]["url"]], known)
             yield name, document._replace(secrets=encode(full))

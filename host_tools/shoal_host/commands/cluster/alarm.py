@@ -29,7 +29,7 @@ _OPTIONS: Final[dict[str, tuple[set[str], set[str]]]] = {
     "disk": ({"above"}, {"for"}),
     "lag": ({"subscription", "above"}, {"for"}),
     "away": (set(), {"for"}),
-    "problem": (set(), {"warnings", "for"}),
+    "problem": (set(), {"warnings", "for", "heartbeat"}),
 }
 """Maps each kind of alarm condition to its required options and its optional options."""
 
@@ -78,6 +78,13 @@ def alarm() -> None:
     help="URL to notify; may be repeated. Other users can see options with `ps`, so prefer the environment "
     "for a URL with a secret.",
 )
+@click.option(
+    "--heartbeat",
+    metavar="URL",
+    envvar="SHOAL_HEARTBEAT",
+    show_envvar=True,
+    help="For `problem`: a URL to request every minute, so that a service such as Healthchecks reports a dead board.",
+)
 @target_options
 def set_(
     target: Target, name: str, kind: str, *, notify: tuple[str, ...], as_json: bool, **options: Any
@@ -94,6 +101,9 @@ def set_(
     """
     options["type"] = options.pop("types") or None
     options["warnings"] = options["warnings"] or None
+    source = click.get_current_context().get_parameter_source("heartbeat")
+    if kind != "problem" and source is click.core.ParameterSource.ENVIRONMENT:
+        options["heartbeat"] = None
     rule = _rule(kind, {option: value for option, value in options.items() if value is not None}, notify)
     made = _with_alarms(target, lambda alarms: alarms.set(name, rule))
     if as_json:
@@ -102,6 +112,8 @@ def set_(
     click.echo(one_line(f"{name}: {made.description}"))
     if made.warning is not None:
         note(one_line(f"warning: {name}: {made.warning}"))
+    if made.heartbeat:
+        note(one_line(f"{made.heartbeat} gets a heartbeat every minute: `shoal alarm test` tries it"))
     if not notify:
         note("nobody is notified: add --notify URL, or check `shoal alarm list`")
 
@@ -120,10 +132,13 @@ def _rule(kind: str, given: dict[str, Any], notify: tuple[str, ...]) -> AlarmRul
         if len(types) > MAX_TYPES:
             raise click.UsageError(f"pass --type at most {MAX_TYPES} times")
         given["types"] = types
-    fields = {"for_ms": given.pop("for", 0), "condition": {"kind": kind, **given}, "notify": notify}
+    fields = {"heartbeat": given.pop("heartbeat")} if "heartbeat" in given else {}
+    fields |= {"for_ms": given.pop("for", 0), "condition": {"kind": kind, **given}, "notify": notify}
     try:
         return msgspec.convert(fields, AlarmRule, strict=False)
     except msgspec.ValidationError as error:
+        if "$.heartbeat" in str(error):
+            raise click.UsageError(f"--heartbeat takes at most {URL_CHARACTERS} characters") from error
         if "$.notify" in str(error):
             raise click.UsageError(
                 f"--notify takes at most {MAX_TARGETS} URLs of {URL_CHARACTERS} characters"
@@ -141,7 +156,7 @@ def list_(target: Target, *, as_json: bool) -> None:
         print_json(found)
         return
     rows = [
-        (each.name, state, each.description, " ".join(each.notify))
+        (each.name, state, each.description, _targets(each))
         for each in found.alarms
         for state in _states(each)
     ]
@@ -149,6 +164,10 @@ def list_(target: Target, *, as_json: bool) -> None:
     for each in found.alarms:
         if each.delivery_error is not None:
             note(one_line(f"{each.name} cannot notify {each.delivery_error}"))
+
+
+def _targets(shown: Alarm) -> str:
+    return " ".join([*shown.notify, f"(heartbeat {shown.heartbeat})"] if shown.heartbeat else shown.notify)
 
 
 def _states(shown: Alarm) -> list[str]:

@@ -38,12 +38,13 @@ class Post(NamedTuple):
     body: Mapping[str, Any]
     headers: Mapping[str, str] = {}
     hint: str = "check which request format the receiver expects"
+    is_for_people: bool = True
 
 
 def compose(url: str, notification: Notification) -> Post:
     """Build the request that posts `notification` to the webhook at `url`."""
     parts, fields = urlsplit(url), msgspec.structs.asdict(notification)
-    host, text = parts.hostname or "", _shorten(notification.text)
+    host, text = parts.hostname or "", shorten(notification.text)
     if discord := _DISCORD_PATH.fullmatch(parts.path):
         content = _DISCORD_MARKUP.sub(r"\\\g<0>", text)
         fields |= {"content": content, "allowed_mentions": {"parse": []}, "flags": _DISCORD_NO_PREVIEWS}
@@ -63,15 +64,16 @@ def compose(url: str, notification: Notification) -> Post:
     if host.startswith("ntfy.") and not _NTFY_OWN_FORMAT & query.keys():
         return Post(url, fields | {"text": text}, {"X-Template": "yes", "X-Message": "{{.text}}"})
     # The URL uses an ntfy template. Shorten the text, because ntfy allows only 4,096 bytes.
-    if query.get("m") == ["{{.text}}"]:
+    if has_template := query.get("m") == ["{{.text}}"]:
         fields["text"] = text
-    return Post(url, fields)
+    is_ntfy = has_template or (host.startswith("ntfy.") and not {"up", "unifiedpush"} & query.keys())
+    return Post(url, fields, is_for_people=is_ntfy)
 
 
-def _shorten(text: str) -> str:
+def shorten(text: str, characters: int = MAX_CHARACTERS) -> str:
     """Shorten a long notification by removing its middle, so that the alarm's name and the observed value remain."""
-    half = (MAX_CHARACTERS - 1) // 2
-    return text if len(text) <= MAX_CHARACTERS else f"{text[:half]}…{text[-half:]}"
+    half = (characters - 1) // 2
+    return text if len(text) <= characters else f"{text[:half]}…{text[-half:]}"
 
 
 def _with_confirmation(parts: SplitResult) -> str:

@@ -206,7 +206,7 @@ def _compose(target: Mailbox, notification: Notification) -> EmailMessage:
     mail["From"] = target.sender
     mail["To"] = ", ".join(target.recipients)
     # The email package decodes words such as =?utf-8?q?=0A?=, which could inject line breaks into the header.
-    mail["Subject"] = notification.text.replace("=?", "= ?")
+    mail["Subject"] = notification.text.partition("\n")[0].replace("=?", "= ?")
     mail["Date"] = datetime.fromisoformat(notification.time)
     mail["Message-ID"] = f"<{notification.id}@{target.sender.partition('@')[2]}>"
     mail["Auto-Submitted"] = "auto-generated"

@@ -1,16 +1,17 @@
-"""Delivers the queued notifications of one alarm. One task per target sends them in order, with retries."""
+"""Delivers the queued notifications of alarms. One task per target sends them in order, with retries."""
 
 from __future__ import annotations
 
 import asyncio
 import logging
 from asyncio import sleep
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, MutableMapping
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final, NamedTuple, TypeAlias
 
 from shoal.base.backoff import backoff
 from shoal.errors import Unavailable
+from shoal.features.alarms.notify.groups import NAMES_CHARACTERS, combine, room_for
 from shoal.features.alarms.notify.outcome import Outcome
 from shoal.features.alarms.notify.sending import NOT_RESTORED, deliver, send
 from shoal.features.alarms.state import AlarmState, Notice
@@ -38,12 +39,22 @@ class Source(NamedTuple):
     save: Callable[[], Awaitable[None]]
 
 
+SharedQueues: TypeAlias = "MutableMapping[str, _TargetQueue]"
+"""The queues of the URLs that people read. All alarms of a store share them."""
+
+
 class Outbox:
     """Delivers one alarm's notices to its targets. Start `run` as a task, and call `wake` after queuing a notice."""
 
-    def __init__(self, source: Source) -> None:
+    def __init__(self, source: Source, shared: SharedQueues | None = None) -> None:
         self._source = source
-        self._queues = [_TargetQueue(source, index) for index in range(len(source.state.rule.notify))]
+        self._queues: list[_TargetQueue] = []
+        for index, url in enumerate(source.state.rule.notify):
+            queue = _TargetQueue(url, source.save)
+            if queue.room and shared is not None:
+                queue = shared.setdefault(url, queue)
+            queue.sources[source.name] = source, index
+            self._queues.append(queue)
         self._testing = asyncio.Lock()
 
     @property
@@ -56,8 +67,14 @@ class Outbox:
         for queue in self._queues:
             queue.woken.set()
 
+    def withdraw(self) -> None:
+        """Keep other alarms from delivering this one's notices."""
+        for queue in self._queues:
+            del queue.sources[self._source.name]
+
     async def run(self) -> None:
         """Deliver notices until cancelled."""
+        self.wake()
         async with asyncio.TaskGroup() as tasks:
             for queue in self._queues:
                 tasks.create_task(queue.run())
@@ -72,6 +89,15 @@ class Outbox:
         )
 
 
+class _Part(NamedTuple):
+    source: Source
+    target: int
+    notice: Notice
+
+
+_Message: TypeAlias = list[_Part]
+
+
 class _TargetQueue:
     """The queue of undelivered notifications for one recipient URL.
 
@@ -79,34 +105,73 @@ class _TargetQueue:
     after a later one is accepted, which proves that the URL is right.
     """
 
-    def __init__(self, source: Source, index: int) -> None:
-        self._source = source
-        self._index = index
-        self.url = source.state.rule.notify[index]
-        self.shown = hide_secrets(self.url)
-        self.error = NOT_RESTORED if lacks_secrets(self.url) else None
+    def __init__(self, url: str, save: Callable[[], Awaitable[None]]) -> None:
+        self.url, self.shown = url, hide_secrets(url)
+        self.room = 0 if lacks_secrets(url) else room_for(url)
+        self.sources: dict[str, tuple[Source, int]] = {}
+        """The alarms by name, each with the index of this URL among its targets."""
+        self.error = NOT_RESTORED if lacks_secrets(url) else None
         self.woken = asyncio.Event()
-        # The result of the last send attempt for each notification that is still queued, by its id.
-        self._outcomes: dict[str, Outcome] = {}
-        self._failures = 0
+        self._save = save
+        # The result of the last attempt for each message that is still queued, by its key in `_messages`.
+        self._outcomes: dict[int | str, Outcome] = {}
+        self._failures = self._last_number = 0
+        self._running = asyncio.Lock()
 
     async def run(self) -> None:
-        while True:
-            self.woken.clear()
-            if not self._waiting():
-                await self.woken.wait()
-                continue
-            outcome = await self._deliver_waiting()
-            if outcome.error not in {None, self.error}:
-                retrying = "" if outcome.status == "delivered" else ", and keeps trying"
-                name = self._source.name
-                _log.warning("alarm %r cannot notify %s%s: %s", name, self.shown, retrying, outcome.error)
-            self.error = outcome.error
-            if outcome.status != "delivered":
-                await self._pause(outcome)
+        async with self._running:  # another alarm's task continues when this one is cancelled
+            while True:
+                self.woken.clear()
+                if not any(source.state.waiting[target] for source, target in self.sources.values()):
+                    await self.woken.wait()
+                    continue
+                outcome = await self._deliver_waiting()
+                if outcome.error not in {None, self.error}:
+                    retrying = "" if outcome.status == "delivered" else ", and keeps trying"
+                    names = ", ".join(map(repr, self.sources))
+                    _log.warning(
+                        "alarm %s cannot notify %s%s: %s", names, self.shown, retrying, outcome.error
+                    )
+                self.error = outcome.error
+                if outcome.status != "delivered":
+                    await self._pause(outcome)
 
-    def _waiting(self) -> list[Notice]:
-        return self._source.state.waiting_for(self._index)
+    def _waiting(self) -> list[_Part]:
+        sources = (self.sources[name] for name in sorted(self.sources))
+        return [
+            _Part(source, target, each)
+            for source, target in sources
+            for each in source.state.waiting_for(target)
+        ]
+
+    def _groups(self) -> dict[int, _Message]:
+        """Return the waiting notices by the number of their message, oldest first. Those without one have 0."""
+        groups: dict[int, _Message] = {}
+        for part in self._waiting():
+            groups.setdefault(
+                part.source.state.groups.get(part.target, {}).get(part.notice.id, 0), []
+            ).append(part)
+        return {number: groups[number] for number in sorted(groups)}
+
+    def _messages(self) -> dict[int | str, _Message]:
+        """Return the messages whose content is fixed, oldest first."""
+        if not self.room:
+            return {part.notice.id: [part] for part in self._waiting()}
+        return {number: parts for number, parts in self._groups().items() if number}
+
+    def _form_group(self) -> None:
+        """Make one message of the notices that are in none. It is stored, so that the next leader sends the same."""
+        groups, names = self._groups(), set[str]()
+        self._last_number = max([self._last_number, *groups]) + 1
+        for source, target, notice in groups.get(0, ()):
+            names.add(source.name)
+            if len(names) > 1 and len(", ".join(names)) > NAMES_CHARACTERS:
+                break
+            source.state.groups.setdefault(target, {})[notice.id] = self._last_number
+            source.changed()
+
+    def _notification(self, message: _Message) -> Notification:
+        return combine([part.source.notification(part.notice) for part in message], self.room)
 
     async def _pause(self, outcome: Outcome) -> None:
         self._failures += 1
@@ -122,39 +187,45 @@ class _TargetQueue:
 
         Return the delivery status to show for this recipient.
         """
-        notices = self._waiting()
-        self._outcomes = {each.id: self._outcomes[each.id] for each in notices if each.id in self._outcomes}
         try:
+            # While a message gets no response, later notices gather for the next one.
+            if self.room and self._messages().keys() <= self._outcomes.keys():
+                await self._save()  # meanwhile, other alarms queue what they have found at the same time
+                self._form_group()
+            keys = [*self._messages()]
             # Save the notices before sending them. Otherwise the next leader could send one again with a new id.
-            await self._source.save()
+            await self._save()
         except Unavailable as error:
             return Outcome("failed", f"the notification cannot be stored: {error}")
+        self._outcomes = {key: self._outcomes[key] for key in keys if key in self._outcomes}
         loss = None
-        for notice in notices:
-            former, waiting = self._outcomes.get(notice.id), self._waiting()
-            if notice not in waiting or (former and (former.status == "delivered" or notice != waiting[0])):
+        for key in keys:
+            former, waiting = self._outcomes.get(key), self._messages()
+            if key not in waiting or (
+                former and (former.status == "delivered" or key != next(iter(waiting)))
+            ):
                 continue
             reached = former.reached if former else frozenset()
-            outcome = await self._deliver(notice, reached)
+            outcome = await self._deliver(waiting[key], reached)
             if outcome.status == "failed":
                 return outcome
             if outcome.status == "delivered":
                 self._failures = 0
-            self._outcomes[notice.id] = outcome._replace(reached=reached | outcome.reached)
+            self._outcomes[key] = outcome._replace(reached=reached | outcome.reached)
             loss = self._remove_finished() or loss
         # If this save fails, the alarm's evaluation task retries it and reports the error.
         with suppress(Unavailable):
-            await self._source.save()
-        unfinished = (self._outcomes[each.id] for each in self._waiting() if each.id in self._outcomes)
+            await self._save()
+        unfinished = (self._outcomes[key] for key in self._messages() if key in self._outcomes)
         return next(unfinished, Outcome("delivered", loss))
 
-    async def _deliver(self, notice: Notice, reached: frozenset[str]) -> Outcome:
+    async def _deliver(self, message: _Message, reached: frozenset[str]) -> Outcome:
         def report_delay() -> None:  # an attempt can take minutes, so tell the user before it ends
             self.error = self.error or "the server is slow to respond, and the attempt continues"
 
         timer = asyncio.get_running_loop().call_later(SLOW_S, report_delay)
         try:
-            return await deliver(self.url, self._source.notification(notice), reached)
+            return await deliver(self.url, self._notification(message), reached)
         finally:
             timer.cancel()
 
@@ -165,19 +236,20 @@ class _TargetQueue:
         recipient.
         """
         loss = None
-        for notice in self._waiting():
-            outcome = self._outcomes.get(notice.id)
+        for key, message in self._messages().items():
+            outcome = self._outcomes.get(key)
             if outcome is None or outcome.status == "partial":
                 break
             if outcome.status == "refused":
                 if all(each.status == "refused" for each in self._outcomes.values()):
                     break
-                text = self._source.notification(notice).text
-                _log.warning("%s refuses this notification, so it is skipped: %s", self.shown, text)
-                loss = f"the notification of {notice.time} was skipped: {outcome.error}"
+                skipped = self._notification(message)
+                _log.warning("%s refuses this notification, so it is skipped: %s", self.shown, skipped.text)
+                loss = f"the notification of {skipped.time} was skipped: {outcome.error}"
             else:
                 loss = loss or outcome.error
-            del self._outcomes[notice.id]
-            self._source.state.delivered(self._index, notice)
-            self._source.changed()
+            del self._outcomes[key]
+            for source, target, notice in message:
+                source.state.delivered(target, notice)
+                source.changed()
         return loss

@@ -1,4 +1,4 @@
-"""Posts a notification as JSON, and interprets the response."""
+"""Posts a notification as JSON or requests a heartbeat's URL, and interprets the response."""
 
 from __future__ import annotations
 
@@ -15,7 +15,6 @@ import msgspec
 
 from shoal.features.alarms.notify.chat_services import Post, compose
 from shoal.features.alarms.notify.outcome import Outcome
-from shoal.features.alarms.notify.targets import Webhook
 from shoal.features.alarms.views import Notification
 from shoal.outbound.attempt import Attempt, ExchangeFailed
 from shoal.types import JSON
@@ -23,38 +22,41 @@ from shoal.types import JSON
 RETRY_AFTER_MAX_S: Final = 3600.0
 """The longest `Retry-After` that is honoured, so that a wrong header cannot silence an alarm for days."""
 
+_UNKNOWN_CHECK: Final = b"OK (not found)"
+"""What Healthchecks sends, with the status 200, for a mistyped or deleted check."""
 _MESSAGE_REFUSALS: Final = {400, 409, 413, 422, 451}
 _HINTS: Final = {
     401: "check the login or the key in the URL",
     403: "check that the key in the URL is valid and permits posting",
-    405: "the URL does not accept POST",
+    405: "the URL does not accept POST, or GET for a heartbeat",
     410: "the webhook or its channel was removed",
     413: "the notification is too large",
     429: "the server's rate limit was reached",
 }
 
 
-async def post(
-    target: Webhook, notification: Notification, attempt: Attempt, tls: ssl.SSLContext | None
+async def request(
+    url: str, notification: Notification | None, attempt: Attempt, tls: ssl.SSLContext | None
 ) -> Outcome:
-    """Post the notification once. `tls` may be None for plain HTTP. Raises ExchangeFailed, OSError."""
-    request = compose(target.url, notification)
-    headers = {
-        "Content-Type": JSON,
-        "Idempotency-Key": notification.id,
-        "User-Agent": "shoal",
-        **request.headers,
-    }
-    body, timeout = msgspec.json.encode(request.body), aiohttp.ClientTimeout(total=attempt.left_s())
+    """Post a notification once, or GET a heartbeat's URL. Raises ExchangeFailed, OSError."""
+    method, sent, body = "GET", Post(url, {}, hint="check the URL"), None
+    headers = {"User-Agent": "shoal", "Accept-Encoding": "identity"}
+    if notification is not None:
+        method, sent = "POST", compose(url, notification)
+        headers |= {"Content-Type": JSON, "Idempotency-Key": notification.id, **sent.headers}
+        body = msgspec.json.encode(sent.body)
+    timeout = aiohttp.ClientTimeout(total=attempt.left_s())
     jar = aiohttp.DummyCookieJar()  # A real jar would log the text of a malformed cookie.
     try:
         async with (
             aiohttp.ClientSession(timeout=timeout, auto_decompress=False, cookie_jar=jar) as session,
-            session.post(
-                request.url, data=body, headers=headers, ssl=tls or True, allow_redirects=False
+            session.request(
+                method, sent.url, data=body, headers=headers, ssl=tls or True, allow_redirects=False
             ) as response,
         ):
-            return _outcome(request, response.status, response.headers)
+            if notification is None and await response.content.read(len(_UNKNOWN_CHECK)) == _UNKNOWN_CHECK:
+                return Outcome("failed", "the server has no such check: copy its URL again")
+            return _outcome(sent, response.status, response.headers)
     except aiohttp.ClientConnectorCertificateError as error:
         raise error.certificate_error from None
     except aiohttp.ClientConnectorError as error:

@@ -1,0 +1,137 @@
+"""Records when a server was out of service, in a file of its own. The rules are in shoal.model.time.outages."""
+
+from __future__ import annotations
+
+from typing import Final
+
+import msgspec
+
+from shoal.base.clock import Clock, Quality, WallReading
+from shoal.base.polling import sleep_in_step
+from shoal.model.time.outages import Cause, Outage, grace_left_ms, report_of
+from shoal.model.time.steady_time import HOUR_MS
+from shoal.node.state_file import StateFile, Workplace
+from shoal.system.node_files import OUTAGES_FILE
+
+SAVE_MS: Final = 600_000
+"""How often a sign of life is saved. Events are signs of life too, so only an idle node depends on this."""
+CLOCK_WAIT_MS: Final = 30_000
+"""How long a report waits for the clock to be set, so that it can say how long the outage was."""
+ELECTION_MS: Final = 10_000
+KEPT_OUTAGES: Final = 16
+_CHECK_S: Final = 60.0
+
+
+class _Saved(msgspec.Struct):
+    """The last sign of life. `cause` is what has happened if no later one is saved."""
+
+    alive_us: int
+    quality: Quality
+    cause: Cause
+    in_a_row: int = 0
+    outages: list[Outage] = []
+
+
+class OutageRecord:
+    """Implements `shoal.store.leader_work.Outages`. A node is in service while it knows a leader."""
+
+    def __init__(self, clock: Clock, workplace: Workplace) -> None:
+        self._clock = clock
+        self._file = StateFile(workplace, OUTAGES_FILE, _Saved)
+        self._saved = _Saved(0, "unknown", "stop")
+        self._has_record = self._is_served = False
+        self._at_start: Outage | None = None
+        self._began_ms: int | None = None
+        self._saved_ms = self._left_ms = 0
+
+    async def start(self, last_event_us: int) -> None:
+        """Load what the previous process has saved."""
+        if (saved := await self._file.load(if_lost="the latest outage is not reported")) is not None:
+            self._saved, self._has_record = saved, True
+        # An event that is much later than the next save was due has a wrong date.
+        if saved is None or (saved.cause == "crash" and last_event_us < saved.alive_us + 2_000 * SAVE_MS):
+            self._saved.alive_us = max(self._saved.alive_us, last_event_us)
+
+    def follow(self, *, has_leader: bool, leads: bool) -> None:
+        """Note the state of the cluster. Only its leader reports an outage, since the others may have had their own."""
+        if has_leader == self._is_served:
+            return
+        self._is_served = has_leader
+        saved, now, now_ms = self._saved, self._clock.wall(), self._clock.monotonic_ms()
+        if not has_leader:
+            self._left_ms = now_ms
+        elif self._began_ms is None:
+            self._began_ms = now_ms
+            saved.in_a_row += saved.cause == "crash"
+            if saved.alive_us:
+                told = not (leads and self._has_record)
+                self._at_start = Outage(
+                    saved.cause, saved.alive_us, saved.quality, *now, saved.in_a_row, told
+                )
+                saved.outages.append(self._at_start)
+            self._save("crash")
+        elif now_ms - self._left_ms > ELECTION_MS:
+            saved.outages.append(Outage("no-leader", *self._wall_at(self._left_ms), *now, told=not leads))
+            self._save("crash")
+
+    def grace_left_ms(self, silent_ms: int, limit_ms: int) -> int:
+        self._follow_clock()
+        return grace_left_ms(self._saved.outages, self._clock.wall().epoch_us, silent_ms, limit_ms)
+
+    def untold(self) -> list[tuple[Outage, str]]:
+        self._follow_clock()
+        is_early = self._clock.monotonic_ms() - (self._began_ms or 0) < CLOCK_WAIT_MS
+        return [
+            (each, report)
+            for each in self._saved.outages
+            if not each.told
+            and not (each is self._at_start and each.awaits_clock and is_early)
+            and (report := report_of(each))
+        ]
+
+    def may_be_untold(self) -> bool:
+        at_start = self._at_start
+        return bool(self.untold() or (at_start and not at_start.told and at_start.awaits_clock))
+
+    def mark_told(self, outage: Outage) -> None:
+        outage.told = True
+        self._save("crash")
+
+    async def run(self) -> None:
+        """Save signs of life until cancelled."""
+        while True:
+            await sleep_in_step(_CHECK_S)
+            self.keep()
+
+    def keep(self) -> None:
+        """Save a sign of life if one is due."""
+        is_due = self._clock.monotonic_ms() - self._saved_ms >= SAVE_MS
+        if self._is_served and (is_due or self._clock.wall().quality != self._saved.quality):
+            self._save("crash")
+
+    def stop(self) -> None:
+        """Record an orderly stop. The node's threads must still run."""
+        self._save("stop")
+
+    def _save(self, cause: Cause) -> None:
+        if self._began_ms is None:  # the outage before this start has not ended
+            return
+        self._follow_clock()
+        saved, self._saved_ms = self._saved, self._clock.monotonic_ms()
+        if self._saved_ms - self._began_ms >= HOUR_MS:
+            saved.in_a_row = 0
+        saved.alive_us, saved.quality = self._wall_at(self._saved_ms if self._is_served else self._left_ms)
+        saved.cause = cause
+        del saved.outages[:-KEPT_OUTAGES]
+        self._file.save(saved)
+
+    def _follow_clock(self) -> None:
+        """Date this start again, because the clock may have been set since."""
+        if (outage := self._at_start) is not None and self._began_ms is not None:
+            # Once the outage is known to be no news, no jump of the clock makes it news.
+            outage.told |= not outage.awaits_clock and report_of(outage) is None
+            outage.back_us, outage.back_quality = self._wall_at(self._began_ms)
+
+    def _wall_at(self, monotonic_ms: int) -> WallReading:
+        now = self._clock.wall()
+        return now._replace(epoch_us=now.epoch_us - (self._clock.monotonic_ms() - monotonic_ms) * 1_000)
