@@ -32,6 +32,7 @@ STATE_CHARACTERS: Final = 32
 
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
 _BAD_ESCAPE: Final = re.compile(r"~(?![01])")
+_PLAIN_NUMBERS: Final = frozenset({bool, int, float})
 _DECIMAL: Final = re.compile(r"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]+)?")
 
 FieldPath = tuple[str, ...]
@@ -305,7 +306,10 @@ def leaves(data: Any, steps: FieldPath = ()) -> Iterator[tuple[FieldPath, Any]]:
     value = value_at(data, ()) if steps and isinstance(data, dict) else data
     if isinstance(value, dict | list):
         for key, each in data.items() if isinstance(data, dict) else enumerate(data):
-            yield from leaves(each, (*steps, str(key)))
+            if isinstance(each, (dict, list)):
+                yield from leaves(each, (*steps, str(key)))
+            else:  # most fields are plain, and a generator for each would be slow
+                yield (*steps, str(key)), each
     elif steps:
         yield steps, value
 
@@ -332,8 +336,8 @@ def number_in(value: Any) -> float | None:
 
     Booleans become 1 and 0. A string must be a plain decimal number in ASCII, so "NaN" and "1,500" are rejected.
     """
-    if isinstance(value, bool):
-        return float(value)
+    if type(value) in _PLAIN_NUMBERS:
+        return float(value) if abs(value) <= sys.float_info.max else None
     if isinstance(value, str):
         if len(value) > NUMBER_CHARACTERS or not _DECIMAL.fullmatch(value.strip(" \t\r\n")):
             return None
