@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 from collections import defaultdict
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 from msgspec import UNSET, UnsetType
 from msgspec.structs import asdict, replace
 
 from shoal.model.descriptions.types import FieldDescription, FieldOverride, Override, StreamDescription
-from shoal.model.series.latest import LatestField, LatestStream
+from shoal.model.series.latest import Kind, LatestField, LatestStream
 from shoal.model.series.series import field_path
 from shoal.sensors import well_known as table
 from shoal.sensors.guesses import BARE, Guess, Surroundings, guess
@@ -31,7 +31,9 @@ class ShownField(LatestField, frozen=True, kw_only=True):
     """The latest value of a field in the events of one type, the time of that value, and how to show it.
 
     `interval_us` is the median time between the field's recent values, or null if that is not known. `regular` means
-    that the values come at a steady pace. Otherwise the sender probably reports only changes.
+    that the values come at a steady pace. Otherwise the sender probably reports only changes. `resting` appears
+    if the field has changed to 0 or to a state, and is not being repeated. `unusable_since_us` appears if the sensor
+    has since sent null, a word in place of a number, or a value outside `valid`, and is when `value` ceased to hold.
 
     `unit` is null unless it is certain. A lower `rank` comes first. A `diagnostic` is about the sensor itself, and a
     `counter` grows with consumption. `words` maps states to what they mean. `warning` appears while it applies.
@@ -176,8 +178,7 @@ def shown_value(
 ) -> ShownField:
     """Describe a field from one reading alone, which is an event type, the field's name and a value."""
     event_type, name, value = reading
-    kind: Literal["number", "boolean", "text"]
-    kind = "boolean" if isinstance(value, bool) else "text" if isinstance(value, str) else "number"
+    kind: Kind = "boolean" if isinstance(value, bool) else "text" if isinstance(value, str) else "number"
     return _field(
         LatestField(name, event_type, kind, value, 0, None, regular=False),
         Surroundings(stream_id, topic_of(stream_id), {}),
@@ -191,14 +192,23 @@ def _with_silence(fields: list[ShownField], stream: LatestStream) -> list[ShownF
     reports_health = {each.diagnostic for each in fields} == {True, False} and not ENTITY.search(
         stream.stream_id
     )
+    # What came with the last change of the main field rests with it, as a plug's meter does with its power.
+    rest_us = next((each.epoch_us for each in fields[:1] if each.resting and not _drifts(each)), None)
+    reports_health &= any(each.epoch_us != rest_us for each in fields)
     found = []
     for each in fields:
-        # A door or a meter may rest for weeks, but the air does not stay the same for a day.
-        drifts = each.unit in table.DRIFTING_UNITS or each.label in table.DRIFTING_LABELS
-        drifts = drifts and each.kind == "number" and not table.SETTINGS.search(f"{each.field} {each.label}")
-        after_us, at_us = silence(each, stream.epoch_us, reports_daily=reports_health or drifts)
-        found.append(replace(each, silent_after_us=after_us, silent_at_us=at_us))
+        drifts = _drifts(each)
+        rests = not drifts and (each.resting or each.epoch_us == rest_us)
+        field = replace(each, regular=each.regular and not rests, resting=rests or UNSET)
+        after_us, at_us = silence(field, stream.epoch_us, reports_daily=reports_health or drifts)
+        found.append(replace(field, silent_after_us=after_us, silent_at_us=at_us))
     return found
+
+
+def _drifts(field: ShownField) -> bool:
+    """A door or a meter may rest for weeks, but the air does not stay the same for a day, nor does it rest at 0."""
+    is_air = field.unit in table.DRIFTING_UNITS or field.label in table.DRIFTING_LABELS
+    return is_air and field.kind == "number" and not table.SETTINGS.search(f"{field.field} {field.label}")
 
 
 def shortened(stream: ShownStream) -> ShownStream:

@@ -4,10 +4,12 @@ from __future__ import annotations
 
 from typing import Final
 
+from msgspec import UNSET
+
 from shoal.model.series.latest import LatestField
 
 _MISSED_READINGS: Final = 3.5
-_SHORTEST_US: Final = 60_000_000
+SHORTEST_US: Final = 60_000_000
 _DAILY_US: Final = 25 * 3_600_000_000
 
 
@@ -15,11 +17,13 @@ def silence(field: LatestField, heard_us: int, *, reports_daily: bool) -> tuple[
     """Return a field's longest normal pause and the time at which it runs out, unless any pause is normal.
 
     `heard_us` is the time of the stream's latest event. A field that is sent only when it changes is alive as long
-    as its sensor sends anything.
+    as its sensor sends anything, unless its latest value is unusable.
     """
     missed_us = int(_MISSED_READINGS * (field.interval_us or 0))
     if field.regular:
-        pause_us = max(_SHORTEST_US, missed_us)
+        pause_us = max(SHORTEST_US, missed_us)
         return pause_us, field.epoch_us + pause_us
     pause_us = max(_DAILY_US, missed_us)
+    if field.unusable_since_us is not UNSET:
+        return pause_us, field.unusable_since_us + SHORTEST_US
     return (pause_us, heard_us + pause_us) if reports_daily else (None, None)

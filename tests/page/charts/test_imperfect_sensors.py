@@ -20,6 +20,12 @@ UNDRAWN_MINUTES = """async ([minutes, value, from]) => {
     const drawn = line.runs(from * 60_000, until).map((run) => run.at(-1).ms - Math.max(from * 60_000, run[0].ms));
     return drawn.reduce((rest, ms) => rest - ms, until) / 60_000 - from;
 }"""
+MINUTES_SINCE_END = """async (stream) => {
+    const { Series } = await import("./page/charts/series.js");
+    const series = new Series({ query: { stream, field: "celsius" } });
+    await series.load({}, 300);
+    return Math.round((Date.now() - series.lines[0].runs(0, Date.now()).at(-1).at(-1).ms) / 60_000);
+}"""
 
 
 def record_in_may(store, stream: str, field: str, by_minute: dict[int, float]) -> None:
@@ -54,6 +60,21 @@ def test_an_outage_of_an_uneven_sensor_is_a_gap_but_a_rest_is_not(page, visit) -
         assert page.evaluate(UNDRAWN_MINUTES, [[*accumulate(pauses, initial=0)], value, since]) == undrawn, (
             name
         )
+
+
+def test_the_line_of_a_dead_probe_ends_although_its_device_goes_on(page, visit, store) -> None:
+    for stream, minutes, failure in (
+        ("steady", range(1400, 700, -5), {}),
+        ("uneven", (1400, 1390, 1000, 950, 705), {"celsius": None}),
+    ):
+        readings = [(each, {"celsius": -each / 50}) for each in minutes]
+        record(
+            store, stream, "read", readings + [(each, {"uptime": 1} | failure) for each in range(700, 0, -5)]
+        )
+        visit(f"chart?stream={stream}&field=celsius&range=Day")
+        expect(page.locator(".badge", has_text="silent")).to_be_visible()
+        assert page.evaluate(MINUTES_SINCE_END, stream) in range(704, 708)
+        check_view(page, f"dead-probe-{stream}")
 
 
 def test_a_kettle_is_drawn_at_its_mean_over_time_also_when_it_is_all_rolled_up(page, visit, store) -> None:

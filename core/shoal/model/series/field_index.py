@@ -96,7 +96,7 @@ class FieldIndex(msgspec.Struct, array_like=True):
                 continue
             field = self.fields.setdefault((event_type, steps, kind), _Field())
             field.samples.append(Sample(*event[:4], number_in(value) if kind == "number" else value))
-            field.samples.sort(key=lambda each: each[:2], reverse=True)
+            field.samples.sort(reverse=True)
             field.dropped = max(field.dropped, dropped)
             if len(field.samples) > KEPT_VALUES:
                 field.dropped = max(field.dropped, field.samples.pop().version)
@@ -153,12 +153,19 @@ class Indexed(NamedTuple):
     is_complete: bool
 
 
+def is_blank(value: Any) -> bool:
+    """Whether a sensor says with this value that it has no reading, of whatever kind its readings are."""
+    if isinstance(value, str):
+        return value in {"unavailable", "nan", "NaN"}
+    return value is None or (isinstance(value, float) and not isfinite(value))
+
+
 def _kind(value: Any) -> str | None:
     if isinstance(value, bool):
         return "boolean"
     if number_in(value) is not None:
         return "number"
-    return "text" if state_in(value) else None
+    return "blank" if is_blank(value) else "text" if state_in(value) else None
 
 
 def _is_storable(steps: FieldPath) -> bool:

@@ -4,16 +4,17 @@ from __future__ import annotations
 
 import re
 from collections import defaultdict
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Container, Iterable, Iterator, Sequence
+from functools import lru_cache
 from itertools import islice, pairwise
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
 
 from shoal.errors import InvalidRequest
-from shoal.model.series.field_index import LEAVES, FieldIndex, FieldKey, Sample
+from shoal.model.series.field_index import KEPT_VALUES, LEAVES, FieldIndex, FieldKey, Sample, is_blank
 from shoal.model.series.roll_ups import Reader, RollUp, path_of, plain_name
-from shoal.model.series.series import FieldPath, field_name, field_path, is_index, leaves, number_in, state_in
+from shoal.model.series.series import field_name, field_path, is_index, leaves, number_in, state_in
 from shoal.types import timestamp
 
 ROLLED_UP_ROWS: Final = 8
@@ -21,9 +22,11 @@ ROLLED_UP_ROWS: Final = 8
 SEARCHED_ROWS: Final = 400
 _DAY_US: Final = 86_400_000_000
 _STATE_WORDS: Final = frozenset({"on", "off", "open", "closed", "online", "offline", "true", "false"})
+_FAULT: Final = re.compile(r"offline|unknown|none|err|fail|fault|timeout", re.IGNORECASE)
 _ID_OR_TIME: Final = re.compile(r"\d\d")
 
 Incomplete = Literal["indexing", "too_many_fields", "damaged"]
+Kind = Literal["number", "boolean", "text"]
 
 
 class StreamSearch(NamedTuple):
@@ -47,11 +50,13 @@ class LatestField(msgspec.Struct, frozen=True):
 
     field: str
     type: str
-    kind: Literal["number", "boolean", "text"]
+    kind: Kind
     value: float | bool | str
     epoch_us: int
     interval_us: int | None
     regular: bool
+    resting: bool | msgspec.UnsetType = msgspec.UNSET
+    unusable_since_us: int | msgspec.UnsetType = msgspec.UNSET
 
 
 class LatestStream(msgspec.Struct, frozen=True):
@@ -82,21 +87,21 @@ def latest_fields(
     The fields in `needed` are returned even if they look like ids, times or constant labels.
     """
     values: dict[FieldKey, dict[int, Sample]] = defaultdict(dict)
-    oldest = (0, 0)
+    oldest, times_us = (0, 0), []
     for event_type, (time_us, position, version, own_us, data) in recent:
         oldest = time_us, position
+        times_us.append(time_us)
         for steps, value in islice(leaves(data), LEAVES):
             values[event_type, steps][position] = Sample(time_us, position, version, own_us, value)
+    device_us, is_steady = _pace((*times_us,))
     for key, samples in index.samples():
         values[key].update((each.position, each) for each in samples)
     found = []
     # Put fields that are inside arrays last, so that a long array cannot displace other fields in a list.
     for key in sorted(values, key=lambda key: any(map(is_index, key[1]))):
         samples = sorted(values[key].values(), reverse=True)
-        # Look at older values only if the newer ones give no result. Otherwise a field that once held a number
-        # could never become a state.
-        counts = {sum(each[:2] >= oldest for each in samples) or 1, len(samples)}
-        if field := next(filter(None, (_described(*key, samples[:n], needed) for n in sorted(counts))), None):
+        count = sum(each[:2] >= oldest for each in samples) or 1
+        if field := _described(key, samples, needed, count, device_us if is_steady else None):
             found.append(field)
     return found
 
@@ -119,7 +124,7 @@ def rolled_up_fields(
                 values = [{"true": True, "false": False}.get(each, each) for each in values]
             time_us = timing.last_times_us[-1]
             samples = [Sample(time_us, 0, 0, time_us, each) for each in values]
-            if field := _described(key.event_type, path_of(key.name), samples, needed):
+            if field := _described((key.event_type, path_of(key.name)), samples, needed, len(samples), None):
                 found.append(field)
                 seen.add(field.field)
         with_numbers += any(not key.states for key in keys)
@@ -129,40 +134,108 @@ def rolled_up_fields(
 
 
 def _described(
-    event_type: str, steps: FieldPath, samples: list[Sample], needed: Container[str]
+    key: FieldKey, samples: list[Sample], needed: Container[str], recent: int, device_us: int | None
 ) -> LatestField | None:
-    """Describe an event field from its values, newest first. Return None if it is not worth charting."""
-    values = [(each.time_us, each.value) for each in samples]
+    """Describe an event field from its values, newest first. Return None if it is not worth charting.
+
+    The first `recent` values are from the stream's newest events, whose interval is `device_us` if it is steady.
+    """
+    event_type, steps = key
     name = field_name(steps)
     try:
         field_path(name, "field")
     except InvalidRequest:  # skip a field whose name cannot be used in a time series query
         return None
-    kind: Literal["number", "boolean", "text"]
-    kept: list[tuple[int, Any]]
-    numbers = [(at, number_in(value)) for at, value in values if not isinstance(value, bool)]
-    if kept := [(at, number) for at, number in numbers if number is not None]:
-        kind = "number"
-        time_us, number = kept[0]
-        if name not in needed and any(
-            _is_own_time(each.own_us, number) for each in samples if each.time_us == time_us
-        ):
-            return None
-    elif kept := [(at, value) for at, value in values if isinstance(value, bool)]:
-        kind = "boolean"
-    else:
-        kind, kept = "text", [(at, value) for at, value in values if state_in(value)]
-        if not (kept and name in needed) and not _are_states([value for _, value in kept]):
-            return None
-    # Ignore gaps under 1 ms when estimating how often the field is reported. Such close events came in one batch.
-    distances = [later - earlier for (later, _), (earlier, _) in pairwise(kept) if later - earlier >= 1_000]
-    interval_us = sorted(distances)[(len(distances) - 1) // 2] if distances else None
-    steady = sum(abs(each - interval_us) <= interval_us / 2 for each in distances) if interval_us else 0
-    # If a boolean or text field never has the same value twice in a row, assume that it is sent only when it changes.
-    # Such a field has no regular reporting interval.
-    repeats = kind == "number" or any(one == other for (_, one), (_, other) in pairwise(kept))
-    regular = repeats and steady >= max(2, len(distances) * 3 / 4)
-    return LatestField(name, event_type, kind, kept[0][1], kept[0][0], interval_us, regular)
+    kind = _kind_of(samples, recent, is_needed=name in needed)
+    if kind is None:
+        return None
+    usable, values = zip(*_readings(kind, samples), strict=True)
+    latest = usable[0]
+    if kind == "number" and name not in needed and _is_own_time(latest.own_us, values[0]):
+        return None
+    times_us = tuple(each.time_us for each in usable)
+    if kind == "number":
+        # A plug may send 0 twice as its load ends. If it goes on repeating the 0, it has another pace than under load.
+        zeros = next((at for at, value in enumerate(values) if value), len(values))
+        resting, times_us = 0 < zeros <= 2, times_us[:zeros] if zeros > 2 else times_us
+    else:  # a state that is never repeated is sent only when it changes
+        resting = all(one != other for one, other in pairwise(values))
+    interval_us, regular = _field_pace(times_us, samples[recent - 1].time_us, device_us)
+    return LatestField(
+        name,
+        event_type,
+        kind,
+        values[0],
+        latest.time_us,
+        interval_us,
+        regular=regular and (kind == "number" or not resting),
+        resting=(resting and len(values) > 2) or msgspec.UNSET,
+        unusable_since_us=_unusable_since_us(kind, samples, latest),
+    )
+
+
+def _kind_of(samples: list[Sample], recent: int, *, is_needed: bool) -> Kind | None:
+    """Decide by the recent values if possible, so that a field that once held a number can become a state."""
+    if all(each.value is None for each in samples):  # many devices list the settings that they lack
+        return None
+    for part in (samples[:recent], samples):
+        for kind in ("number", "boolean"):
+            if any(_readings(kind, part)):
+                return kind
+        words = [word for _, word in _readings("text", part)]
+        if _are_states(words) and (part is samples or not all(map(_FAULT.search, words))):
+            return "text"
+    return "text" if words and is_needed else None
+
+
+def _readings(kind: Kind, samples: list[Sample]) -> Iterator[tuple[Sample, Any]]:
+    """Yield the samples that are usable in a field of this kind, each with its value."""
+    for each in samples:
+        if isinstance(value := each.value, bool):
+            if kind == "boolean":
+                yield each, value
+        elif (number := number_in(value)) is not None:
+            if kind == "number":
+                yield each, number
+        elif kind == "text" and state_in(value) and not is_blank(value):
+            yield each, value
+
+
+def _unusable_since_us(kind: Kind, samples: list[Sample], latest: Sample) -> int | msgspec.UnsetType:
+    later = samples[: samples.index(latest)]
+    if not later or not is_unusable(kind, later[0].value):
+        return msgspec.UNSET
+    # Of many unusable values, the first may no longer be known.
+    return later[-1].time_us if len(later) < KEPT_VALUES else latest.time_us
+
+
+def is_unusable(kind: Kind, value: Any) -> bool:
+    """Whether a value is blank, or a word in place of a number or a boolean."""
+    return is_blank(value) or (kind != "text" and number_in(value) is None)
+
+
+def _field_pace(times_us: tuple[int, ...], recent_us: int, device_us: int | None) -> tuple[int | None, bool]:
+    """Return the pace of a field's readings. Of those before `recent_us`, only a few are known."""
+    if times_us[-1] >= recent_us:
+        return _pace(times_us)
+    # So few may look steady by chance. They must therefore be exact, or have come at the pace of their device.
+    interval_us, is_exact = _pace(times_us, tolerance=0.1)
+    kept_up = interval_us and device_us and abs(interval_us - device_us) <= device_us / 4
+    if len(times_us) >= KEPT_VALUES and (is_exact or kept_up):
+        return interval_us, True
+    return _pace(tuple(each for each in times_us if each >= recent_us))
+
+
+@lru_cache(maxsize=16)  # most fields of a stream have the same times
+def _pace(times_us: tuple[int, ...], tolerance: float = 0.5) -> tuple[int | None, bool]:
+    """Return the median interval of descending times, and whether most intervals are close to it."""
+    # Events that are less than 1 ms apart came in one batch.
+    distances = sorted(later - earlier for later, earlier in pairwise(times_us) if later - earlier >= 1_000)
+    if not distances:
+        return None, False
+    median = distances[(len(distances) - 1) // 2]
+    steady = sum(abs(each - median) <= median * tolerance for each in distances)
+    return median, steady >= max(2, len(distances) * 3 / 4)
 
 
 def _is_own_time(clock_us: int, number: float) -> bool:

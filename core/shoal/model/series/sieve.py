@@ -20,6 +20,10 @@ class Sieve(NamedTuple):
         """Whether one reading is taken out."""
         return self.touches(time_us, time_us, value, value)
 
+    def is_invalid(self, value: float | str | None) -> bool:
+        """Whether a value is a number outside the limits."""
+        return isinstance(value, int | float) and not self.low <= value <= self.high
+
     def touches(self, first_us: int, last_us: int, low: Any, high: Any, gaps: Sequence[Span] = ()) -> bool:
         """Whether readings with these extremes may include one that is taken out. None of them lies in `gaps`."""
         if not isinstance(low, str) and (low < self.low or high > self.high):

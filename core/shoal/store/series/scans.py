@@ -248,8 +248,11 @@ class LocalScans:
                 stream, found = replace(stream, incomplete="damaged"), NOTHING
             stream = replace(stream, sampled=stream.sampled or found.sampled)
             for time_us, _, value in (each.last for each in found.points.values()):
+                usable = replace(
+                    field, value=bool(value) if field.kind == "boolean" else value, epoch_us=time_us
+                )
                 fields.append(
-                    replace(field, value=bool(value) if field.kind == "boolean" else value, epoch_us=time_us)
+                    replace(usable, unusable_since_us=time_us) if sieve.is_invalid(field.value) else usable
                 )
         return replace(stream, fields=fields)
 

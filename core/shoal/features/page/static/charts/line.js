@@ -46,7 +46,8 @@ export class Line {
 
 	/** The time from which the node counts the sensor as silent. Live readings put it off. */
 	get silentAtMs() {
-		const { silent_at_us, silent_after_us } = this.info ?? {};
+		const { silent_at_us, silent_after_us, unusable_since_us } = this.info ?? {};
+		if (this.points.at(-1)?.ms <= unusable_since_us / 1000) return silent_at_us / 1000;
 		return silent_at_us ? Math.max(silent_at_us / 1000, this.points.at(-1)?.ms + silent_after_us / 1000) : Infinity;
 	}
 
@@ -66,6 +67,8 @@ export class Line {
 		// Other messages of the sensor show that its newest value still holds.
 		const aliveMs = point.ms >= this.info?.epoch_us / 1000 && this.info.silent_at_us / 1000;
 		const ignored = (this.info?.ignore ?? []).map(([from]) => overrideMs(from)).filter((ms) => ms > point.ms);
+		const unusableMs = this.info?.unusable_since_us / 1000;
+		if (point.ms <= unusableMs) ignored.push(unusableMs);
 		return Math.min(Math.max(point.ms + this.maxGapMs, aliveMs || 0), ...ignored);
 	}
 

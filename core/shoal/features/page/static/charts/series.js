@@ -115,6 +115,7 @@ export class Series {
 		const isNew = this.period ? !line?.info?.interval_us : line?.points.length < 4;
 		this.stale ||= line ? isNew || (this.states && typeof value === "number") : !this.response.next;
 		if (!line) return;
+		this.stale ||= value === 0 && !line.stepped && line.points.at(-1)?.last > 0; // it may rest from now on
 		if (line.info ? isIgnored(line.info, value, eventMs(event)) : this.ignored) {
 			this.stale = true; // the node counts it
 			return;
