@@ -14,6 +14,8 @@ from shoal.http.board_health import Health, read_health
 from shoal.http.findings import collect
 from shoal.http.protocol.auth import EVERYTHING
 from shoal.http.protocol.context import Context
+from shoal.sensors.inputs import Inputs, Uptime
+from shoal.types import Event
 
 
 class ClusterMembers:
@@ -53,6 +55,10 @@ class ClusterMembers:
             return False
         # An idle node does not notice that its file system has turned read-only.
         return await asyncio.to_thread(os.access, self._context.config.data_dir, os.W_OK)
+
+    async def input_uptime(self, store: str, event: Event) -> Uptime | None:
+        inputs = self._context.parts.get(Inputs)
+        return None if inputs is None else await inputs.uptime(store, event)
 
     def _is_own(self, node_id: str) -> bool:
         return self._proxy is None or node_id == self._cluster.view()["node_id"]

@@ -19,8 +19,10 @@ from shoal.features.alarms.fields import FieldCache
 from shoal.features.alarms.rules import AwayCondition, DiskCondition, LagCondition, ProblemCondition
 from shoal.features.alarms.state import AlarmState
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
+from shoal.sensors.inputs import Uptime
 from shoal.store.leader_work import Outages
 from shoal.store.local import LocalStore
+from shoal.types import Event
 
 C = TypeVar("C")
 
@@ -45,6 +47,9 @@ class Members(Protocol):
 
     async def can_write(self) -> bool:
         """Return whether appends would be accepted, as far as that shows without a write."""
+
+    async def input_uptime(self, store: str, event: Event) -> Uptime | None:
+        """Return the uptime of the leader's input that stores such events, if there is one."""
 
 
 class Sources(NamedTuple):

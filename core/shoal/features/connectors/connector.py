@@ -13,8 +13,9 @@ from shoal.base.clock import Clock
 from shoal.features.connectors.definitions import Kind
 from shoal.features.connectors.masking import Mask
 from shoal.features.connectors.views import Counts, Status
+from shoal.sensors.inputs import Uptime
 from shoal.store.local import LocalStore
-from shoal.types import timestamp
+from shoal.types import Event, timestamp
 
 RATE_WINDOW_S: Final = 60
 ERROR_CHARACTERS: Final = 500
@@ -51,7 +52,10 @@ class Connector(Protocol):
 
 @runtime_checkable
 class Gathering(Protocol):
-    """A connector that may let received messages wait before it stores them."""
+    """An input, which may let received messages wait before it stores them."""
+
+    def stores(self, event: Event) -> bool:
+        """Whether the event has a topic that this input stores in the event's stream."""
 
     async def store_waiting(self) -> None:
         """Store the waiting messages now. Returns after a few seconds at the latest."""
@@ -66,6 +70,8 @@ class Activity:
         self._mask = Mask(secret, user)
         self._started_s = clock.monotonic_ms() // 1_000
         self._per_second: deque[list[int]] = deque(maxlen=RATE_WINDOW_S)
+        self._started_us = clock.wall().epoch_us
+        self._connected_at_ms = self._earlier_uptime_ms = 0
         self._transferred = 0
         self._success_us: int | None = None
         self._error_us: int | None = None
@@ -76,6 +82,8 @@ class Activity:
         """Record that `count` events were transferred. Pass 0 when the other side has accepted a connection."""
         if self.state == "failing":
             _log.info("%s works again", self.label)
+        if self.state != "running":
+            self._connected_at_ms = self._clock.monotonic_ms()
         self.state, self._success_us = "running", self._clock.wall().epoch_us
         self._transferred += count
         second = self._clock.monotonic_ms() // 1_000
@@ -88,7 +96,17 @@ class Activity:
         reason = self.safe(reason)
         if self.state != "failing" or reason != self.error:
             _log.warning("%s is failing and will be retried: %s", self.label, reason)
+        self._earlier_uptime_ms = self._uptime_ms()
         self.state, self.error, self._error_us = "failing", reason, self._clock.wall().epoch_us
+
+    def uptime(self, heard_us: int) -> Uptime:
+        """Return the uptime. The connector's start counts as an interruption for a sensor last heard before it."""
+        is_unbroken = self.state == "running" and self.error is None and heard_us >= self._started_us
+        return Uptime(self._uptime_ms(), None if is_unbroken else self._earlier_uptime_ms)
+
+    def _uptime_ms(self) -> int:
+        current_ms = self._clock.monotonic_ms() - self._connected_at_ms if self.state == "running" else 0
+        return self._earlier_uptime_ms + current_ms
 
     def safe(self, text: str) -> str:
         """Return `text` as one short line, with the connector's secret masked in case a server echoed it.

@@ -11,6 +11,8 @@ from shoal.features.connectors.store_connectors import ConnectorRunner, StoreCon
 from shoal.http.feature import Feature, Host
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Context
+from shoal.sensors.inputs import Inputs, Uptime
+from shoal.types import Event
 
 
 class Connectors(Feature):
@@ -29,7 +31,12 @@ class Connectors(Feature):
 
     def start(self, host: Host) -> None:
         runner = ConnectorRunner(host.node)
+
+        async def uptime(store: str, event: Event) -> Uptime | None:
+            return await (await runner.of(store)).uptime(event)
+
         self.context.parts.add(runner)
+        self.context.parts.add(Inputs(uptime))
         self.context.before_transfer.append(runner.store_waiting)
         host.start_leader_work("connectors", runner)
 

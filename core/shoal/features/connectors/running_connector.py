@@ -14,7 +14,7 @@ from msgspec.structs import asdict, replace
 
 from shoal.base.backoff import backoff
 from shoal.base.findings import Finding
-from shoal.errors import ShoalError, Unavailable
+from shoal.errors import InvalidRequest, ShoalError, Unavailable
 from shoal.features.connectors.advice import warnings_about
 from shoal.features.connectors.connector import Connector, ConnectorContext, ConnectorError, Gathering
 from shoal.features.connectors.definitions import (
@@ -29,6 +29,7 @@ from shoal.features.connectors.outputs.changes import carry_over
 from shoal.features.connectors.views import Counts, Input, Output, Status, of_connector
 from shoal.outbound.attempt import reason_for
 from shoal.outbound.urls import hide_secrets, lacks_secrets
+from shoal.types import Event
 
 REMOTE_TIMEOUT_S: Final = 10.0
 """How long testing or removing a connector waits for the remote system."""
@@ -95,6 +96,13 @@ class RunningConnector:
         created: object = self._created
         if isinstance(created, Gathering):
             await created.store_waiting()
+
+    async def stores(self, event: Event) -> bool:
+        """Whether this is the input that stores such events."""
+        with suppress(InvalidRequest, ImportError):  # `_run_repeatedly` reports these errors
+            created: object = await self.connector()
+            return isinstance(created, Gathering) and created.stores(event)
+        return False
 
     async def test(self) -> str | None:
         """Try to connect to the remote system. Return the reason for a failure, or None on success."""

@@ -33,9 +33,11 @@ from shoal.features.connectors.views import Input, Output
 from shoal.model.encoding.names import CONNECTOR_COLLECTION
 from shoal.model.machine.feature_levels import CONNECTORS
 from shoal.outbound.urls import hide_secrets
+from shoal.sensors.inputs import Uptime
 from shoal.store.documents import CollectionWriter, Item, PrivateCollection
 from shoal.store.leader_work import LeaderNode, LeaderRunner
 from shoal.store.local import LocalStore
+from shoal.types import Event
 
 if TYPE_CHECKING:
     from shoal.features.connectors.running_connector import RunningConnector
@@ -93,6 +95,13 @@ class StoreConnectors:
     async def store_waiting(self) -> None:
         """Store the messages that inputs are gathering."""
         await asyncio.gather(*(running.store_waiting() for _, running in self._connectors.values()))
+
+    async def uptime(self, event: Event) -> Uptime | None:
+        """Return the uptime of the input that stores such events, if there is one."""
+        for stored, running in [*self._connectors.values()]:
+            if stored.kind == "input" and await running.stores(event):
+                return running.activity.uptime(event.epoch_us)
+        return None
 
     async def views(self, kind: Kind) -> list[Input | Output]:
         """Return all inputs or all outputs, sorted by name."""

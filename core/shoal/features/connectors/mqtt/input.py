@@ -26,8 +26,10 @@ from shoal.features.connectors.mqtt.receiver import HINT, Receiver, subscribe
 from shoal.features.connectors.mqtt.recorder import Recorder, SavedSession
 from shoal.features.connectors.mqtt.topics import combined, without_covered
 from shoal.features.connectors.views import Counts, Refusal
+from shoal.model.series.series import value_at
 from shoal.outbound.attempt import ExchangeFailed, reason_for
 from shoal.outbound.mqtt import ConnectionEnded, Session
+from shoal.types import Event
 
 STORE_WAITING_S: Final = 3.0
 """How long a stop or a change of the leader waits for the received messages to be stored and acknowledged."""
@@ -84,6 +86,14 @@ class MqttInput:
             async with asyncio.TaskGroup() as tasks:
                 tasks.create_task(self._discoverer.keep_saving())
                 await self._stay_connected()
+
+    def stores(self, event: Event) -> bool:
+        """Whether the event has a topic that this input stores in the event's stream."""
+        mapping, topic = self._mapping, value_at(event.metadata, ("topic",))
+        if not isinstance(topic, str) or mapping.excludes(topic):
+            return False
+        is_wanted = mapping.discovers or mapping.is_own_topic(topic)
+        return is_wanted and mapping.stream_of(topic) == event.stream_id
 
     async def _stay_connected(self) -> None:
         failures = 0
