@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 import time
+from pathlib import Path
 
 import pytest
 
-from tests.support.home.connected import connected
+from tests.support.home.connected import command, connected
 from tests.support.home.house import INPUT, LOW_BATTERY, Home, stream_of
+from tests.support.processes.shoald import PATIENCE_S
 
 pytestmark = pytest.mark.slow
 
@@ -42,6 +45,18 @@ def test_each_stream_leads_with_what_it_measures(home, streams):
     assert {sensor.topic: lead(sensor) for sensor in home.sensors} == {
         sensor.topic: sensor.first and (sensor.first, sensor.unit, sensor.counter) for sensor in home.sensors
     }
+
+
+def test_the_first_alarms_of_the_guide_watch_all_nine_thermometers(node):
+    guide = (Path(__file__).parents[2] / "docs/guide/alarms.md").read_text(encoding="utf-8")
+    for name, stream, field in {*re.findall(r"set (hot\S*) value --stream '(.+?)' --field (\S+)", guide)}:
+        condition = {"kind": "value", "stream": stream, "field": field, "above": 30}
+        node.call("PUT", f"/v1/alarms/{name}", {"condition": condition})
+    deadline = time.monotonic() + PATIENCE_S
+    while "warning" in (listed := command(node, "alarm", "list")):
+        assert time.monotonic() < deadline, listed
+    assert sum(map(int, re.findall(r"(\d+) sensors?:", listed))) == 9
+    assert "5 sensors: Bathroom climate, Bedroom climate" in listed
 
 
 def test_titles_name_the_device_and_groups_its_room(home, streams):

@@ -25,6 +25,7 @@ def test_an_incident_that_has_ended_is_listed_under_the_title_of_its_stream(
     node.call("PUT", f"/v1/stores/{store_name}/alarms/hot", HOT)
     visit("alarms")
     expect(card(page, "hot").locator(".badge")).to_have_text("firing")
+    expect(card(page, "hot")).to_contain_text("1 sensor: Tomatoes")
     expect(card(page, "Past incidents")).to_contain_text("No incident has ended")
     measure(store, "bed-1", celsius=20)
     expect(card(page, "hot").locator(".badge")).to_have_text("ok")

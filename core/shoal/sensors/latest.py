@@ -22,7 +22,7 @@ async def read_latest(
 ) -> list[ShownStream]:
     """Return the latest values of streams that `LocalScans.stream_ids` has found, and how to show them.
 
-    An alarm names its fields in `watched`, and then gets them with the readings that overrides take out.
+    An alarm names its fields in `watched`, and then gets them even if they look like ids or labels.
     """
     if not stream_ids:
         return []
@@ -33,5 +33,5 @@ async def read_latest(
         for name in stream_ids
     }
     needed = {name: {*needed_fields(*each), *watched} for name, each in layers.items()}
-    found = await store.scans.latest(stream_ids, scope, needed, mended=overridden and not watched)
+    found = await store.scans.latest(stream_ids, scope, needed, mended=overridden)
     return await asyncio.to_thread(lambda: [shown(each, *layers[each.stream_id]) for each in found])

@@ -51,6 +51,7 @@ async def node(tmp_path, hook):
 
 async def test_a_value_alarm_fires_and_ends_once_for_each_stream(node, hook):
     assert await set_alarm(node, "hot", HOT, hook.url) == {
+        "sensors": {"count": 0, "titles": {}},
         "name": "hot",
         "condition": HOT,
         "for_ms": 0,

@@ -143,7 +143,7 @@ async def test_a_contact_may_rest_unless_its_heartbeat_stops(node):
         assert not await lost(node, DAY)
         await send(node, "radio", battery=90)
     (finding,) = (await lost(node, 2 * DAY)).splitlines()
-    assert "has lost radio" in finding
+    assert finding.startswith("radio has been silent since 2027-01-04")
 
 
 @pytest.mark.parametrize("remedy", [HOT, HOT | {"stream": "stove"}])

@@ -15,19 +15,20 @@ from tests.support.processes.shoald import PATIENCE_S, BlockingNode, clean_envir
 from tests.support.servers.mosquitto import Mosquitto
 
 
-def _shoal(node: BlockingNode, *arguments: str) -> None:
-    command = [sys.executable, "-m", "shoal_host.cli", *arguments, "--url", node.url]
-    done = subprocess.run(command, env=clean_environ(), capture_output=True, text=True, check=False)
+def command(node: BlockingNode, *arguments: str) -> str:
+    words = [sys.executable, "-m", "shoal_host.cli", *arguments, "--url", node.url]
+    done = subprocess.run(words, env=clean_environ(), capture_output=True, text=True, check=False)
     assert done.returncode == 0, done.stderr
+    return done.stdout
 
 
 def _import_history(home: Home, node: BlockingNode, file: Path) -> None:
     node.call("PUT", "/v1/stores/earlier")
     with shoal.sync.connect(node.url, store="earlier", timeout_ms=60_000) as earlier:
         home.record_history(earlier)
-    _shoal(node, "export", str(file), "--store", "earlier")
+    command(node, "export", str(file), "--store", "earlier")
     node.call("DELETE", "/v1/stores/earlier")
-    _shoal(node, "import", str(file))
+    command(node, "import", str(file))
 
 
 def _await_readings(home: Home, node: BlockingNode, since: float) -> None:
@@ -52,7 +53,7 @@ def connected(home: Home, directory: Path) -> Iterator[tuple[BlockingNode, Mosqu
         broker.start()
         broker.publish_all(home.retained(), retain=True)
         _import_history(home, node, directory / "history.jsonl")
-        _shoal(node, "input", "set", INPUT, broker.url, "--discover")
+        command(node, "input", "set", INPUT, broker.url, "--discover")
         now = time.time()
         # The noise goes first, so that the input has seen it once the readings are stored.
         broker.publish_all(home.noise() + home.readings(now))

@@ -369,7 +369,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._late_ms: dict[str, tuple[int, int]] = {}
         """For each stream whose readings keep arriving late: when the first and the latest late reading came."""
         self._deletes: int | None = None
-        self.sensors = WatchedSensors(condition, state.announced, sources)
+        self.sensors = WatchedSensors(condition, state, sources)
 
     async def poll(self) -> None:
         if (reworded := await self.sensors.reworded()) and self._condition.equals is not None:
@@ -489,7 +489,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         if event.lost:  # a placeholder is selected whatever the type, and is not a sign of a misspelt field
             return None
         self._has_events = True
-        if (value := self._fields.value(event, self._condition.field)) is not None:
+        if (value := self._fields.value(event, self._condition.field)) not in {None, ()}:
             self.sensors.add(event)
         self.sensors.heard(event.stream_id)
         return value
@@ -519,6 +519,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
             return timeline.since_us if long_enough else timeline.cleared_us
 
         await self._read_backward(stream_id, start, take)
+        if not remaining:  # the sensor may have failed before all these events
+            self.sensors.consider(stream_id)
         self._cache_timeline(stream_id, timeline)
         if latest is not None and timeline.latest is not None:
             if timeline.cleared_us > EARLIEST_US:
@@ -579,6 +581,9 @@ class ValueProbe(_EventProbe[ValueCondition]):
         problem = _incomparable(value) if compared is None else None
         if compared is not None and not compared[0]:
             problem = unannounced(self._condition, value, wording)
+            # An unusable value can begin an incident, but not end one.
+            if self.sensors.is_unusable(stream_id, value):
+                compared, problem = None, f"is {short(str(value))}, which is not usable: check the sensor"
         if problem:
             is_latest = timeline.latest is None or timeline.latest[:2] < order
             if is_latest and len(self._unreadable) < MAX_SUBJECTS:

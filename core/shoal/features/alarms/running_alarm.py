@@ -10,10 +10,10 @@ from typing import Any, Final, NamedTuple
 
 import msgspec
 
-from shoal.base.findings import Finding, label
+from shoal.base.findings import Finding
 from shoal.base.polling import sleep_in_step
 from shoal.errors import NotFound, ShoalError
-from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more
+from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more, short
 from shoal.features.alarms.event_probes import PAUSE_FACTOR, SilenceProbe, ValueProbe
 from shoal.features.alarms.notify.heartbeat import Heartbeat
 from shoal.features.alarms.notify.outbox import Outbox, SharedQueues, Source
@@ -49,7 +49,6 @@ FIRST_SURVEY_S: Final = 0.5
 """How long the first check waits for the first survey of the sensors, which completes their labels and units."""
 SURVEY_PAUSE_S: Final = 10.0
 """The longest pause after a survey that was slow."""
-REPORTED_LOSSES: Final = 20
 UNSTORED_WAIT_MS: Final = 60_000
 """How long an alarm's condition must hold before its start time is stored, so that spikes cause no writes.
 
@@ -129,19 +128,23 @@ class RunningAlarm:
             more,
             past=self.state.past,
             heartbeat=self._heartbeat.shown if self._heartbeat else msgspec.UNSET,
+            sensors=self._sensors.view() if self._sensors else msgspec.UNSET,
         )
 
     def findings(self) -> list[Finding]:
         """Say if the alarm fires, cannot notify, or may fail to fire."""
-        misses_values = self._error is not None or self._probe.evaluator.full
-        store, view = self._store.name, msgspec.to_builtins(self.view()) | {"warning": self._warning()}
-        found = [*of_alarm(store, view, misses_values=misses_values or self._survey_error is not None)]
-        # Each sensor has a finding of its own, so that the second to fail is notified too.
+        misses_values = (
+            self._error is not None or self._survey_error is not None or self._probe.evaluator.full
+        )
         losses = self._sensors.losses() if self._sensors else {}
-        for stream_id, loss in sorted(losses.items())[:REPORTED_LOSSES]:
-            what = f"{label(store, 'alarm', self.name)} {loss.what}"
-            subject = f"{self.name} {stream_id}"
-            found.append(Finding("alarm-sensor-lost", "warning", what, loss.remedy, subject).in_store(store))
+        # A lost sensor already explains why the alarm has no value.
+        warning = self._warning() if misses_values or not losses else None
+        store, view = self._store.name, msgspec.to_builtins(self.view()) | {"warning": warning}
+        found = [*of_alarm(store, view, misses_values=misses_values)]
+        for stream_id, (title, what, remedy) in sorted(losses.items()):
+            data = {"title": title, "stream": stream_id}
+            lost = Finding("alarm-sensor-lost", "warning", f"{short(title)} {what}", remedy, stream_id, data)
+            found.append(lost.in_store(store))
         return found
 
     def _warning(self) -> str | None:
@@ -171,6 +174,7 @@ class RunningAlarm:
             if self.state.overflow:
                 state.queue(self._notice("over", "", message))
             state.announced = ()
+            state.silent = self._sensors.silent(rule.condition) if self._sensors else {}
             state.past = ()  # old incidents must not appear in charts of the new condition
         return state
 
@@ -240,7 +244,8 @@ class RunningAlarm:
                 self._error = str(error)
             else:
                 self._error = None
-            self._checked.set()
+            if not self._probe.scanning:
+                self._checked.set()
             await sleep_in_step(self._probe.interval_s)
 
     async def _evaluate(self) -> None:
@@ -264,9 +269,11 @@ class RunningAlarm:
             notice = self._notice("firing" if state.overflow else "over", "", message)
             self._announce(notice)
             state.queue(notice)
-        if self._sensors is not None and (announced := self._sensors.announced) != state.announced:
-            state.announced = announced
-            self._changed()
+        if self._sensors is not None:
+            known = self._sensors.announced, self._sensors.silent(state.rule.condition)
+            if known != (state.announced, state.silent):
+                state.announced, state.silent = known
+                self._changed()
         if self._stores_waits():
             self._store_waits(now_ms)
 

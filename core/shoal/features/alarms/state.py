@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from itertools import product
 from typing import Final, Literal
 
 import msgspec
@@ -59,6 +60,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     - `overflow`: how many subjects exceeded `MAX_FIRING`, as reported in the last notification.
     - `past`: the latest incidents that have ended, oldest first.
     - `announced`: the streams of a value alarm that have had a description. Earlier releases ignore it.
+    - `silent`: the time of the last reading of each sensor that it has reported as silent. They ignore that too.
 
     `pending`, `overflow` and `past` are stored only at feature level 3 or higher.
     """
@@ -73,6 +75,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     overflow: int = 0
     past: tuple[PastIncident, ...] = ()
     announced: tuple[str, ...] = ()
+    silent: dict[str, int] = {}
 
     def record(self, notice: Notice, version: int | None = None) -> None:
         """Record that the alarm started or stopped firing for a subject, such as a stream or a node.
@@ -144,6 +147,19 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
                 kept := {each.id: numbers[each.id] for each in self.waiting_for(target) if each.id in numbers}
             )
         }
+
+
+def upgrade_losses(store: str, alarms: dict[str, AlarmState]) -> None:
+    """Continue the incidents of earlier releases, in which a lost sensor had a subject for each of its alarms."""
+    kind = f"warning: alarm-sensor-lost {store}/"
+    for problems, (name, watching) in product(alarms.values(), alarms.items()):
+        for subject, incident in [*problems.firing.items()]:
+            if subject.startswith(prefix := f"{kind}{name} ") and incident.message.startswith(
+                f"alarm {name} "
+            ):
+                stream_id = subject.removeprefix(prefix)
+                problems.firing[kind + stream_id] = problems.firing.pop(subject)
+                watching.silent.setdefault(stream_id, 0)
 
 
 def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:

@@ -21,7 +21,7 @@ from shoal.features.alarms.rules import (
     check_level,
     check_rule,
 )
-from shoal.features.alarms.state import AlarmState, decode, encode
+from shoal.features.alarms.state import AlarmState, decode, encode, upgrade_losses
 from shoal.features.alarms.views import Alarm, AlarmList
 from shoal.model.encoding.names import ALARM_COLLECTION
 from shoal.model.machine.feature_levels import SEPARATE_ALARMS
@@ -75,6 +75,7 @@ class StoreAlarms:
     async def start(self) -> None:
         """Load the alarms, and start to evaluate them. Raises Unavailable."""
         states = {name: decode(*item) for name, item in (await self._collection.load()).items()}
+        upgrade_losses(self._store.name, states)
         for name, state in states.items():
             self._start(name, state)
 
@@ -84,9 +85,9 @@ class StoreAlarms:
         await cancel_and_wait(*self._tasks.values())  # `_ended` reports errors
 
     def findings(self) -> Iterator[Finding]:
-        """Yield the findings of all alarms."""
-        for name in sorted(self._alarms):
-            yield from self._alarms[name].findings()
+        """Yield the findings of all alarms. A sensor that several of them have lost is reported once."""
+        found = (each for name in sorted(self._alarms) for each in self._alarms[name].findings())
+        yield from {(each.kind, each.subject): each for each in found}.values()
 
     def rules(self) -> dict[str, AlarmRule]:
         """Return the rules by name, with their secrets."""

@@ -36,6 +36,13 @@ class More(msgspec.Struct, frozen=True):
     message: str
 
 
+class Sensors(msgspec.Struct, frozen=True):
+    """How many streams have the field of a value alarm, and the titles of the first 100 by their ids."""
+
+    count: int
+    titles: dict[str, str]
+
+
 class Alarm(msgspec.Struct, frozen=True):
     """An alarm. Secrets in `notify` and `heartbeat` are shown as `***`.
 
@@ -61,6 +68,7 @@ class Alarm(msgspec.Struct, frozen=True):
     past: tuple[PastIncident, ...] = ()
     problem: ProblemCondition | msgspec.UnsetType = msgspec.UNSET
     heartbeat: str | msgspec.UnsetType = msgspec.UNSET
+    sensors: Sensors | msgspec.UnsetType = msgspec.UNSET
 
     def listed(self) -> Alarm:
         """Return the form for a list, which the clients of all releases can read."""

@@ -13,14 +13,19 @@ from shoal.base.wildcard import compile_wildcard
 from shoal.errors import ShoalError
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
 from shoal.features.alarms.probes import Sources
-from shoal.features.alarms.rules import ValueCondition
+from shoal.features.alarms.rules import AlarmCondition, ValueCondition
+from shoal.features.alarms.state import AlarmState
+from shoal.features.alarms.views import Sensors
 from shoal.features.alarms.wording import Wording
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.types import Override, StreamDescription
+from shoal.model.series.latest import is_unusable
 from shoal.model.series.series import field_name, field_path, interpretations, number_in
+from shoal.model.series.sieve import Sieve
 from shoal.sensors.home_assistant import described_by
 from shoal.sensors.latest import read_latest
 from shoal.sensors.shown import ShownField, ShownStream, heading, shown_value
+from shoal.sensors.silence import SHORTEST_US
 from shoal.sensors.successors import successors
 from shoal.store.common.ports import Scope
 from shoal.types import Event, timestamp
@@ -33,13 +38,17 @@ BATCH_MS: Final = 30_000
 
 No sensor counts as silent in less than twice this time.
 """
+STORED_SILENCES: Final = 1_000
+FIRST_CONNECTION_MS: Final = 12 * 3_600_000
+"""The longest wait for a sensor after its input has started, so that a nightly restart cannot hide its loss."""
 _CACHED_WORDINGS: Final = 512
 _OVERLAP_US: Final = 60_000_000
 
 
 class Loss(NamedTuple):
-    """What happened to a sensor, as the rest of a sentence about its alarm, and what to do."""
+    """What happened to a sensor, as the rest of a sentence that begins with its title, and what to do."""
 
+    title: str
     what: str
     remedy: str
 
@@ -49,7 +58,14 @@ class _Sensor:
     field: ShownField | None = None
     said: StreamDescription | None = None
     """What its own events say about it."""
+    title: str | None = None
+    has_field: bool = True
+    """False until the stream is known to have had the alarm's field."""
     loss: Loss | None = None
+    silent_us: int | None = None
+    """The time of its last reading, once it has been reported as silent."""
+    awaited_ms: int | None = None
+    """The uptime of its input from which an overdue reading is awaited."""
     replaced_us: int | None = None
     """The time of its latest event when it was found renamed or removed. A later one shows that it is in use."""
     read_ms: int = 0
@@ -58,19 +74,23 @@ class _Sensor:
 
 
 class WatchedSensors:
-    """The streams in which an alarm has seen its field. `announced` names those that had a description."""
+    """The streams in which an alarm has seen its field."""
 
-    def __init__(self, condition: ValueCondition, announced: tuple[str, ...], sources: Sources) -> None:
+    def __init__(self, condition: ValueCondition, state: AlarmState, sources: Sources) -> None:
         self._condition, self._store, self._clock = condition, sources.store, sources.clock
         self._matches = compile_wildcard(condition.stream or "*")
-        self._names = [*map(field_name, interpretations(field_path(condition.field, "field")))]
+        self._members, self._path = sources.members, field_path(condition.field, "field")
+        self._names = [*map(field_name, interpretations(self._path))]
         self._index = DescriptionIndex((), {})
         self._successors: dict[str, list[str]] = {}
         self._wordings: dict[tuple[object, ...], Wording] = {}
-        self._announced = set(announced)
-        self._sensors = {name: _Sensor() for name in announced}
+        self._announced = set(state.announced)
+        known = (*state.announced, *state.firing)
+        self._sensors = {name: _Sensor(has_field=name != condition.stream) for name in known}
+        for name, at_us in state.silent.items():
+            self._sensors[name] = _Sensor(loss=Loss(name, "is silent", "check the sensor"), silent_us=at_us)
         if condition.stream and not {"*", "?"} & {*condition.stream}:
-            self._sensors[condition.stream] = _Sensor()
+            self._sensors.setdefault(condition.stream, _Sensor(has_field=False))
         self._deletes = self._store.deletes
         self._reworded: set[str] = set()
 
@@ -78,6 +98,26 @@ class WatchedSensors:
     def announced(self) -> tuple[str, ...]:
         """What the next leader needs to know in order to tell that a sensor was removed."""
         return tuple(nsmallest(MAX_FIRING, self._announced))
+
+    def silent(self, condition: AlarmCondition) -> dict[str, int]:
+        """Return the reported silences that an alarm with `condition` takes over, such as on the next leader."""
+        watched = self._condition.field, self._condition.types
+        if not isinstance(condition, ValueCondition) or (condition.field, condition.types) != watched:
+            return {}
+        matches = compile_wildcard(condition.stream or "*")
+        found = (
+            (name, each.silent_us) for name, each in self._sensors.items() if each.loss and matches(name)
+        )
+        return dict(nsmallest(STORED_SILENCES, ((name, at_us) for name, at_us in found if at_us is not None)))
+
+    def view(self) -> Sensors:
+        """Count and name the sensors."""
+        known = {name: each.title for name, each in self._sensors.items() if each.has_field}
+        titles = {
+            name: known[name] or heading(name, *_layers(self._index, name)).title
+            for name in nsmallest(MAX_FIRING, known)
+        }
+        return Sensors(len(known), titles)
 
     def losses(self) -> dict[str, Loss]:
         """Say for each lost sensor what happened to it, and what to do."""
@@ -89,7 +129,9 @@ class WatchedSensors:
             return None
         first, *others = sorted(losses)
         named = ", ".join(map(short, others[:NAMED_SUBJECTS]))
-        return ": ".join(losses[first]) + (
+        title, what, remedy = losses[first]
+        name = short(first) + ("" if title == first else f" ({short(title)})")
+        return f"has lost {name}, which {what}: {remedy}" + (
             f"; it has lost {len(others):,} more, such as {named}" if others else ""
         )
 
@@ -99,13 +141,28 @@ class WatchedSensors:
             pause_ms = max(sensor.pause_ms, BATCH_MS) if sensor.field else sensor.pause_ms
             sensor.due_ms = min(sensor.due_ms, sensor.read_ms + (0 if sensor.loss else pause_ms))
 
+    def consider(self, stream_id: str) -> None:
+        """Let the next survey find out whether a stream has ever had the alarm's field."""
+        if stream_id not in self._sensors and len(self._sensors) < MAX_SUBJECTS:
+            self._sensors[stream_id] = _Sensor(has_field=False)
+
     def add(self, event: Event) -> None:
         """Watch the stream of an event that has the alarm's field."""
-        if event.stream_id not in self._sensors and len(self._sensors) < MAX_SUBJECTS:
-            self._sensors[event.stream_id] = _Sensor()
-        if (sensor := self._sensors.get(event.stream_id)) and (said := described_by(event)) != sensor.said:
-            sensor.said, sensor.field = said, None
-            self._wordings.clear()
+        self.consider(event.stream_id)
+        if sensor := self._sensors.get(event.stream_id):
+            sensor.has_field = True
+            if (said := described_by(event)) != sensor.said:
+                sensor.said, sensor.field = said, None
+                self._wordings.clear()
+
+    def is_unusable(self, stream_id: str, value: object) -> bool:
+        """Whether a value is blank, a word in place of a number, or outside the field's `valid` range."""
+        field = sensor.field if (sensor := self._sensors.get(stream_id)) else None
+        kind = field.kind if field else "text"
+        return is_unusable(kind, value) or self._sieve(stream_id).is_invalid(number_in(value))
+
+    def _sieve(self, stream_id: str) -> Sieve:
+        return self._index.sieve(stream_id, self._path) or Sieve()
 
     def wording(self, stream_id: str, event_type: str, value: object) -> Wording:
         """Return the names, the unit and the states of the field. This needs no survey, so no reading waits."""
@@ -195,31 +252,73 @@ class WatchedSensors:
         known, read = sensor.field, max(fields, key=lambda each: each.epoch_us, default=None)
         if (known and (known.label, known.unit)) != (read and (read.label, read.unit)):
             self._wordings.clear()
-        sensor.field = read
-        if stream.hidden and not is_chosen:
+        sensor.field, sensor.title = read, stream.title
+        sensor.has_field |= read is not None
+        if stream.incomplete == "indexing":
+            sensor.due_ms = min(sensor.due_ms, sensor.read_ms + sensor.pause_ms)
+        elif not (sensor.has_field or is_chosen):
+            del self._sensors[name]
+        if not is_chosen and (stream.hidden or not sensor.has_field):
             return None
-        lost = f"has lost {short(name)}" + ("" if stream.title == name else f" ({short(stream.title)})")
         remedy = "check the sensor" + ("" if is_chosen else ", or hide its tile if it is retired")
         following = self._successors.get(name, [])
         if self._is_replaced(stream, sensor, streams.get(following[0]) if following else None):
             if not following:
-                return Loss(f"{lost}, which was removed from the announced sensors", remedy)
+                return Loss(stream.title, "was removed from the announced sensors", remedy)
             if any(map(self._matches, following)):
                 return None
             return Loss(
-                f"{lost}, which was renamed or replaced", f"set the alarm's stream to {short(following[-1])}"
+                stream.title, "was renamed or replaced", f"set the alarm's stream to {short(following[-1])}"
             )
-        since = self._silent_since(sensor)
-        return Loss(f"{lost}, which has been silent since {since}", remedy) if since else None
+        sensor.silent_us = await self._silent_since_us(stream, sensor)
+        return None if sensor.silent_us is None else Loss(stream.title, _silence(stream, read), remedy)
 
-    def _silent_since(self, sensor: _Sensor) -> str | None:
+    async def _silent_since_us(self, stream: ShownStream, sensor: _Sensor) -> int | None:
         """Return the time of the last reading if the sensor is silent. Otherwise plan a read for when it would be."""
-        if sensor.field is None or sensor.field.silent_at_us is None:
+        field, now_us = sensor.field, self._clock.wall().epoch_us
+        if field is None or self._stays_silent(field, sensor.silent_us):
+            return sensor.silent_us
+        if field.silent_at_us is None or field.silent_after_us is None:
+            sensor.awaited_ms = None
             return None
-        if (left_us := sensor.field.silent_at_us - self._clock.wall().epoch_us) > 0:
-            sensor.due_ms = min(sensor.due_ms, self._clock.monotonic_ms() + left_us // 1_000)
-            return None
-        return f"{timestamp(sensor.field.epoch_us)[:16].replace('T', ' ')} UTC"
+        # The sensor may well report during a period that the owner ignores, but `field` lacks those readings.
+        periods = self._sieve(stream.stream_id).periods
+        ends_us = [
+            min(until, stream.epoch_us) + field.silent_after_us
+            for since, until in periods
+            if field.epoch_us < since <= field.silent_at_us
+        ]
+        if (left_ms := (max([field.silent_at_us, *ends_us]) - now_us) // 1_000) > 0:
+            sensor.awaited_ms = None
+        elif sensor.silent_us is None:  # only a new loss is put off
+            limit_us = SHORTEST_US if field.unusable_since_us and not field.regular else field.silent_after_us
+            left_ms = await self._input_grace_ms(stream.stream_id, sensor, limit_us // 1_000)
+        if left_ms <= 0:
+            return field.epoch_us
+        sensor.due_ms = min(sensor.due_ms, self._clock.monotonic_ms() + left_ms)
+        return None
+
+    def _stays_silent(self, field: ShownField, silent_us: int | None) -> bool:
+        """Whether a reported silence lasts, whatever the field's pace seems to be by now."""
+        if field.kind == "text" and self._condition.equals is None:
+            return silent_us is not None
+        # A door need not move to be found again: any message of its device will do.
+        can_rest = (field.kind != "number" or field.resting) and not field.unusable_since_us
+        return field.epoch_us == silent_us and not can_rest
+
+    async def _input_grace_ms(self, name: str, sensor: _Sensor, limit_ms: int) -> int:
+        """Return how much longer an interrupted input must be connected before its overdue sensor counts as lost."""
+        page = await self._store.streams.read_page(name, None, 1, "backward", consistency="local")
+        last = next((each for each in page.events if each.metadata_raw), None)
+        if last is None or (uptime := await self._members.input_uptime(self._store.name, last)) is None:
+            return 0
+        # Further interruptions only pause the wait. It begins again if the input was replaced.
+        if sensor.awaited_ms is None or sensor.awaited_ms > (uptime.interrupted_ms or 0):
+            sensor.awaited_ms = uptime.interrupted_ms
+        if sensor.awaited_ms is None:
+            return 0
+        until_ms = sensor.awaited_ms + limit_ms if sensor.awaited_ms else min(limit_ms, FIRST_CONNECTION_MS)
+        return until_ms - uptime.total_ms
 
     async def _without_events(self, name: str, sensor: _Sensor) -> Loss | None:
         had_event = await self._store.streams.had_event(name, 0)
@@ -234,9 +333,8 @@ class WatchedSensors:
             return None
         if name != self._condition.stream:  # the pattern may get another stream at any time
             sensor.due_ms = sensor.read_ms + sensor.pause_ms
-        return Loss(
-            f"has lost {short(name)}, whose events were removed", "check the sensor, or choose another stream"
-        )
+        what = "has no readings, because its events were removed"
+        return Loss(sensor.title or name, what, "check the sensor, or choose another stream")
 
     def _is_replaced(self, stream: ShownStream, sensor: _Sensor, successor: ShownStream | None) -> bool:
         """Whether the stream has got a successor or lost its description, and has had no event since."""
@@ -257,6 +355,15 @@ class WatchedSensors:
         if not is_described:
             self._announced.discard(name)
         return False
+
+
+def _silence(stream: ShownStream, field: ShownField | None) -> str:
+    if field is None:
+        return "has no usable reading"
+    what, since_us = "has been silent", stream.epoch_us
+    if field.epoch_us < since_us and (field.regular or field.unusable_since_us):
+        what, since_us = f"has had no usable reading of {short(field.label)}", field.epoch_us
+    return f"{what} since {timestamp(since_us)[:16].replace('T', ' ')} UTC"
 
 
 def _layers(index: DescriptionIndex, stream_id: str) -> tuple[StreamDescription, Override]:

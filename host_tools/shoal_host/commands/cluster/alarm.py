@@ -9,7 +9,9 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import click
 import msgspec
 
+from shoal.base.text import counted
 from shoal.features.alarms.rules import MAX_TARGETS, MAX_TYPES, TEXT_CHARACTERS, URL_CHARACTERS, AlarmRule
+from shoal.features.alarms.views import Sensors
 from shoal_host.arguments.amounts import DURATIONS_MS, Amount
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.selection import type_option
@@ -23,6 +25,7 @@ if TYPE_CHECKING:
 
 T = TypeVar("T")
 
+_NAMED_SENSORS: Final = 20
 _OPTIONS: Final[dict[str, tuple[set[str], set[str]]]] = {
     "silent": ({"stream", "for"}, {"type"}),
     "value": ({"field"}, {"stream", "type", "above", "below", "equals", "for"}),
@@ -110,6 +113,8 @@ def set_(
         print_json(made)
         return
     click.echo(one_line(f"{name}: {made.description}"))
+    if made.sensors:
+        click.echo(one_line(f"It watches {_watched(made.sensors)}"))
     if made.warning is not None:
         note(one_line(f"warning: {name}: {made.warning}"))
     if made.heartbeat:
@@ -156,11 +161,11 @@ def list_(target: Target, *, as_json: bool) -> None:
         print_json(found)
         return
     rows = [
-        (each.name, state, each.description, _targets(each))
+        (each.name, state, each.description, _targets(each), _watched(each.sensors) if each.sensors else "")
         for each in found.alarms
         for state in _states(each)
     ]
-    print_table(("name", "state", "rule", "notifies"), rows)
+    print_table(("name", "state", "rule", "notifies", "watches"), rows)
     for each in found.alarms:
         if each.delivery_error is not None:
             note(one_line(f"{each.name} cannot notify {each.delivery_error}"))
@@ -168,6 +173,13 @@ def list_(target: Target, *, as_json: bool) -> None:
 
 def _targets(shown: Alarm) -> str:
     return " ".join([*shown.notify, f"(heartbeat {shown.heartbeat})"] if shown.heartbeat else shown.notify)
+
+
+def _watched(sensors: Sensors) -> str:
+    titles = [*sensors.titles.values()][:_NAMED_SENSORS]
+    more = f" and {sensors.count - len(titles):,} more" if sensors.count > len(titles) else ""
+    named = f": {', '.join(titles)}{more}" if titles else ""
+    return counted(sensors.count, "sensor") + named
 
 
 def _states(shown: Alarm) -> list[str]:

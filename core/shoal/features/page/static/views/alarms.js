@@ -15,6 +15,7 @@ import {
 	firingNotice,
 	heading,
 	hint,
+	link,
 	notice,
 	row,
 	stack,
@@ -100,6 +101,14 @@ export function alarmsView(_parameters, signal) {
 	];
 }
 
+function watched({ count: total, titles }) {
+	const links = Object.entries(titles).map(([id, title], at) => [
+		at ? ", " : ": ",
+		link("stream", { id }, text(title)),
+	]);
+	return [count(total, "sensor"), links, total > links.length && " and more"];
+}
+
 function alarmCard(alarm, controls) {
 	const { name, description, notify, firing, more, delivery_error } = alarm;
 	const state = firing.length ? firingBadge() : badge(!alarm.warning, alarm.warning ? "warning" : "ok");
@@ -108,6 +117,7 @@ function alarmCard(alarm, controls) {
 		row(h("h2", {}, text(name)), state),
 		facts({
 			Rule: text(description, 400),
+			...(alarm.sensors && { Watches: watched(alarm.sensors) }),
 			Notifies: notify.length ? notify.map((target) => h("div", {}, text(target, 200))) : "only on this page",
 		}),
 		stack(

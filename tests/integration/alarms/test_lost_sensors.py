@@ -1,0 +1,192 @@
+"""A lost sensor is one finding, which only a usable reading ends, and which a disconnected input does not cause."""
+
+from __future__ import annotations
+
+from contextlib import asynccontextmanager
+
+import msgspec
+import pytest
+
+from shoal.base.findings import Finding
+from shoal.features.alarms import event_probes
+from shoal.features.connectors.definitions import InputDefinition
+from shoal.features.connectors.running_connector import RunningConnector
+from shoal.features.connectors.store_connectors import StoreConnectors
+from shoal.model.descriptions.overrides import OverrideChange
+from shoal.testing.clock import FakeClock
+from shoal.types import ANY_VERSION, NewEvent
+from tests.support.fixtures.alarms import HOT, stepped
+
+COLD = {"kind": "value", "field": "celsius", "below": 3}
+GOOD = {"celsius": 20}
+
+
+@pytest.fixture
+async def node(tmp_path):
+    async with stepped(tmp_path, FakeClock()) as made:
+        yield made
+
+
+async def report(node, stream, messages=(GOOD,) * 6, topic=None):
+    """Store one message a minute, up to now. At this pace, a sensor is silent after 210 seconds."""
+    now_us, metadata = node.clock.wall().epoch_us, topic and {"topic": topic}
+    events = [
+        NewEvent("read", data, metadata=metadata, occurred_at=now_us + minute * 60_000_000)
+        for minute, data in enumerate(messages, 1 - len(messages))
+    ]
+    await node.store.streams.append(stream, ANY_VERSION, events)
+
+
+async def override(node, stream, title="Freezer", **celsius):
+    change = msgspec.convert({"title": title, "fields": {"celsius": celsius}}, OverrideChange)
+    await node.store.descriptions.change_override(stream, change)
+
+
+async def lost(node, after_s=1):
+    await node.after(after_s)
+    for alarm in node.alarms._alarms.values():
+        await alarm._sensors.survey()
+    await node.after()
+    return [each.data.get("stream", each.kind) for each in node.alarms.findings()]
+
+
+@asynccontextmanager
+async def with_inputs(directory, clock):
+    """Yield a node and the activities of two inputs, whose connections the test plays."""
+    async with stepped(directory, clock) as node:
+        connectors = StoreConnectors(node.store, clock, pytest.fail)
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr(RunningConnector, "start", lambda _: None)
+            await connectors.start()
+            for name in ("home", "shed"):
+                await connectors.set("input", name, InputDefinition(url="mqtt://127.0.0.1", topics=("#",)))
+        node.input_uptime = lambda _, event: connectors.uptime(event)
+        yield node, *(connectors.get("input", name).activity for name in ("home", "shed"))
+        await connectors.close()
+
+
+@pytest.mark.parametrize(
+    "failure", [{"uptime": 1}, {"celsius": None}, {"celsius": "fault"}, {"celsius": -127}]
+)
+async def test_a_probe_that_died_long_before_the_alarms_were_set_is_one_finding(node, monkeypatch, failure):
+    monkeypatch.setattr(event_probes, "SEARCHED_EVENTS", 20)
+    await report(node, "probe", [GOOD] * 6 + [failure] * 40)
+    await report(node, "other", [{"uptime": 1}] * 40)
+    await override(node, "probe", valid=[-50, 50])
+    await node.set(HOT)
+    await node.set(HOT | {"above": 40}, name="b")
+    assert await lost(node) == ["probe"]
+    (finding,) = node.alarms.findings()
+    assert finding.what.startswith("Freezer has had no usable reading of Temperature since")
+    assert finding.data == {"store": "main", "stream": "probe", "title": "Freezer"}
+    assert node.alarms.get("a").view().sensors.titles == {"probe": "Freezer"}
+    await node.add("probe", 20)
+    assert await lost(node) == []
+
+
+async def test_a_loss_outlasts_its_readings_a_restart_and_another_limit(tmp_path):
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as node:
+        await report(node, "probe", [GOOD] * 6 + [{"uptime": 1}] * 6)
+        await node.set(HOT)
+        assert await lost(node) == ["probe"]
+        await node.store.streams.scavenge("probe", keep_versions=7, require_snapshot=False)
+    async with stepped(tmp_path, clock) as node:
+        assert await lost(node) == ["probe"]
+        await node.set(COLD)
+        assert await lost(node) == ["probe"]
+        await node.set(HOT | {"field": "uptime"})
+        assert await lost(node) == []
+
+
+async def test_an_invalid_value_begins_an_incident_but_ends_none(node):
+    await node.add("probe", 40)
+    await override(node, "probe", valid=[-50, 50])
+    await node.set(HOT)
+    await node.set(COLD, name="b")
+    await node.after(1)
+    await node.add("probe", -127)
+    assert await node.after(1) == ["firing: Temperature in Freezer is -127 °C, below 3 °C"]
+    assert "probe" in await lost(node, 60)
+
+
+@pytest.mark.parametrize(("wet", "equals", "word"), [(True, "true", "error"), ("ON", "ON", "unavailable")])
+async def test_a_word_for_a_failure_does_not_end_an_alarming_state(tmp_path, wet, equals, word):
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as node:
+        await report(node, "cellar", [{"leak": wet}])
+        await node.set({"kind": "value", "field": "leak", "equals": equals})
+        assert await lost(node) == ["alarm-firing"]
+        await report(node, "cellar", [{"leak": word}])
+        assert await node.after(1) == []
+    async with stepped(tmp_path, clock) as node:
+        await node.alarms.get("a")._sensors.survey()
+        assert await node.after(1) == []
+
+
+async def test_an_ignored_period_is_no_loss(node):
+    now_us = node.clock.wall().epoch_us
+    await report(node, "probe", [GOOD] * 20)
+    await override(node, "probe", ignore=[[now_us - 600 * 10**6, now_us]])
+    await node.set(HOT)
+    assert await lost(node) == []
+    assert await lost(node, 210) == ["probe"]
+
+
+async def test_each_of_many_lost_sensors_is_a_finding(node):
+    for number in range(25):
+        await report(node, f"room-{number}")
+    await node.add("relay", {"inner": 40})
+    assert (await node.set(HOT)).sensors.count == 25
+    assert len(await lost(node, 300)) == 25
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("value", [20, False])
+async def test_a_disconnected_input_neither_causes_nor_ends_a_loss(tmp_path, value):
+    clock, others = FakeClock(), ["home/dead", "home/http", "shed/a"]
+    async with with_inputs(tmp_path, clock) as (node, home, shed):
+        home.succeeded()
+        shed.succeeded()
+        await report(node, "home/dead", [{"celsius": value}] * 6 + [{"uptime": 1}] * 6, topic="dead")
+        for stream, topic in (("home/a", "a"), ("shed/a", "a"), ("home/http", None)):
+            await report(node, stream, topic=topic)
+        await node.set(HOT)
+        assert await lost(node) == ["home/dead"]
+        home.failed("refused")
+        assert await lost(node, 3_600) == others
+    async with with_inputs(tmp_path, clock) as (node, home, _):
+        assert await lost(node, 3_600) == others
+        home.succeeded()
+        assert await lost(node, 200) == others
+        assert await lost(node, 10) == ["home/a", *others]
+
+
+async def test_a_flapping_input_does_not_hide_a_dead_sensor(tmp_path):
+    async with with_inputs(tmp_path, FakeClock()) as (node, home, _):
+        await report(node, "home/a", topic="a")
+        await node.set(HOT)
+        for _ in range(4):
+            home.failed("refused")
+            assert await lost(node, 600) == []
+            home.succeeded()
+            found = await lost(node, 60)
+        assert found == ["home/a"]
+
+
+async def test_the_incidents_of_an_earlier_release_continue(tmp_path):
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as node:
+        await report(node, "old oven")
+        for name in "ab":
+            await node.set(HOT, name=name)
+            what = f"alarm {name} has lost old oven"
+            node.found["n1"].append(
+                Finding("alarm-sensor-lost", "warning", what, "", f"main/{name} old oven")
+            )
+        await node.set({"kind": "problem", "warnings": True}, name="trouble")
+        assert len(await node.after(600)) == 2
+    async with stepped(tmp_path, clock) as node:
+        await node.alarms.get("a")._sensors.survey()
+        node.found["n1"] = [*node.alarms.findings()]
+        assert await node.after(600) == []
