@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import shlex
-from typing import Any, Literal
+from collections.abc import Sequence
+from typing import Any, Literal, get_args
 
 import msgspec
 
@@ -12,6 +13,7 @@ from shoal.base.text import counted
 Level = Literal["info", "warning", "critical"]
 STALLED_MS = 30_000
 """A long job is a problem once it has made no progress for this long."""
+_QUOTED = 3
 
 
 class Finding(msgspec.Struct, frozen=True):
@@ -31,11 +33,40 @@ class Finding(msgspec.Struct, frozen=True):
     def __str__(self) -> str:
         return f"{self.what}. {self.remedy}" if self.remedy else self.what
 
+    @property
+    def cause(self) -> str:
+        """The name of the underlying problem, which stays the same whichever of its symptoms are found."""
+        return self.data.get("cause") or f"{self.kind} {self.subject}".rstrip()
+
+    def due_to(self, cause: str | None) -> Finding:
+        """Return this finding as a symptom of `cause`, if there is one."""
+        return msgspec.structs.replace(self, data=self.data | {"cause": cause}) if cause else self
+
     def in_store(self, store: str) -> Finding:
         """Return this finding as one of `store`, whose names may occur in other stores too."""
         return msgspec.structs.replace(
             self, subject=f"{store}/{self.subject}", data=self.data | {"store": store}
         )
+
+
+def one_per_cause(findings: Sequence[Finding]) -> list[Finding]:
+    """Merge the findings of each cause into the most severe one, and return the most severe first."""
+    shared = {each.data.get("cause") for each in findings}
+    groups: dict[str | int, list[Finding]] = {}
+    for number, each in enumerate(sorted(findings, key=lambda each: -get_args(Level).index(each.level))):
+        groups.setdefault(each.cause if each.cause in shared else number, []).append(each)
+    return [*map(_merged, groups.values())]
+
+
+def _merged(group: list[Finding]) -> Finding:
+    # A cause has a better remedy than its symptoms, and the firmware knows the hardware best.
+    group = sorted(
+        group, key=lambda each: (each.level != group[0].level, each.kind != "board", "cause" in each.data)
+    )
+    texts = [*dict.fromkeys(each.what for each in group)]
+    more = f"; and {len(texts) - _QUOTED:,} more" if len(texts) > _QUOTED else ""
+    data = {key: value for each in reversed(group) for key, value in each.data.items()}
+    return msgspec.structs.replace(group[0], what="; ".join(texts[:_QUOTED]) + more, data=data)
 
 
 def label(store: str, noun: str, name: str) -> str:

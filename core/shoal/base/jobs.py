@@ -8,12 +8,13 @@ An error takes one of two ways, and the log alone is never one of them:
 
 from __future__ import annotations
 
+import errno
 import logging
 from collections.abc import Sequence
 from typing import Final, NamedTuple
 
 from shoal.base.findings import Finding
-from shoal.errors import ShoalError
+from shoal.errors import DiskFull, ShoalError
 
 PATIENCE: Final = 3
 """An error that usually passes, such as a change of leader, is a finding once it has come this often in a row."""
@@ -44,6 +45,7 @@ class _Failure(NamedTuple):
     remedy: str
     times: int
     is_shown: bool
+    cause: str | None = None
 
 
 class Failures:
@@ -62,7 +64,10 @@ class Failures:
         before = self._failed.get(job, _Failure("", "", 0, is_shown=False))
         may_pass = isinstance(error, ShoalError) and error.retryable
         is_shown = before.is_shown or not may_pass or before.times + 1 >= PATIENCE
-        self._failed[job] = _Failure(reason, remedy, before.times + 1, is_shown)
+        is_full = isinstance(error, DiskFull) or (isinstance(error, OSError) and error.errno == errno.ENOSPC)
+        self._failed[job] = _Failure(
+            reason, remedy, before.times + 1, is_shown, "disk-full" if is_full else None
+        )
         if is_shown and (reason != before.reason or not before.is_shown):
             _log.warning("%s failed: %s", job, reason, exc_info=None if is_expected else error)
 
@@ -79,7 +84,7 @@ class Failures:
                 f"{job} failed: {each.reason}" if names else f"{job} failed",
                 f"The node tries again by itself. {each.remedy}",
                 job,
-            )
+            ).due_to(each.cause)
             for job, each in self._failed.items()
             if each.is_shown
         ]

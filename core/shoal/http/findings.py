@@ -8,12 +8,11 @@ import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from itertools import chain
-from typing import get_args
 
 import msgspec
 from msgspec.structs import replace
 
-from shoal.base.findings import Finding, Level
+from shoal.base.findings import Finding
 from shoal.errors import NotFound
 from shoal.http.board_health import Health, read_health
 from shoal.http.protocol.auth import Access
@@ -28,7 +27,7 @@ _log = logging.getLogger("shoal.http")
 
 
 async def collect(context: Context, access: Access, board: Health | None = None) -> list[Finding]:
-    """Return the findings that a token may see, the most severe first. `board` has readings that were just taken."""
+    """Return the findings that a token may see, with every symptom. `board` has readings that were just taken."""
     node = context.node
     sources: list[tuple[str, _Source]] = [
         ("storage", partial(node.findings, names=not access.patterns)),
@@ -40,11 +39,10 @@ async def collect(context: Context, access: Access, board: Health | None = None)
     ]
     found = await asyncio.gather(*(_checked(*each) for each in sources))
     node_id = node.info()["node_id"]
-    located = (
+    return [
         each if _is_shared(each) else replace(each, data=each.data | {"node": node_id})
         for each in chain(*found)
-    )
-    return sorted(located, key=lambda each: -get_args(Level).index(each.level))
+    ]
 
 
 def _is_shared(finding: Finding) -> bool:

@@ -8,13 +8,18 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import os
+import shutil
 from collections.abc import Callable, Iterable, Mapping
 from functools import partial
 from pathlib import Path
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from shoal.base.findings import Finding
 from shoal.base.jobs import Job
+from shoal.base.portable.files import is_read_only
 from shoal.errors import InvalidRequest, ShoalError, Unavailable
 from shoal.node.others import Others
 from shoal.storage.dependencies import Dependencies
@@ -95,12 +100,15 @@ class NodeArchives(Job):
         *,
         others: Callable[[], Others],
         needed: Callable[[], Iterable[str]],
+        backup_dir: Path | None,
     ) -> None:
         self._archives = {name: _Archive(Path(path).absolute(), dependencies) for name, path in paths.items()}
         self._loop = asyncio.get_running_loop()
         self._logged: dict[str, str] = {}
         self._others = others
         self._needed = needed
+        self._by_cause = {"backup-failed": backup_dir} if backup_dir else {}
+        self._by_cause |= {f"archive {name}": Path(paths[name]) for name in sorted(paths)}
 
     def require(self, name: str, *, everywhere: bool = False) -> None:
         if name not in self._archives:
@@ -162,12 +170,20 @@ class NodeArchives(Job):
         return finding
 
     async def problem(self, name: str) -> Finding | None:
-        if why := await self._obstacle(name):
-            return self._logged_finding(name, why)
-        failure = self._archives[name].failure
-        if failure is None or self._loop.time() - failure.at_s > FAILURE_REPORTED_S:
-            return None
-        return self._logged_finding(name, failure.why)
+        why, archive = await self._obstacle(name), self._archives.get(name)
+        if archive and archive.failure and self._loop.time() - archive.failure.at_s <= FAILURE_REPORTED_S:
+            why = why or archive.failure.why
+        if why is None or archive is None:
+            return why and self._logged_finding(name, why)
+        cause = await archive.checks.run(partial(self._cause, archive.directory.path), CHECK_S)
+        found = self._logged_finding(name, why)
+        if cause == "backup-failed":  # the next backup, which would say so, may be hours away
+            found = replace(found, what=f"{found.what}, and backups need the same disk")
+        return found.due_to(cause if isinstance(cause, str) else found.cause)
+
+    def _cause(self, path: Path) -> str:
+        """Name the first directory that has failed together with `path`, which may be that path itself. This blocks."""
+        return next(cause for cause, other in self._by_cause.items() if _fail_together(path, other))
 
     async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
         """Check every archive that is configured or that a policy names."""
@@ -179,6 +195,18 @@ class NodeArchives(Job):
         for archive in self._archives.values():
             for thread in (archive.checks, archive.writes):
                 thread.worker.submit(thread.worker.close)
+
+
+def _fail_together(path: Path, other: Path) -> bool:
+    """Return whether two directories are the same, or share a disk that is gone, full or read-only."""
+    path, other = path.resolve(), other.resolve()
+    if os.path.exists(path) and os.path.exists(other):  # noqa: PTH110 - Path.exists raises on a broken disk
+        is_unwritable = is_read_only(path) or not shutil.disk_usage(path).free
+        return path == other or (is_unwritable and path.stat().st_dev == other.stat().st_dev)
+    try:
+        return not any(Path(os.path.commonpath((path, other))).iterdir())  # a bare mount point is empty
+    except OSError as error:
+        return path == other or not isinstance(error, PermissionError)
 
 
 def why_unwritable(outcome: object, path: Path, setting: str = "archives") -> _Why | None:

@@ -121,7 +121,8 @@ class Erasure(Job):
     async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
         if self._engine.damage or self._waits_until:
             remedy = "Remove that obstacle if it does not pass, and the node continues by itself"
-            return [Finding("erasure", "warning", what, remedy) for what in self.problems()]
+            cause = next((f"damage {each.store}" for each in self._engine.damage), None)
+            return [Finding("erasure", "warning", what, remedy).due_to(cause) for what in self.problems()]
         return [Finding("erasure", "info", what, "") for what in self.problems()]
 
     def copy_is_sent(self, index: int) -> None:

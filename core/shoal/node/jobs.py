@@ -82,7 +82,11 @@ class Jobs:
         dependencies, engine, layout = parts.dependencies, parts.engine, layout_of(parts.config)
         self.clock_watch = ClockWatch(dependencies.clock, parts.workplace)
         self.archives = NodeArchives(
-            parts.config.archives, dependencies, others=parts.others, needed=self._archives_of_policies
+            parts.config.archives,
+            dependencies,
+            others=parts.others,
+            needed=self._archives_of_policies,
+            backup_dir=parts.config.backup_dir,
         )
         self.backups = RegularBackups(
             parts.node, parts.workplace, parts.journal, parts.closes_in_order, _secrets_writer(parts)

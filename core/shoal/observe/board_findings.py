@@ -35,7 +35,7 @@ def of_board(health: Mapping[str, Any]) -> Iterator[Finding]:
         remedy = (
             "free some space, or remove old events with `shoal retention set`: a full disk refuses appends"
         )
-        yield Finding("disk-low", "warning" if is_urgent else "info", what, remedy)
+        yield Finding("disk-low", "warning" if is_urgent else "info", what, remedy).due_to("disk-full")
     if health["memory"]["level"] == "critical":
         what = f"{health['memory']['used_ratio']:.0%} of the memory is in use"
         yield Finding("memory", "info", what, "stop other programs if the node is slow")

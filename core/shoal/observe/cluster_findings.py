@@ -50,7 +50,7 @@ def is_down(member: View) -> bool:
 
 def of_own_view(view: View) -> Iterator[Finding]:
     """Yield what a node can tell without asking the others."""
-    yield from of_node(view)
+    yield from (each.due_to(each.kind) if each.kind == "disk-full" else each for each in of_node(view))
     if view["removed"]:
         remedy = "keep its data until `shoal cluster status` with the --url of every node confirms that"
         yield Finding(
@@ -108,7 +108,8 @@ def of_quorum(view: View, responding: Container[str] = ()) -> Iterator[Finding]:
         yield Finding("no-leader", "critical", "there is no leader", remedy)
     elif quorum["margin"] == 0 and len(voting) > 1:
         what = "no node may fail now: after one more failure, nothing can be written"
-        yield Finding("no-margin", "warning", what, _how_to_gain_a_voter(view["members"]))
+        cause = next((f"member-down {m['id']}" for m in voting if is_down(m)), None)
+        yield Finding("no-margin", "warning", what, _how_to_gain_a_voter(view["members"])).due_to(cause)
 
 
 def _how_to_gain_a_voter(members: Sequence[dict[str, Any]]) -> str:

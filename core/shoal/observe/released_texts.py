@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from shoal.base.findings import Finding, Level
+from shoal.base.findings import Finding, Level, one_per_cause
 from shoal.base.patterns import repeated
 from shoal.observe.board_findings import of_board
 
@@ -39,7 +39,8 @@ _NOTES: Final[dict[str, tuple[str, Level]]] = {
 
 def as_problems(findings: Sequence[Finding]) -> tuple[str, ...]:
     """Return the field `problems` of the health."""
-    return tuple(str(each) for kind in IN_PROBLEMS for each in findings if each.kind == kind)
+    listed = one_per_cause([each for each in findings if each.kind in IN_PROBLEMS])
+    return tuple(str(each) for kind in IN_PROBLEMS for each in listed if each.kind == kind)
 
 
 def of_text(kind: str, level: Level, text: str, subject: str | None = None) -> Finding:

@@ -5,11 +5,15 @@ from __future__ import annotations
 import asyncio
 import builtins
 import logging
+from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
 from typing import Final, NamedTuple
 
+from msgspec.structs import replace
+
 from shoal.base.findings import Finding, command
+from shoal.base.text import counted
 from shoal.errors import DatabaseCorrupt, DiskFull, StreamNotFound, StreamTombstoned
 from shoal.model.encoding.names import SYSTEM_PREFIX, check_subscription_name
 from shoal.model.machine.commands import RemoveRetention, retention_command
@@ -27,6 +31,7 @@ from shoal.model.machine.retention_policies import (
     with_roll_up,
 )
 from shoal.model.machine.roll_ups import RollUpsOutdated, roll_up_ms_of
+from shoal.model.machine.subscriptions import cause_of_delay
 from shoal.model.time.steady_time import waiting_reason
 from shoal.model.time.timestamps import EARLIEST_US, Exact, duration
 from shoal.store.api import Retention
@@ -62,7 +67,7 @@ TRIALS_S: Final = 3_600.0
 """How often roll-ups are tried out in the background."""
 
 NOTES_MAX: Final = 10
-"""The most streams that get their own note in a `RetentionPlan` because their old events cannot be removed."""
+"""The most streams that get their own note about roll-ups in a `RetentionPlan`."""
 SAMPLED_MAX: Final = 100
 """A plan tries out the roll-ups of at most this many streams."""
 NEARLY_DUE_MAX: Final = 4_096
@@ -300,7 +305,9 @@ class LocalRetention(Retention):
         Without `amounts`, only its notes are complete. Roll-ups are tried out unless `tried` is given.
         """
         clock, before_us = self._context.clock_state(), _expired_before_us(policy, now_us)
-        streams = events = size = blocked = 0
+        streams = events = size = 0
+        held: dict[str, Finding] = {}
+        counts = Counter[str]()
         reason = None if policy.max_age_ms is None else waiting_reason(clock)
         notes = [] if reason is None else [reason]
         policies = [
@@ -313,14 +320,12 @@ class LocalRetention(Retention):
             events += found.surplus.end - found.surplus.first
             size += found.surplus.bytes
             with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
-                if kept := await self._why_kept(found, before_us):
-                    blocked += 1
-                    if blocked <= NOTES_MAX:
-                        what = f"old events of {found.stream_id!r} stay because {kept[0]}"
-                        notes.append(Finding("retention-held", "warning", what, kept[1], found.stream_id))
-        if blocked > NOTES_MAX:
-            what = f"{blocked - NOTES_MAX:,} more streams also have old events that cannot be removed yet"
-            notes.append(Finding("retention-held", "warning", what, _NAMED_FIRST, f"{policy.name}/more"))
+                for kept in await self._why_kept(found, before_us):
+                    held.setdefault(kept.subject, kept)
+                    counts[kept.subject] += 1
+        for subject, kept in held.items():
+            more = f" (likewise in {counted(counts[subject] - 1, 'more stream')})"
+            notes.append(replace(kept, what=kept.what + more) if counts[subject] > 1 else kept)
         if thorough:
             notes += await self._archive_problems(policies)
         roll_ups = _RollUpNotes(self._context, self._streams.roll_up_reports, policies, tried)
@@ -363,20 +368,30 @@ class LocalRetention(Retention):
         }
         return [*filter(None, [await context.archives.problem(name) for name in sorted(names)])]
 
-    async def _why_kept(self, found: _Found, before_us: int | None) -> tuple[str, str] | None:
-        """Return why a stream's events beyond the policy's limits cannot be removed and what to do, or None."""
+    async def _why_kept(self, found: _Found, before_us: int | None) -> builtins.list[Finding]:
+        """Return why a stream's events beyond the policy's limits stay. Each subject names a reason, and no stream."""
         stream_id, (first, end, last, _), recent = found
+        store, states = self._context.name, self._context.memory.subscriptions
+
+        def kept(subject: str, why: str, remedy: str) -> Finding:
+            what = f"old events of {stream_id!r} stay because {why}"
+            return Finding("retention-held", "warning", what, remedy, subject)
+
         if end > first:
             unsettled = await backlogs(self._context, stream_id, first, end)
-            if names := sorted(repr(each.subscription) for each in unsettled if each.held < end):
-                listing = command(self._context.name, "subscription", "list")
+            if names := states.keys() & {each.subscription for each in unsettled if each.held < end}:
+                listing = command(store, "subscription", "list")
                 remedy = f"Let them catch up, or remove those that are no longer used: see {listing}"
-                return f"subscriptions have not processed them: {', '.join(names)}", remedy
+                why = "subscriptions have not processed them"
+                return [
+                    kept(f"subscription/{name}", f"{why}: {name!r}", remedy).due_to(
+                        cause_of_delay(store, states[name])
+                    )
+                    for name in sorted(names)
+                ]
         if end < recent:
-            return (
-                "its latest snapshot does not cover them",
-                "Save a newer snapshot with `shoal snapshot save`, unless a program saves its own",
-            )
+            remedy = "Save a newer snapshot with `shoal snapshot save`, unless a program saves its own"
+            return [kept("snapshot", "its latest snapshot does not cover them", remedy)]
         if before_us is not None and end < last:
             until = Exact(before_us - 1)
             later = await first_survivor(
@@ -384,11 +399,10 @@ class LocalRetention(Retention):
             )
             if later is not None and later.version < last:
                 event = await self._streams.read_event(stream_id, end, consistency="local")
-                return (
-                    f"they come after version {end}, which is dated {event.clock_time}",
-                    "To remove that event together with the expired events, use `shoal scavenge --before-version`",
-                )
-        return None
+                why = f"they come after version {end}, which is dated {event.clock_time}"
+                remedy = "To remove that event together with the expired events, use `shoal scavenge --before-version`"
+                return [kept("misdated", why, remedy)]
+        return []
 
     def _before_us(self, policy: RetentionPolicy) -> int | None:
         """Return the time before which events have expired. None if there is no age limit or no reliable clock."""

@@ -8,7 +8,7 @@ from typing import Any
 from urllib.parse import urlsplit
 
 from shoal.base.address import is_loopback
-from shoal.base.findings import Finding
+from shoal.base.findings import Finding, one_per_cause
 from shoal.config.settings import HTTPS_ADVICE
 from shoal.errors import Forbidden, ShoalError, Unauthorized
 from shoal.observe import cluster_findings
@@ -70,7 +70,7 @@ def diagnose(responses: Sequence[NodeResponse]) -> list[Finding]:
         *(finding for each in found for finding in _of_node(each)),
         *cluster_findings.of_members(view),
     ]
-    return by_severity(findings)
+    return by_severity(one_per_cause(findings))
 
 
 def plain_http(responses: Sequence[NodeResponse]) -> list[Finding]:
@@ -170,6 +170,7 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
                 "warning",
                 f"{name} is down: neither {view['node_id']} nor this machine can reach it",
                 f"check that the board has power and that shoald is running{gone}",
+                name,
             )
         elif not _was_wiped(view, name):
             status = responding[name]["status"]
@@ -179,6 +180,7 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
                 "warning",
                 f"{view['node_id']} cannot reach {name}, although this machine can",
                 f"{name} reports: {status}" if status else f"check the network between them, at {where}",
+                name,
             )
     # A member that is catching up may not know the token yet.
     explained = {m["url"].rstrip("/") for m in view["members"] if not m["alive"] or m.get("progress")}

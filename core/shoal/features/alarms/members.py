@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import msgspec
 
-from shoal.base.findings import Finding
+from shoal.base.findings import Finding, one_per_cause
 from shoal.http.board_health import Health, read_health
 from shoal.http.findings import collect
 from shoal.http.protocol.auth import EVERYTHING
@@ -41,7 +41,7 @@ class ClusterMembers:
 
     async def findings(self, node_id: str) -> Sequence[Finding] | None:
         if self._is_own(node_id):
-            return await collect(self._context, EVERYTHING)
+            return one_per_cause(await collect(self._context, EVERYTHING))
         health = await self._health(node_id)
         return None if health is None else health.findings
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Iterator, Mapping
 from typing import Any, Final
 from uuid import uuid4
@@ -126,17 +127,21 @@ def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> It
     """Rate an alarm as the API lists it. Most warnings say that it has seen no value yet, which is no fault."""
     name, details = alarm["name"], command(store, "alarm", "list")
 
-    def finding(kind: str, level: Level, what: str, remedy: str) -> Finding:
-        return Finding(kind, level, f"{label(store, 'alarm', name)} {what}", remedy, name).in_store(store)
+    def finding(kind: str, level: Level, what: str, remedy: str, subject: str = name) -> Finding:
+        return Finding(kind, level, f"{label(store, 'alarm', name)} {what}", remedy, subject).in_store(store)
 
-    if alarm["firing"]:
+    # A `problem` alarm only repeats other findings.
+    if alarm["firing"] and (alarm.get("problem") or alarm["condition"])["kind"] != "problem":
         shown = [each["message"] for each in alarm["firing"][:_SUBJECTS_NAMED]]
         more = len(alarm["firing"]) - len(shown) + (alarm.get("more") or {"count": 0})["count"]
         what = f"is firing: {'; '.join(shown)}{f'; and {more:,} more' if more else ''}"
         yield finding("alarm-firing", "warning", what, f"remove the cause; {details} shows the rule")
     if alarm["delivery_error"] is not None:
         remedy = f"correct the target, and try it with {command(store, 'alarm', 'test', name)}"
-        yield finding("alarm-undelivered", "warning", f"cannot notify {alarm['delivery_error']}", remedy)
+        for error in re.split(r"; (?=[\w+]+://)", alarm["delivery_error"]):
+            target = error.partition(": ")[0]
+            found = finding("alarm-undelivered", "warning", f"cannot notify {error}", remedy, target)
+            yield found.due_to(found.cause)  # other alarms may have the same target
     if warning := alarm.get("warning"):
         level: Level = "warning" if misses_values else "info"
         yield finding("alarm-blind", level, f"may not fire: {warning}", f"check its rule with {details}")

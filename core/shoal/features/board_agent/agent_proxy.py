@@ -37,7 +37,17 @@ async def board_findings(socket: Path) -> list[Finding]:
         what = "The board's agent does not report its status, so this list may be incomplete"
         return [Finding("board", "warning", what, "Restart the board if this persists", "agent")]
     needs_repair = system.repair or system.data in {"read-only", "missing"}
-    return [of_text("board", "critical" if needs_repair else "warning", each) for each in system.problems]
+    found = [of_text("board", "critical" if needs_repair else "warning", each) for each in system.problems]
+    return [_with_cause(each, system.name) for each in found]
+
+
+def _with_cause(problem: Finding, node_id: str) -> Finding:
+    """Link a problem of the firmware, whose status has only texts, with what the node notices of it."""
+    if problem.what.startswith("The MQTT broker has stopped"):
+        return problem.in_store("main").due_to(f"connector-failing main/input/mqtt-{node_id}")
+    if problem.what.startswith("The card is full"):
+        return problem.due_to("disk-full")
+    return problem.due_to("backup-failed" if problem.what.endswith("makes no backups") else None)
 
 
 async def request_agent(

@@ -95,6 +95,13 @@ def output_name(state: SubscriptionState) -> str:
     return state.name.removeprefix(OUTPUT_PREFIX)
 
 
+def cause_of_delay(store: str, state: SubscriptionState) -> str:
+    """Return the cause of all findings that follow when a subscription or an output does not advance."""
+    if state.owner is Owner.OUTPUT:
+        return f"connector-failing {store}/output/{output_name(state)}"
+    return f"subscription-stalled {store}/{state.name}"
+
+
 class SubscriptionChanged(msgspec.Struct, frozen=True, gc=False):
     """The new state of a subscription, and the changes to its parked events. Apply the changes in this order.
 

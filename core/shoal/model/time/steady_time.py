@@ -63,7 +63,7 @@ def waiting_reason(clock: ClockState) -> Finding | None:
     if clock.reading.quality != "ntp":
         what = "removal by age is waiting because the board's clock is not synchronised"
         remedy = "Synchronise it (chrony, systemd-timesyncd), or limit the policy's size as well"
-        return Finding("retention-clock", "warning", what, remedy)
+        return Finding("retention-clock", "warning", what, remedy).due_to("retention-clock")
     hours, minutes = divmod(-(-clock.wait_ms // 60_000), 60)
     what = (
         f"removal by age begins in {hours} h {minutes} min of running time, when the board's clock has been "

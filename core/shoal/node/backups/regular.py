@@ -146,8 +146,8 @@ class RegularBackups(Job):
 
     async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
         state, path, own, served = self._state, self._config.backup_dir, self._runs.own, self._runs.served
-        found = own.findings(f"to {path}") if own else []
-        found += served.findings("for a client") if served else []
+        found = own.findings(f"to {path}", "backup-failed") if own else []
+        found += served.findings("for a client", "backup-stopped") if served else []
         now_ms = self._clock.monotonic_ms()
         # A disk that was missing is back once it takes data. One that is too small would only fail again.
         if self._failure is not None and (self._failed_midway or not (own and own.share)):

@@ -31,12 +31,13 @@ class BackupRun:
         """Return whether the backup has neither ended nor advanced lately."""
         return self.ends_ms is None and self._clock.monotonic_ms() - self.moved_ms > STALLED_MS
 
-    def findings(self, where: str) -> list[Finding]:
-        """Report a backup that has stalled, or the progress of a full one."""
+    def findings(self, where: str, cause: str) -> list[Finding]:
+        """Report a backup that has stalled, as a symptom of `cause`, or the progress of a full one."""
         data = {"percent": int(100 * self.share)}
         if self.is_stalled():
             what = f"a backup {where} makes no progress at {data['percent']}%"
-            return [Finding("backup-stalled", "warning", what, "Check its disk and the network", where, data)]
+            remedy = "Check its disk and the network"
+            return [Finding("backup-stalled", "warning", what, remedy, where, data).due_to(cause)]
         state = f"{data['percent']}% done" if self.share < 1 else "being checked"
         running = Finding("backup-running", "info", f"a full backup {where} is {state}", "", where, data)
         return [running] if self._is_full and self.is_running() else []

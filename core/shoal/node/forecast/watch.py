@@ -190,7 +190,7 @@ class GrowthWatch(Job):
             return []
         text, policies = await asyncio.to_thread(self._remedy) if names else advice.WITHOUT_NAMES
         data = {"days": days, "policies": policies}
-        return [Finding("disk-filling", "warning", advice.summary(days), text, data=data)]
+        return [Finding("disk-filling", "warning", advice.summary(days), text, data=data).due_to("disk-full")]
 
     # -- measuring -------------------------------------------------------------------------------
 

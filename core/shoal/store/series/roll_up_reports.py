@@ -53,7 +53,8 @@ def blocked_note(stream_id: str, error: ShoalError) -> Finding:
     """Say why a stream's old events cannot be rolled up."""
     what = f"old events of {stream_id!r} stay because they cannot be rolled up: {error.detail}"
     remedy = "Remove the cause, or remove them without roll-ups with `shoal scavenge --force`"
-    return Finding("retention-roll-ups", "warning", what, remedy, f"{stream_id}/blocked")
+    cause = f"retention-roll-ups {error.code}"
+    return Finding("retention-roll-ups", "warning", what, remedy, f"{stream_id}/blocked").due_to(cause)
 
 
 class RollUpReports:

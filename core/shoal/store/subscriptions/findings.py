@@ -23,6 +23,7 @@ from shoal.model.machine.subscriptions import (
     SubscriptionChange,
     SubscriptionDeleted,
     SubscriptionState,
+    cause_of_delay,
     output_name,
 )
 from shoal.model.rows import CLOCK_US, POSITION
@@ -111,7 +112,7 @@ class Retries:
                 )
                 show = command(store, "subscription", "show", name)
                 remedy = f"see why in the log of its consumer, and check with {show} that one is running"
-                data = {"count": len(old), "position": position}
+                data = {"count": len(old), "position": position, "cause": cause_of_delay(store, state)}
                 yield Finding("subscription-retrying", "warning", what, remedy, name, data).in_store(store)
 
 

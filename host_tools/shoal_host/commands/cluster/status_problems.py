@@ -7,7 +7,7 @@ from typing import Any, Final
 
 from msgspec.structs import replace
 
-from shoal.base.findings import Finding, command, parked_events
+from shoal.base.findings import Finding, command, one_per_cause, parked_events
 from shoal.client.support import lacks_route, lacks_stores
 from shoal.errors import Forbidden, NotFound, ShoalError
 from shoal.features.alarms.views import of_alarm
@@ -150,10 +150,11 @@ def _of_store(survey: Survey, reported: Sequence[Finding]) -> Iterator[Finding]:
     more = [each for _, plan in sorted(plans.items()) if isinstance(plan, dict) for each in in_plan(plan)]
     leader = survey.health.get(best_view(reported_views(survey.responses))["leader"])
     if not (isinstance(leader, dict) and "findings" in leader):
-        more += _in_lists(survey)
-    said = {key for each in current for key in (each.what, (each.kind, each.subject))}
+        more = one_per_cause([*more, *_in_lists(survey)])
+    said = {key for each in current for key in (each.what, each.cause)}
     for each in more:
-        if said.isdisjoint((each.what, (each.kind, each.subject))):
+        if said.isdisjoint((each.what, each.cause)):
+            said.add(each.cause)
             yield replace(each, remedy=each.remedy or f"see {command(store, 'retention', 'list')}")
 
 

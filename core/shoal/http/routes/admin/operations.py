@@ -16,6 +16,7 @@ from msgspec import Meta
 
 import shoal
 from shoal.accel.native import Implementation, implementations
+from shoal.base.findings import one_per_cause
 from shoal.errors import NoLeader, NoQuorum, ShuttingDown, StorageError, Unavailable
 from shoal.http.board_health import BoardClock, Health, NatsReplicas, read_health
 from shoal.http.findings import collect
@@ -204,7 +205,7 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
             problems=problems,
             nats=nats,
             days_until_full=context.node.jobs.days_until_full,
-            findings=tuple(findings),
+            findings=tuple(one_per_cause(findings)),
             last_backup_at=None if backup_us is None else timestamp(backup_us),
         )
     )
