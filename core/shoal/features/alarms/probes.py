@@ -181,7 +181,7 @@ class ProblemProbe(Probe[ProblemCondition]):
         for each in chain(*filter(None, reports)):
             if each.level in levels and each.kind not in _IGNORED_KINDS:
                 node_id = each.data.get("node")
-                name = " ".join(filter(None, (each.kind, each.subject, node_id and f"on {node_id}")))
+                name = " ".join(filter(None, (each.cause, node_id and f"on {node_id}")))
                 subject, message = f"{each.level}: {name}", f"{node_id}: {each}" if node_id else str(each)
                 self.evaluator.observe(
                     Observation(
