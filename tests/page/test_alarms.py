@@ -5,9 +5,11 @@ from __future__ import annotations
 import re
 from datetime import UTC, datetime, timedelta
 
+import msgspec
 from playwright.sync_api import expect
 
 from shoal import ANY_VERSION, NewEvent
+from shoal.base.findings import Finding
 from tests.support.fixtures.page import card, check_view, fill, press
 
 HOT = {"condition": {"kind": "value", "field": "celsius", "above": 30}, "for_ms": 0, "notify": []}
@@ -95,3 +97,50 @@ def test_the_form_presets_the_alarming_state_and_a_phone_marks_the_firing_sensor
     visit("board")
     expect(page.get_by_role("heading", level=1)).to_contain_text("Board")
     expect(page.get_by_role("link", name="Alarms", exact=True)).to_be_in_viewport(ratio=0.95)
+
+
+def test_a_leak_comes_first_and_each_problem_is_shown_once_in_its_colour(
+    page, visit, node, store, store_name
+) -> None:
+    def firing(subject: str, message: str) -> dict[str, str]:
+        return {"subject": subject, "since": "2026-03-01T00:00:00Z", "message": message}
+
+    measure(store, "bed-1", celsius=20)
+    calm = node.call("PUT", f"/v1/stores/{store_name}/alarms/calm", HOT)
+    lost = Finding("alarm-sensor-lost", "warning", "Attic is silent", "", "main/attic")
+    damage = Finding("damage", "critical", "A page is torn", "", "main", {"node": "barn"})
+    warnings = [
+        firing(f"warning: {lost.cause}", lost.what),
+        firing("warning: backup-failed on barn", "No disk"),
+    ]
+    critical = [
+        firing("critical: damage main on barn", damage.what),
+        firing("critical: tokens on shed", "No tokens"),
+    ]
+    problem = calm | {"problem": {"kind": "problem", "warnings": True}}
+    alarms = [
+        calm,
+        problem | {"name": "mild", "firing": warnings, "heartbeat": "https://example.org/***"},
+        problem | {"name": "trouble", "firing": critical + warnings},
+        calm | {"name": "water", "firing": [firing("washer", "Washer is wet")]},
+    ]
+    health = node.call("GET", "/v1/health") | {"findings": msgspec.to_builtins([damage, lost])}
+    page.route("**/alarms", lambda route: route.fulfill(json={"alarms": alarms}))
+    page.route("**/alarms/mild", lambda route: route.fulfill(json={}))
+    page.route("**/health", lambda route: route.fulfill(json=health))
+    visit("alarms")
+    red, orange = page.locator("#status .alarm"), page.locator("#status .warning")
+    expect(red).to_have_text(
+        ["Alarm water: Washer is wet", "Critical: A page is torn", "Critical: No tokens"]
+    )
+    expect(orange).to_have_text(["Not watched: Attic is silent", "Warning: No disk"])
+    assert red.last.bounding_box()["y"] < orange.first.bounding_box()["y"]
+    expect(page.locator(".cards h2")).to_have_text(["water", "trouble", "mild", "calm"])
+    expect(card(page, "mild").locator(".alarm")).to_have_count(0)
+    expect(card(page, "mild")).to_contain_text("Heartbeathttps://example.org/***")
+    check_view(page, "alarms-and-problems")
+    press(card(page, "mild"), "Edit")
+    with page.expect_response("**/alarms/mild") as saved:
+        press(page, "Save")
+    assert saved.value.request.post_data_json["heartbeat"] == "https://example.org/***"
+    page.unroute_all(behavior="wait")

@@ -4,12 +4,12 @@ import { hasGlobalRole, inStore, queryString, request, session } from "./api.js"
 import { h, patch } from "./dom.js";
 import { count, duration, offset } from "./format.js";
 import { repeat } from "./polling.js";
-import { address, finding, firingNotice, link, stack, text, warning } from "./widgets.js";
+import { address, finding, firingNotice, link, noticeOf, stack, text, warning } from "./widgets.js";
 
 const NO_RESPONSE = "The node does not respond, so this page may be out of date. It keeps trying.";
 const SLOW_MS = 1400;
 const SHOWN_ALARMS = 3;
-const IN_CLUSTER_WARNINGS = ["no-cluster", "no-quorum", "no-leader", "identity-conflict", "disk-full"];
+const ELSEWHERE = ["no-cluster", "no-quorum", "no-leader", "identity-conflict", "disk-full", "alarm-sensor-lost"];
 
 /** The cluster, the alarms and the offset of the node's clock. Each update dispatches an event. */
 export const status = Object.assign(new EventTarget(), { cluster: null, alarms: [], aheadMs: 0 });
@@ -18,10 +18,10 @@ export const status = Object.assign(new EventTarget(), { cluster: null, alarms: 
 export const nodeNowMs = () => Date.now() + status.aheadMs;
 
 export function watchStatus(parent) {
+	if (hasGlobalRole("read")) watch(parent, 3000, alarmWarnings);
 	watch(parent, 500, clusterWarnings);
 	watch(parent, 30_000, clockWarning);
 	watch(parent, 5000, urgentFindings);
-	if (hasGlobalRole("read")) watch(parent, 3000, alarmWarnings);
 	if (hasGlobalRole("read")) watch(parent, 5000, connectorWarnings);
 }
 
@@ -60,7 +60,9 @@ async function clusterWarnings(element) {
 		disk_full && "The disk is full, so appends are refused.",
 		conflict || problem,
 	].filter(Boolean);
-	return sentences.length > 0 && warning(text(sentences.join(" "), 1000));
+	return (
+		sentences.length > 0 && (quorum.margin < 0 || disk_full ? firingNotice : warning)(text(sentences.join(" "), 1000))
+	);
 }
 
 async function clockWarning() {
@@ -86,13 +88,35 @@ async function urgentFindings() {
 	const { findings } = await request("GET", "v1/health");
 	const lost = findings.filter(({ kind }) => kind === "alarm-sensor-lost");
 	const urgent = findings.map((each) => {
-		if (each.kind === "disk-filling")
-			return warning(link("board", {}, "Disk"), ": ", finding(each), retentionLinks(each.data.policies ?? []));
-		const isUrgent = each.level === "critical" && !IN_CLUSTER_WARNINGS.includes(each.kind);
-		return isUrgent && warning("Critical: ", finding(each));
+		if (ELSEWHERE.includes(each.kind)) return null;
+		if (each.level === "critical") return firingNotice("Critical: ", finding(each));
+		if (each.kind !== "disk-filling") return null;
+		return warning(link("board", {}, "Disk"), ": ", finding(each), retentionLinks(each.data.policies ?? []));
 	});
 	const more = lost.length > 1 && `, and ${lost.length - 1} more`;
-	return [urgent, lost.length > 0 && warning(link("alarms", {}, "Not watched"), ": ", text(lost[0].what, 300), more)];
+	const shown = findings.filter((each, index) => urgent[index] || ELSEWHERE.includes(each.kind));
+	return [
+		urgent,
+		lost.length > 0 && warning(link("alarms", {}, "Not watched"), ": ", text(lost[0].what, 300), more),
+		otherProblems(shown),
+	];
+}
+
+/** What the `problem` alarms add to the `shown` findings and the other warnings, such as another node's damage. */
+function otherProblems(shown) {
+	const causeOf = ({ kind, subject, data }) => data.cause ?? `${kind} ${subject}`.trim();
+	const seen = new Set(shown.map((each) => causeOf(each) + (each.data.node ? ` on ${each.data.node}` : "")));
+	const isNew = ({ subject }) => {
+		const cause = subject.replace(/^\w+: /, "");
+		const hasWarning = ["member-down ", `connector-failing ${session.store}/`].some((each) => cause.startsWith(each));
+		return !hasWarning && !seen.has(cause) && seen.add(cause);
+	};
+	const cases = status.alarms.flatMap((alarm) => (alarm.problem ? alarm.firing : []));
+	return Object.entries({ critical: "Critical", warning: "Warning" }).map(([level, title]) => {
+		const [first, ...others] = cases.filter((each) => each.subject.startsWith(level) && isNew(each));
+		const more = others.length > 0 && `, and ${others.length} more`;
+		return first && noticeOf(level)(link("alarms", {}, title), ": ", text(first.message, 100), more);
+	});
 }
 
 /** For admins, a link to each `suggested` policy, or else to the list of policies. */
@@ -111,7 +135,7 @@ async function alarmWarnings() {
 		status.alarms = alarms;
 		status.dispatchEvent(new Event("alarms"));
 	}
-	const firing = alarms.filter((alarm) => alarm.firing.length);
+	const firing = alarms.filter((alarm) => alarm.firing.length && !alarm.problem);
 	const shown = firing.slice(0, SHOWN_ALARMS).map((alarm) => {
 		const others = alarm.firing.length - 1 + (alarm.more?.count ?? 0);
 		const first = text(alarm.firing[0].message, 200);

@@ -18,6 +18,7 @@ export const notice = (...content) => h("p", { class: "notice" }, content);
 export const warning = (...content) => h("p", { class: "notice warning" }, content);
 export const firingBadge = () => h("span", { class: "badge alarm" }, "firing");
 export const firingNotice = (...content) => h("p", { class: "notice alarm" }, content);
+export const noticeOf = (level) => ({ info: notice, warning, critical: firingNotice })[level];
 export const problem = (error) => h("p", { class: "notice warning", role: "alert" }, text(error.message, 600));
 
 const withCode = (sentence) => sentence.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));

@@ -82,6 +82,7 @@ export function alarmsView(_parameters, signal) {
 	const incidents = pastIncidents(() => list.refresh());
 	const list = polled(signal, 2000, async () => {
 		const { alarms } = await get(inStore("alarms"));
+		alarms.sort((one, other) => urgency(other) - urgency(one));
 		if (alarms.length)
 			return [
 				cards(alarms.map((alarm) => alarmCard(alarm, hasGlobalRole("admin") && actions(alarm, results, list.refresh)))),
@@ -109,9 +110,14 @@ function watched({ count: total, titles }) {
 	return [count(total, "sensor"), links, total > links.length && " and more"];
 }
 
+const isWarning = (alarm, { subject }) => alarm.problem && subject.startsWith("warning: ");
+const isRed = (alarm) => alarm.firing.some((each) => !isWarning(alarm, each));
+const urgency = (alarm) => (isRed(alarm) ? (alarm.problem ? 2 : 3) : Math.sign(alarm.firing.length));
+
 function alarmCard(alarm, controls) {
 	const { name, description, notify, firing, more, delivery_error } = alarm;
-	const state = firing.length ? firingBadge() : badge(!alarm.warning, alarm.warning ? "warning" : "ok");
+	const warns = alarm.warning || firing.length;
+	const state = isRed(alarm) ? firingBadge() : badge(!warns, warns ? "warning" : "ok");
 	return card(
 		null,
 		row(h("h2", {}, text(name)), state),
@@ -119,13 +125,21 @@ function alarmCard(alarm, controls) {
 			Rule: text(description, 400),
 			...(alarm.sensors && { Watches: watched(alarm.sensors) }),
 			Notifies: notify.length ? notify.map((target) => h("div", {}, text(target, 200))) : "only on this page",
+			Heartbeat: alarm.heartbeat && text(alarm.heartbeat, 200),
 		}),
 		stack(
 			firing
 				.slice(0, SHOWN_SUBJECTS)
-				.map(({ message, since }) => firingNotice(text(message, 1500), h("br"), "Since ", time(since))),
+				.map((each) =>
+					(isWarning(alarm, each) ? warning : firingNotice)(
+						text(each.message, 1500),
+						h("br"),
+						"Since ",
+						time(each.since),
+					),
+				),
 			firing.length > SHOWN_SUBJECTS && hint(`It fires in ${count(firing.length - SHOWN_SUBJECTS, "more case")}.`),
-			more && firingNotice(text(more.message, 500)),
+			more && (isRed(alarm) ? firingNotice : warning)(text(more.message, 500)),
 			alarm.warning && warning(text(alarm.warning[0].toUpperCase() + alarm.warning.slice(1), 1000)),
 			delivery_error && warning("A notification was not delivered: ", text(delivery_error, 300)),
 		),
@@ -178,8 +192,9 @@ export function openAlarmDialog(refresh, existing, suggested) {
 		);
 		condition.types &&= condition.types.split(",").map((type) => type.trim());
 		condition.warnings &&= true;
+		const heartbeat = (condition.kind === "problem" && existing?.heartbeat) || undefined;
 		await request("PUT", inStore("alarms", name), {
-			body: { condition, for_ms: Math.round(minutes * 60_000), notify: notify.match(/\S+/g) ?? [] },
+			body: { condition, for_ms: Math.round(minutes * 60_000), notify: notify.match(/\S+/g) ?? [], heartbeat },
 		});
 		await refresh();
 	}

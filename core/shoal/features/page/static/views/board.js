@@ -1,6 +1,6 @@
 // The state of the board that serves the page.
 
-import { get, hasGlobalRole, request } from "../api.js";
+import { get, hasGlobalRole, request, session } from "../api.js";
 import { h } from "../dom.js";
 import { bytes, dateTime, duration, number } from "../format.js";
 import { confirmButton } from "../forms.js";
@@ -16,6 +16,7 @@ import {
 	hint,
 	link,
 	notice,
+	noticeOf,
 	problem,
 	stack,
 	text,
@@ -48,7 +49,9 @@ export function boardView(_parameters, signal) {
 		const firmware = board?.firmware && hasGlobalRole("admin") && (await get("v1/device").then(firmwareCard, problem));
 		return [
 			stack(
-				health.findings.map((each) => (each.level === "info" ? notice : warning)(finding(each))),
+				health.findings
+					.filter(({ kind, data }) => kind !== "alarm-firing" || data.store !== session.store)
+					.map((each) => noticeOf(each.level)(finding(each))),
 				firmware,
 			),
 			cards(

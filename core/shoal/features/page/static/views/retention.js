@@ -42,7 +42,7 @@ export async function retentionView(parameters) {
 
 async function readSuggestions() {
 	const { findings } = await request("GET", "v1/health");
-	return findings.find(({ kind }) => kind === "disk-filling")?.data.policies ?? [];
+	return findings.find(({ data }) => data.policies)?.data.policies ?? [];
 }
 
 function policyList(remark) {
