@@ -83,10 +83,10 @@ def test_no_quorum_names_the_nodes_that_are_down_and_the_remedy() -> None:
 def test_a_node_that_is_down_is_named_and_no_further_failure_is_tolerated() -> None:
     members = [member("n1", "leader"), member("n2"), member("n3", alive=False)]
     found = findings(view(members=members), view("n2", members=members))
-    assert [level for level, _, _ in found] == ["warning", "warning"]
+    assert [level for level, _, _ in found] == ["warning"]
     assert "no node may fail now" in found[0][1]
-    assert "n3 is down" in found[1][1]
-    assert "shoal cluster remove n3" in found[1][2]
+    assert "n3 is down" in found[0][1]
+    assert "shoal cluster remove n3" in found[0][2]
     assert accepts_writes(diagnose(responses(view(members=members))))
 
 
