@@ -10,6 +10,7 @@ from collections import defaultdict
 from typing import Any, Final
 
 from shoal import telemetry
+from shoal.base.installation import fitting
 from shoal.cluster.bootstrap_driver import BootstrapDriver
 from shoal.cluster.catch_up import CatchUp
 from shoal.cluster.identity_conflicts import DuplicateIdentities
@@ -351,9 +352,10 @@ class ClusterMonitor:
             )
         if conflict := self._conflict():
             return counted + conflict
+        seed = fitting("--seed HOST:PORT", card="`seeds` in its provisioning file", service="SHOAL_SEEDS")
         return counted + (
             "Start the missing nodes. If their addresses have changed, restart this node and pass a new address with "
-            "--seed HOST:PORT. Run `shoal cluster recover` only if the nodes are permanently lost"
+            f"{seed}. Run `shoal cluster recover` only if the nodes are permanently lost"
         )
 
     # -- reports ---------------------------------------------------------------------------------

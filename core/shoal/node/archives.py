@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from shoal.base.findings import Finding
+from shoal.base.installation import fitting
 from shoal.base.jobs import Job
 from shoal.base.portable.files import is_read_only
 from shoal.errors import InvalidRequest, ShoalError, Unavailable
@@ -34,8 +35,6 @@ WRITE_S: Final = 60.0
 FAILURE_REPORTED_S: Final = 900.0
 """How long the health report shows a failed archive write, unless the write is retried."""
 
-_REMEDY: Final = "start it with --archive {}=DIR, or add that to `archives` in its configuration"
-_SANDBOX: Final = "If the node is a systemd service, run `sudo shoal service install` again to give it access"
 _log = logging.getLogger("shoal.node")
 
 
@@ -114,14 +113,14 @@ class NodeArchives(Job):
         if name not in self._archives:
             raise InvalidRequest(
                 f"this node has no archive {name!r} (it has: {', '.join(self._archives) or 'none'}): "
-                + _REMEDY.format(name),
+                + _how_to_add(name),
                 pointer="archive",
             )
         others = sorted(self._others().archives().items()) if everywhere else []
         if lacking := [node_id for node_id, names in others if names is not None and name not in names]:
             raise InvalidRequest(
                 f"every node that can lead needs the archive {name!r}, and it is missing on {', '.join(lacking)}. "
-                f"For each of them, {_REMEDY.format(name)}",
+                f"For each of them, {_how_to_add(name)}",
                 pointer="archive",
             )
         if unknown := [node_id for node_id, names in others if names is None]:
@@ -137,7 +136,7 @@ class NodeArchives(Job):
     async def _obstacle(self, name: str) -> _Why | None:
         archive = self._archives.get(name)
         if archive is None:
-            return _Why("this node lacks it", f"To add it to the node, {_REMEDY.format(name)}")
+            return _Why("this node lacks it", f"To add it to the node, {_how_to_add(name)}")
         return why_unwritable(
             await archive.checks.run(archive.directory.check, CHECK_S), archive.directory.path
         )
@@ -197,6 +196,14 @@ class NodeArchives(Job):
                 thread.worker.submit(thread.worker.close)
 
 
+def _how_to_add(name: str) -> str:
+    return fitting(
+        f"start it with --archive {name}=DIR, or add that to `archives` in its configuration",
+        card="approve a USB disk with `shoal device disk`, which adds the archive 'usb'",
+        service=f"add {name}=DIR to SHOAL_ARCHIVES in /etc/shoal/shoald.env, and run `sudo shoal service install`",
+    )
+
+
 def _fail_together(path: Path, other: Path) -> bool:
     """Return whether two directories are the same, or share a disk that is gone, full or read-only."""
     path, other = path.resolve(), other.resolve()
@@ -211,6 +218,7 @@ def _fail_together(path: Path, other: Path) -> bool:
 
 def why_unwritable(outcome: object, path: Path, setting: str = "archives") -> _Why | None:
     """Describe why an archive job failed, and what to do. The text omits stream names, as any client may see it."""
+    sandbox = fitting("", service=". If the service lacks access, run `sudo shoal service install` again")
     match outcome:
         case NotMounted():
             why = f"has no file {MARKER}, so its disk is probably not mounted"
@@ -220,20 +228,18 @@ def why_unwritable(outcome: object, path: Path, setting: str = "archives") -> _W
             remedy = "Check the disk or the share's server"
         case FileNotFoundError():
             why = "is missing"
-            remedy = f"Mount its disk, or correct `{setting}` in the node's configuration. {_SANDBOX}"
+            remedy = f"Mount its disk, or correct `{setting}` in the node's configuration{sandbox}"
         case OSError(errno=number) if number in NO_SPACE:
             why = "is full"
             remedy = "Free some space, or mount another disk there"
         case OSError(errno=errno.EROFS):
             why = "is on a read-only file system"
-            remedy = (
-                f"A disk turns read-only after errors: unmount it, and run fsck or replace it. {_SANDBOX}"
-            )
+            remedy = f"A disk turns read-only after errors: unmount it, and run fsck or replace it{sandbox}"
         case OSError():
             why = f"failed ({outcome.strerror})"
             remedy = "Check the disk, and that the node's user may write there"
             if outcome.errno == errno.EACCES:
-                remedy += f". {_SANDBOX}"
+                remedy += sandbox
         case InvalidRequest():
             why = "cannot hold an event of this size"
             remedy = "Use `shoal backup`, and a policy without an archive"
@@ -244,4 +250,9 @@ def why_unwritable(outcome: object, path: Path, setting: str = "archives") -> _W
             raise outcome
         case _:
             return None
+    if isinstance(outcome, OSError):  # a card mounts, marks and repairs its disk by itself
+        step = (
+            "Free some space on the USB disk" if outcome.errno in NO_SPACE else "Plug the USB disk in again"
+        )
+        remedy = fitting(remedy, card=f"{step}, or approve another with `shoal device disk`")
     return _Why(f"{path} {why}", remedy)

@@ -11,6 +11,7 @@ import logging
 from collections.abc import Sequence
 
 from shoal.base.findings import Finding
+from shoal.base.installation import how_to_salvage
 from shoal.config import StorageConfig
 from shoal.errors import Unavailable
 from shoal.node.journal_retention import JournalRetention
@@ -82,8 +83,8 @@ class JournalOnly:
             "this node has set its databases aside, and serves nothing until another member has sent a copy"
         )
         remedy = (
-            "Start the members that are down. If none has sound databases, stop all, and run "
-            "`shoal salvage --data-dir DIR --to NEW` on one, which reads what was set aside"
+            "Start the members that are down. If none has sound databases, stop the others, "
+            f"{how_to_salvage()}. That reads what was set aside"
         )
         return [Finding("databases-missing", "critical", what, remedy)]
 

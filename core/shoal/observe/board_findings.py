@@ -17,7 +17,7 @@ _DISAGREEMENTS: Final = {
     ),
     "clock-not-believed": (
         "the node does not trust its clock, so it gives new events a different time than the clock shows",
-        "synchronise its clock (chrony, systemd-timesyncd), or run shoal cluster time --now",
+        "synchronise its clock with a time server (NTP), or run shoal cluster time --now",
     ),
 }
 

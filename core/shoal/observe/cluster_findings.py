@@ -19,8 +19,8 @@ KINDS = {
 MAX_LAG_ENTRIES = 1_000
 """A member that lags by more entries than this is reported."""
 _BOOTSTRAP_ADVICE = (
-    "nodes find each other on one network through a shared secret (--secret-file), or through --seed with the "
-    "peer address of another node"
+    "nodes find each other on one network through a shared secret (--secret-file, or the setting "
+    "`discovery.secret_file`), or through --seed (the setting `seeds`) with the peer address of another node"
 )
 _STEPS = {
     "copy": "receiving a copy of the databases: {percent}%",

@@ -19,6 +19,7 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
+from shoal.base.installation import fitting
 from shoal.errors import ConfigError, NotFound
 from shoal.security.token_record import TokenRecord, load_record, save_record
 from shoal.system.durable import locked, write_durably
@@ -246,10 +247,14 @@ class TokenFile:
             content = msgspec.json.decode(read_text(stored), type=_File)
         except (OSError, msgspec.MsgspecError, ValueError) as error:
             if stored is not None and (not stored.strip(b"\0") or bytes(8) in stored):
+                create = f"`shoal tokens create --role admin --data-dir {self.path.parent}`"
+                create += fitting("", service=" as root")
+                advice = fitting(
+                    f"Create the tokens again, beginning with {create}, and check the disk",
+                    card="The card is failing: flash a new one, and restore a backup",
+                )
                 raise _Wiped(
-                    TOKENS_FILE,
-                    f"{self.path} is empty or zeroed, so nobody gets in. Create the tokens again, beginning with "
-                    f"`shoal tokens create --role admin --data-dir {self.path.parent}`, and check the disk",
+                    TOKENS_FILE, f"{self.path} is empty or zeroed, so nobody gets in. {advice}"
                 ) from error
             advice = remedy(error)
             raise ConfigError(TOKENS_FILE, advice) if advice else self._unusable(str(error)) from error

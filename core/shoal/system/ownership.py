@@ -14,6 +14,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
+from shoal.base.installation import fitting
 from shoal.base.portable.files import DIRECTORY, NO_FOLLOW, open_file, set_mode, set_owner
 from shoal.base.portable.machine import user_id
 
@@ -108,4 +109,5 @@ def remedy(error: Exception) -> str:
     if not isinstance(error, PermissionError) or error.filename is None:
         return ""
     file = Path(os.fsdecode(error.filename))
-    return f"{file} belongs to another user: sudo chown --reference={file.parent} {file}"
+    chown = f"chown --reference={file.parent} {file}"
+    return f"{file} belongs to another user: " + fitting(f"sudo {chown}", card=f"over SSH, run {chown}")

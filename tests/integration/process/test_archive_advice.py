@@ -13,6 +13,8 @@ async def test_a_read_only_or_hidden_archive_names_the_installer(tmp_path, monke
     archives = {"usb": tmp_path / "usb", "hidden": tmp_path / "hidden"}
     archives["usb"].mkdir()
     (archives["usb"] / MARKER).touch()
+    monkeypatch.setenv("NOTIFY_SOCKET", str(tmp_path / "notify"))
+    monkeypatch.delenv("container", raising=False)
     access = os.access
     monkeypatch.setattr(os, "access", lambda path, mode: path != archives["usb"] and access(path, mode))
     async with shoal.open(config=Config(data_dir=tmp_path / "data", archives=archives)) as store:

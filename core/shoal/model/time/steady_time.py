@@ -62,7 +62,7 @@ def waiting_reason(clock: ClockState) -> Finding | None:
         return None
     if clock.reading.quality != "ntp":
         what = "removal by age is waiting because the board's clock is not synchronised"
-        remedy = "Synchronise it (chrony, systemd-timesyncd), or limit the policy's size as well"
+        remedy = "Synchronise it with a time server (NTP), or limit the policy's size as well"
         return Finding("retention-clock", "warning", what, remedy).due_to("retention-clock")
     hours, minutes = divmod(-(-clock.wait_ms // 60_000), 60)
     what = (

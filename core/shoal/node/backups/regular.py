@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 import msgspec
 
 from shoal.base.findings import Finding
+from shoal.base.installation import fitting
 from shoal.base.jobs import Job
 from shoal.base.polling import sleep_in_step
 from shoal.errors import ShoalError, Unavailable
@@ -181,7 +182,10 @@ class RegularBackups(Job):
             if now_ms - present_ms > ABSENT_MS or _is_overdue(now_ms - present_ms, promises[-1].every_ms):
                 whose = "by another machine" if is_remote else f"of the node {promises[-1].node_id}"
                 what = f"the regular backups {whose} have stopped since a restore or the loss of a member"
-                remedy = _CHECK_REMOTE if is_remote else "Set `backup_dir` on a running node"
+                resume = fitting(
+                    "Set `backup_dir` on a running node", card="Approve a disk with `shoal device disk`"
+                )
+                remedy = _CHECK_REMOTE if is_remote else resume
                 yield Finding("backup-stopped", "warning", what, f"{remedy}. {_TO_END}", whose)
 
     async def _watch(self) -> None:

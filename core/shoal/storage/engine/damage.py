@@ -12,6 +12,7 @@ from typing import Final, Literal
 import apsw
 import msgspec
 
+from shoal.base.installation import how_to_salvage
 from shoal.errors import DatabaseCorrupt
 from shoal.storage.disk.files import Files
 from shoal.storage.disk.generation import write_atomically
@@ -90,18 +91,14 @@ def save_damage(files: Files, directory: Path, known: Sequence[Damage]) -> None:
 
 def salvage_advice(data_dir: Path | str = "DIR") -> str:
     """Return the sentence that tells the operator of a node that cannot repair itself what to do."""
-    return (
-        f"With the node stopped, run `shoal salvage --data-dir {data_dir} --to NEW` to copy all that can be read, "
-        "and start the node on NEW (for a shoal card, run `shoal device salvage` instead)"
-    )
+    return f"To save all that can be read, {how_to_salvage(data_dir)}"
 
 
 def copy_advice(data_dir: Path) -> str:
     """Return the sentences that tell the operator of a damaged member what to do."""
     return (
         "The node replaces its databases as soon as a member without damage sends a copy, so start those that are "
-        f"down. If all are damaged, stop them, run `shoal salvage --data-dir {data_dir} --to NEW` here, and follow its "
-        "report"
+        f"down. If all are damaged, stop the others, {how_to_salvage(data_dir)}. Then follow its report"
     )
 
 

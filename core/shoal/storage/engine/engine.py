@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 import apsw
 import msgspec
 
+from shoal.base.installation import how_to_salvage
 from shoal.errors import DatabaseCorrupt, ShoalError, StorageError
 from shoal.model.machine.commands import (
     CatalogCommand,
@@ -261,7 +262,7 @@ class Engine:
             if record.index > self.applied_index + 1:
                 raise StorageError(
                     f"the journal lacks entry {self.applied_index + 1}; restore the data directory as a whole, "
-                    "or run `shoal salvage --data-dir DIR --to NEW`"
+                    f"or {how_to_salvage()}"
                 )
             count += 1
             if record.kind is Kind.NORMAL:

@@ -14,6 +14,7 @@ from pathlib import Path
 
 import msgspec
 
+from shoal.base.installation import how_to_salvage
 from shoal.errors import DiskFull, JournalCorrupt, StorageError
 from shoal.model.machine.commands import erases
 from shoal.raft.log import Configuration, HardState, Kind
@@ -453,7 +454,7 @@ def open_journal(
         if not may_create:
             raise StorageError(
                 f"{directory}: the journal is missing though the database holds data. "
-                "Restore the data directory from a backup, or run `shoal salvage --data-dir DIR --to NEW`"
+                f"Restore the data directory from a backup, or {how_to_salvage()}"
             )
         journal.identity = new_identity()
         journal._start_segment(journal._next_head(segment_bytes), spare=False)  # noqa: SLF001 - the class's factory

@@ -12,6 +12,7 @@ from typing import Any, Final
 
 import apsw
 
+from shoal.base.installation import how_to_salvage
 from shoal.errors import DatabaseCorrupt, DiskFull, ShuttingDown
 from shoal.raft.log import Configuration
 from shoal.storage.engine.damage import Damage
@@ -136,5 +137,5 @@ def remove_identity(path: Path, added: Mapping[str, Any] | None = None) -> None:
 def _damaged(what: str) -> DatabaseCorrupt:
     return DatabaseCorrupt(
         f"this node's databases are damaged ({what}): if other nodes have the data, start this one with an empty "
-        "data directory. Otherwise run `shoal salvage --data-dir DIR --to NEW`"
+        f"data directory. Otherwise {how_to_salvage()}"
     )

@@ -117,7 +117,7 @@ _DISAGREEMENTS: Final[Mapping[Disagreement, str]] = {
     ),
     "clock-not-believed": (
         "this board's clock reads {clock}, which is not trusted: events are stamped {now} instead. Keep the clock "
-        "synchronised (chrony, systemd-timesyncd), or set the time: shoal cluster time --now"
+        "synchronised with a time server (NTP), or set the time: shoal cluster time --now"
     ),
 }
 

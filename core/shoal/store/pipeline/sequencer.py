@@ -14,6 +14,7 @@ from functools import partial
 from typing import Any
 
 from shoal.base.clock import Clock
+from shoal.base.installation import how_to_salvage
 from shoal.errors import DatabaseCorrupt, DiskFull, NotFound, ShuttingDown, StateDiverged, Timeout
 from shoal.model.machine.commands import (
     Append,
@@ -180,7 +181,7 @@ class Sequencer:
     def _require_space(self, command: Command) -> None:
         if self.disk_full is not None and needs_space(command):
             self.decider.counters.refused += 1
-            cause = ". A damaged node frees no space: stop it, and run `shoal salvage`"
+            cause = f". A damaged node frees no space: {how_to_salvage()}"
             raise DiskFull(self.disk_full.detail + (cause if self._is_damaged() else ""))
 
     @property

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any, Final
 from urllib.parse import unquote, urlsplit
 
 from shoal.base.extras import install_command
+from shoal.base.installation import fitting
 from shoal.features.connectors.definitions import server_of
 from shoal.features.connectors.outputs.postgresql_errors import (
     DENIED,
@@ -87,9 +88,8 @@ class Postgresql:
             await asyncio.to_thread(import_module, "asyncpg")
         except ImportError:
             command = await asyncio.to_thread(install_command, "postgresql")
-            raise WrongSetup(
-                f"this node lacks the library asyncpg. A shoal card cannot add it. Elsewhere, run: {command}"
-            ) from None
+            remedy = fitting(f"Run: {command}", card="A shoal card cannot add it: use another node or target")
+            raise WrongSetup(f"this node lacks the library asyncpg. {remedy}") from None
         tls = await asyncio.to_thread(self._tls_context)
         user, database = quoted(self._server.user), quoted(self._database)
         with _translated_errors(
