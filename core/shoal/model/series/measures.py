@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import math
 from collections import Counter, defaultdict
-from itertools import chain, pairwise
+from collections.abc import Iterator
+from itertools import pairwise
 
 from shoal.model.series.runs import HOLD_US, Mark, Run, integral, true_readings
 from shoal.model.series.series import Intervals, Series
@@ -13,29 +14,46 @@ from shoal.model.time.timestamps import Span
 
 def with_increases(series: Series, intervals: Intervals, earlier: Run, later: Run) -> Series:
     """Add how much a counter grew in each interval, and the time that these amounts cover."""
-    marks = [*earlier, *chain.from_iterable(series.runs.values())]
-    owners: list[int | None] = [None] * len(earlier)
+    marks, starts_us = zip(*_assigned(series, intervals, earlier, later), strict=True)
+    counted: dict[int, list[Mark]] = {}
+    for before, index in pairwise(true_readings(marks)):
+        if starts_us[index] in series.points:
+            counted.setdefault(starts_us[index], [marks[before]]).append(marks[index])
+    increases = dict.fromkeys(series.points, 0.0) | {at: _growth(each) for at, each in counted.items()}
+    covered = Span(counted[min(counted)][0].time_us, counted[max(counted)][-1].time_us) if counted else None
+    return series._replace(increases=increases, covered=covered)
+
+
+def _assigned(
+    series: Series, intervals: Intervals, earlier: Run, later: Run
+) -> Iterator[tuple[Mark, int | None]]:
+    """Yield each reading with the start of the interval to which it adds, or with None if it is only a neighbour.
+
+    A reading on a boundary adds to the interval that ends there, if that has a reading. This also holds at the ends of
+    the range, so that two adjacent ranges do not both count it.
+    """
+    yield from ((mark, None) for mark in earlier)
+    last_us = earlier[-1].time_us if earlier else -math.inf
     for start_us, run in series.runs.items():
-        closed_us = _start_before(intervals, start_us) if run[0].time_us == start_us else start_us
-        # The interval before may lie outside the range. Two adjacent ranges must not both count the reading.
-        has_point = bool(owners) and marks[len(owners) - 1].time_us >= closed_us
-        owners += (closed_us if has_point and mark.time_us == start_us else start_us for mark in run)
-    last_us = marks[-1].time_us
-    closing = intervals.every.around(last_us) if intervals.every else None
+        for mark in run:
+            adds_to_previous = mark.time_us == start_us and last_us >= _start_before(intervals, start_us)
+            yield mark, _start_before(intervals, start_us) if adds_to_previous else start_us
+        last_us = run[-1].time_us
     for mark in later:
         if mark.time_us > last_us:
-            closes = closing and closing.until_us == intervals.whole.until_us == mark.time_us - 1
-            marks.append(mark)
-            owners.append(closing.since_us if closing and closes else None)
-    increases = dict.fromkeys(series.points, 0.0)
-    steps: dict[int, list[Mark]] = {}
-    for before, index in pairwise(true_readings(marks)):
-        if (owner := owners[index]) is not None and owner in increases:
-            steps.setdefault(owner, [marks[before]]).append(marks[index])
-    for start_us, own in steps.items():
-        increases[start_us] = own[-1].value - own[0].value + sum(map(Mark.extra_after, own[1:], own))
-    covered = Span(steps[min(steps)][0].time_us, steps[max(steps)][-1].time_us) if steps else None
-    return series._replace(increases=increases, covered=covered)
+            yield mark, _closed_by(mark, intervals, last_us)
+
+
+def _closed_by(later: Mark, intervals: Intervals, last_us: float) -> int | None:
+    """Return the start of the range's last interval, if it includes `last_us` and `later` lies on its boundary."""
+    if intervals.every is None or later.time_us != intervals.whole.until_us + 1:
+        return None
+    start_us, until_us = intervals.every.around(intervals.whole.until_us)
+    return start_us if start_us <= last_us <= until_us < later.time_us else None
+
+
+def _growth(marks: list[Mark]) -> float:
+    return marks[-1].value - marks[0].value + sum(map(Mark.extra_after, marks[1:], marks))
 
 
 def _start_before(intervals: Intervals, start_us: int) -> int:
@@ -48,20 +66,27 @@ def with_time_means(series: Series, intervals: Intervals, earlier: Run, limits: 
     """Add each interval's mean over the time in which a value held. No value holds outside `limits`."""
     means = {}
     for start_us, run in series.runs.items():
-        first, last = run[0], run[-1]
-        since_us, end_us = _window(series, intervals, start_us, first.time_us)
-        area, held_us = integral(run)
-        holds = [(last, min(end_us, limits.until_us)), *((mark, first.time_us) for mark in earlier[-1:])]
-        for mark, until_us in holds:
-            hold_us = min(until_us, mark.time_us + HOLD_US) - max(mark.time_us, since_us, limits.since_us)
-            if hold_us > 0:
-                area, held_us = area + mark.value * hold_us, held_us + hold_us
-        if math.isfinite(area + first.area):
-            mean = area / held_us if held_us else last.value
-            # A constant value must not show the rounding error of its integral.
-            means[start_us] = last.value if math.isclose(mean, last.value, rel_tol=1e-13) else mean
+        since_us, end_us = _window(series, intervals, start_us, run[0].time_us)
+        window = Span(max(since_us, limits.since_us), min(end_us, limits.until_us))
+        if math.isfinite(mean := _time_mean(earlier, run, window)):
+            means[start_us] = mean
         earlier = run
     return series._replace(time_means=means)
+
+
+def _time_mean(earlier: Run, run: Run, window: Span) -> float:
+    """Return the mean of a run and of the values that hold before and after it, or NaN if that is not known."""
+    first, last = run[0], run[-1]
+    area, held_us = integral(run)
+    for mark, until_us in [(last, window.until_us), *((mark, first.time_us) for mark in earlier[-1:])]:
+        hold_us = min(until_us, mark.time_us + HOLD_US) - max(mark.time_us, window.since_us)
+        if hold_us > 0:
+            area, held_us = area + mark.value * hold_us, held_us + hold_us
+    if not math.isfinite(area + first.area):
+        return math.nan
+    mean = area / held_us if held_us else last.value
+    # A constant value must not show the rounding error of its integral.
+    return last.value if math.isclose(mean, last.value, rel_tol=1e-13) else mean
 
 
 def _window(series: Series, intervals: Intervals, start_us: int, first_us: int) -> tuple[int, int]:

@@ -106,16 +106,12 @@ class Timeline:
             if self._query.needs_runs and values.values:  # Only runs need all readings at once.
                 kept.append(Cached(Blocks.of([values]), [values].__getitem__))
         self.events_from_us = min(firsts_us, default=math.inf)
-        placed = filter(None, map(self._place, rolled_up))
         if self._query.needs_runs and not sampled:
-            sources = (
-                (_Readings(each.first_us, each.summary.last, each.run, None) for each in placed),
-                *map(self._readings, chain(cached, kept)),
-            )
+            sources = (self._place_and_read(rolled_up), *map(self._readings, chain(cached, kept)))
             self._count(heapq.merge(*sources, key=attrgetter("first_us")))
         else:
-            for _ in placed:
-                pass
+            for each in rolled_up:
+                self._place(each)
         return Series(
             dict(sorted(self._points.items())),
             self._length_us,
@@ -182,10 +178,8 @@ class Timeline:
             fits = last_us <= until_us
             part = whole if fits or self._query.needs_runs else _only_first(whole)
         elif whole.first_us < since_us:
-            part, fits = (
-                None,
-                False,
-            )  # It belongs to the range before, and adjacent ranges must not both count it.
+            # It belongs to the range before, and adjacent ranges must not both count it.
+            part, fits = None, False
         else:
             start_us, end_us = self.around(whole.first_us)
             fits = (
@@ -200,6 +194,12 @@ class Timeline:
             self._add(part.first_us, part.summary)
             self._note_first([part.first_us])
         return part
+
+    def _place_and_read(self, rolled_up: Iterable[RolledUp]) -> Iterator[_Readings]:
+        """Add roll-ups to their points and yield their readings in one pass, because they may not fit into memory."""
+        for each in rolled_up:
+            if part := self._place(each):
+                yield _Readings(part.first_us, part.summary.last, part.run, None)
 
     def _readings(self, cached: Cached) -> Iterator[_Readings]:
         blocks, span = cached.blocks, self.intervals.span
