@@ -21,7 +21,7 @@ from tests.support.roll_up_events import HOUR_US, event, rolled_up
 EVENTS = [
     event(0, 0, {"a": 1, "on": True}),
     event(1, 5, {"a": 2, "b": 0.5}),
-    event(2, HOUR_US, {"b": 3}),
+    event(2, HOUR_US, {"a": None, "b": 3}),
     placeholder("air", 3, 3, 9),
 ]
 [ROW], _ = rolled_up(EVENTS)
@@ -40,8 +40,8 @@ def test_data_under_another_key_is_noticed() -> None:
 
 
 def test_a_newer_format_is_named() -> None:
-    with pytest.raises(DatabaseCorrupt, match="its format is 3"):
-        check(ROW._replace(data=b"\3" + ROW.data[1:]))
+    with pytest.raises(DatabaseCorrupt, match="its format is 4"):
+        check(ROW._replace(data=b"\4" + ROW.data[1:]))
 
 
 def mutated(random: Random) -> RollUp:
@@ -60,7 +60,7 @@ def mutated(random: Random) -> RollUp:
     index = packed(msgspec.msgpack.encode([[*map(len, parts)], *rest]), damage=chosen < 0)
     checked = struct.pack("<I", len(index)) + index + b"".join(parts)
     return ROW._replace(
-        data=struct.pack("<BI", 2, zlib.crc32(struct.pack("<qq", *ROW[:2]) + checked, 1)) + checked
+        data=struct.pack("<BI", 3, zlib.crc32(struct.pack("<qq", *ROW[:2]) + checked, 2)) + checked
     )
 
 

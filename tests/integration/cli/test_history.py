@@ -74,9 +74,18 @@ async def test_a_series_in_parts_is_that_of_one_request(node, imported, monkeypa
     await imported(range(200, 400))
     monkeypatch.setattr(series, "PART_INTERVALS", {"1m": 700, "1h": 9, "1d": 1}[every])
     done = await shoal(
-        "series", "grid", "kwh", "--every", every, "--zone", "Europe/Berlin", "--increase", "--csv"
+        "series",
+        "grid",
+        "kwh",
+        "--every",
+        every,
+        "--zone",
+        "Europe/Berlin",
+        "--increase",
+        "--time-mean",
+        "--csv",
     )
-    query = f"stream=grid&field=kwh&every={every}&zone=Europe/Berlin&increase=true&format=csv"
+    query = f"stream=grid&field=kwh&every={every}&zone=Europe/Berlin&increase=true&time_mean=true&format=csv"
     rows = [*csv.reader(done.stdout.splitlines())]
     assert rows == [*csv.reader((await node.call("GET", f"/v1/series?{query}")).body.decode().splitlines())]
     assert [row[-1] for row in rows[:2]] == ["local_time", f"2026-03-27 0{int(every != '1d')}:00:00"]

@@ -153,7 +153,7 @@ async def test_readings_are_taken_out_until_that_is_undone_and_new_roll_ups_keep
     assert await board.column("count") == [33, 1]
     await board.mend(**change)
     for _ in ("events", "roll-ups"):
-        assert (await board.column("count"), await board.column("time_mean")) == ([2], [21])
+        assert (await board.column("count"), await board.column("time_mean")) == ([2], [(10 * 20 + 22) / 11])
         assert await board.latest() == [(22, at(30))]
         await board.roll_up()
 

@@ -69,6 +69,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "A subscription can change its selector and keep its progress (`shoal subscription set NAME selector=...`).",
     ),
     6: (
+        "Roll-ups keep the times in which a sensor had no value, so that `time_mean` leaves them out.",
         "The store records that regular backups are expected, so it misses them after a restore or a member's loss.",
         "An alarm can have a heartbeat.",
     ),
@@ -156,6 +157,9 @@ SELECTORS_CHANGE: Final = 5
 
 HEARTBEATS: Final = 6
 """From this level on, an alarm can have a `heartbeat`."""
+
+BLANKS_ROLLED_UP: Final = 6
+"""From this level on, roll-ups are written in their third format."""
 
 BACKUPS_EXPECTED: Final = 6
 """From this level on, the oldest store records that regular backups are expected."""

@@ -11,18 +11,21 @@ from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from itertools import compress
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from shoal.model.series.runs import run_of
-from shoal.model.series.series import Intervals, Summary, Value, number_in, state_in
+from shoal.model.series.series import ABSENT, Intervals, Summary, Value, number_in, state_in
 from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span
+
+_NO_READINGS: Final = (math.inf, -math.inf, None, 0, 0.0)
 
 
 class Values(NamedTuple):
     """The values of one event field, stored column by column and sorted by time, then by position.
 
-    `minima` and `maxima` are empty unless the events have separate minimum and maximum fields.
+    `minima` and `maxima` are empty unless the events have separate minimum and maximum fields. Numbers may include
+    blanks (shoal.model.series.runs).
     """
 
     times_us: Sequence[int]
@@ -33,20 +36,28 @@ class Values(NamedTuple):
 
     def from_position(self, position: int) -> Values:
         """Return the values of the events at `position` and after it."""
-        kept = [each >= position for each in self.positions]
+        return self._only([each >= position for each in self.positions])
+
+    def _only(self, kept: Sequence[bool]) -> Values:
         return Values(*([*compress(column, kept)] for column in self))
+
+    def readings(self) -> Values:
+        """Return the values that are no blanks."""
+        has_blanks = self.values and not isinstance(self.values[0], str) and math.isnan(sum(self.values))
+        return self._only([*map(math.isfinite, self.values)]) if has_blanks else self
 
     def sifted(self, sieve: Sieve) -> Values:
-        """Return the values that `sieve` leaves. An event that summarises readings is judged by its extremes."""
+        """Turn the numbers that `sieve` takes out into blanks, and drop such states. Extremes count as well."""
         lows, highs = self.minima or self.values, self.maxima or self.values
         kept = [not each for each in map(sieve.touches, self.times_us, self.times_us, lows, highs)]
-        return Values(*([*compress(column, kept)] for column in self))
+        if self.values and isinstance(self.values[0], str):
+            return self._only(kept)
+        return self._replace(values=[each if kept[at] else math.nan for at, each in enumerate(self.values)])
 
     def times_in(self, span: Span) -> Sequence[int]:
-        """Return the times of the values within `span`."""
-        return self.times_us[
-            bisect_left(self.times_us, span.since_us) : bisect_right(self.times_us, span.until_us)
-        ]
+        """Return the times of the readings within `span`."""
+        times_us = self.readings().times_us
+        return times_us[bisect_left(times_us, span.since_us) : bisect_right(times_us, span.until_us)]
 
     def split(self, size: int) -> list[Values]:
         """Split the values into blocks of at most `size` values."""
@@ -65,12 +76,13 @@ class Values(NamedTuple):
         )
 
     def summaries(self, intervals: Intervals) -> Iterator[Summary]:
-        """Yield one summary for each interval that has values."""
-        times_us, (since_us, until_us) = self.times_us, intervals.span
+        """Yield one summary for each interval that has readings."""
+        readings = self.readings()
+        times_us, (since_us, until_us) = readings.times_us, intervals.span
         start = bisect_left(times_us, since_us)
         while start < len(times_us) and times_us[start] <= until_us:
             stop = bisect_right(times_us, intervals.around(times_us[start]).until_us, start)
-            yield self.summary(start, stop)
+            yield readings.summary(start, stop)
             start = stop
 
 
@@ -78,14 +90,15 @@ class Blocks(NamedTuple):
     """Summaries of blocks of values, stored by column: item i of each field describes block i.
 
     The blocks are sorted by time and do not overlap. `runs` has the marks of a `Run`, and none for states.
+    The ends of a block may be blanks. `lasts` has its last reading as a `Value`, or None.
     """
 
     first_us: Sequence[int] = ()
-    minima: Sequence[Any] = ()
-    maxima: Sequence[Any] = ()
     last_us: Sequence[int] = ()
     last_positions: Sequence[int] = ()
-    last_values: Sequence[Any] = ()
+    minima: Sequence[Any] = ()
+    maxima: Sequence[Any] = ()
+    lasts: Sequence[Any] = ()
     events: Sequence[int] = ()
     totals: Sequence[float] = ()
     runs: Sequence[Sequence[Any]] = ()
@@ -93,13 +106,14 @@ class Blocks(NamedTuple):
     @classmethod
     def of(cls, blocks: Sequence[Values]) -> Blocks:
         """Summarise each of `blocks`."""
-        summaries = ((block.times_us[0], block.summary(0, len(block.values))) for block in blocks)
-        rows = [(first_us, s.minimum, s.maximum, *s.last, s.events, s.total) for first_us, s in summaries]
-        runs = [
-            () if isinstance(block.values[0], str) else run_of(block.times_us, block.values, is_counter=False)
-            for block in blocks
-        ]
-        return cls(*zip(*rows, strict=True))._replace(runs=runs)
+        rows = []
+        for block in blocks:
+            times_us, positions, values, *_ = block
+            readings = block.readings()
+            summary = readings.summary(0, len(readings.values)) if readings.values else _NO_READINGS
+            run = () if isinstance(values[0], str) else run_of(times_us, values, is_counter=False)
+            rows.append((times_us[0], times_us[-1], positions[-1], *summary, run))
+        return cls(*zip(*rows, strict=True))
 
     def overlapping(self, span: Span) -> range:
         """Return the indexes of the blocks that may have values within `span`."""
@@ -118,22 +132,23 @@ class Blocks(NamedTuple):
                 yield from load(start).summaries(intervals)
                 start += 1
                 continue
-            yield Summary(
-                min(self.minima[start:stop]),
-                max(self.maxima[start:stop]),
-                Value(self.last_us[stop - 1], self.last_positions[stop - 1], self.last_values[stop - 1]),
-                sum(self.events[start:stop]),
-                sum(self.totals[start:stop]),
-            )
+            if last := next(filter(None, reversed(self.lasts[start:stop])), None):
+                low, high = min(self.minima[start:stop]), max(self.maxima[start:stop])
+                yield Summary(
+                    low, high, Value(*last), sum(self.events[start:stop]), sum(self.totals[start:stop])
+                )
             start = stop
 
 
 def sorted_values(found: Values, *, states: bool) -> Values:
     """Convert raw field values to numbers, or to discrete states if `states` is true, and sort them by time.
 
-    Events without a value are left out.
+    A field that holds no number becomes a blank. Events that lack the field, or a state in it, are left out.
     """
     values = _converted(found.values, states=states)
+    if not states and None in values:
+        pairs = zip(values, found.values, strict=True)
+        values = [math.nan if value is None and raw is not ABSENT else value for value, raw in pairs]
     minima, maxima = (
         [value if bound is None else bound for bound, value in zip(_converted(each), values, strict=False)]
         for each in (((), ()) if states else (found.minima, found.maxima))

@@ -3,18 +3,28 @@
 from __future__ import annotations
 
 import math
+from bisect import bisect_left
 from collections import Counter, defaultdict
-from collections.abc import Iterator
-from itertools import pairwise
+from collections.abc import Iterator, Sequence
+from itertools import chain, islice, pairwise
 
-from shoal.model.series.runs import HOLD_US, Mark, Run, integral, true_readings
+from shoal.model.series.runs import (
+    HOLD_US,
+    Mark,
+    Run,
+    integral,
+    may_sleep,
+    may_wake,
+    true_readings,
+    without_blanks,
+)
 from shoal.model.series.series import Intervals, Series
 from shoal.model.time.timestamps import Span
 
 
 def with_increases(series: Series, intervals: Intervals, earlier: Run, later: Run) -> Series:
     """Add how much a counter grew in each interval, and the time that these amounts cover."""
-    marks, starts_us = zip(*_assigned(series, intervals, earlier, later), strict=True)
+    marks, starts_us = zip(*_assigned(series, intervals, without_blanks(earlier), later), strict=True)
     counted: dict[int, list[Mark]] = {}
     for before, index in pairwise(true_readings(marks)):
         if starts_us[index] in series.points:
@@ -34,12 +44,12 @@ def _assigned(
     """
     yield from ((mark, None) for mark in earlier)
     last_us = earlier[-1].time_us if earlier else -math.inf
-    for start_us, run in series.runs.items():
+    for start_us, run in series.readings():
         for mark in run:
             adds_to_previous = mark.time_us == start_us and last_us >= _start_before(intervals, start_us)
             yield mark, _start_before(intervals, start_us) if adds_to_previous else start_us
         last_us = run[-1].time_us
-    for mark in later:
+    for mark in without_blanks(later):
         if mark.time_us > last_us:
             yield mark, _closed_by(mark, intervals, last_us)
 
@@ -62,24 +72,38 @@ def _start_before(intervals: Intervals, start_us: int) -> int:
     )
 
 
-def with_time_means(series: Series, intervals: Intervals, earlier: Run, limits: Span) -> Series:
+def may_begin_asleep(earlier: Series, later: Sequence[Series]) -> bool:
+    """Whether `earlier` has only zeros, which a reading in `later` may show to be part of a longer sleep."""
+    marks = without_blanks(chain(*earlier.runs.values()))
+    following = (mark for each in later for run in each.runs.values() for mark in run if mark.value > 0)
+    return all(may_sleep(marks[at]) for at in true_readings(marks)) and any(
+        map(may_wake, islice(following, 1))
+    )
+
+
+def with_time_means(series: Series, intervals: Intervals, earlier: Run, later: Run, limits: Span) -> Series:
     """Add each interval's mean over the time in which a value held. No value holds outside `limits`."""
-    means = {}
-    for start_us, run in series.runs.items():
+    blanks_us = sorted(
+        mark.time_us for mark in chain(earlier, later, *series.runs.values()) if math.isnan(mark.value)
+    )
+    means, earlier = {}, without_blanks(earlier)
+    for start_us, run in series.readings():
         since_us, end_us = _window(series, intervals, start_us, run[0].time_us)
         window = Span(max(since_us, limits.since_us), min(end_us, limits.until_us))
-        if math.isfinite(mean := _time_mean(earlier, run, window)):
+        if math.isfinite(mean := _time_mean(earlier, run, window, blanks_us)):
             means[start_us] = mean
         earlier = run
     return series._replace(time_means=means)
 
 
-def _time_mean(earlier: Run, run: Run, window: Span) -> float:
+def _time_mean(earlier: Run, run: Run, window: Span, blanks_us: list[int]) -> float:
     """Return the mean of a run and of the values that hold before and after it, or NaN if that is not known."""
     first, last = run[0], run[-1]
     area, held_us = integral(run)
     for mark, until_us in [(last, window.until_us), *((mark, first.time_us) for mark in earlier[-1:])]:
-        hold_us = min(until_us, mark.time_us + HOLD_US) - max(mark.time_us, window.since_us)
+        blank = bisect_left(blanks_us, mark.time_us)
+        end_us = min(until_us, mark.time_us + HOLD_US, *blanks_us[blank : blank + 1])
+        hold_us = end_us - max(mark.time_us, window.since_us)
         if hold_us > 0:
             area, held_us = area + mark.value * hold_us, held_us + hold_us
     if not math.isfinite(area + first.area):

@@ -16,7 +16,15 @@ from typing import Any, NamedTuple
 from shoal.model.encoding.values import escape_key
 from shoal.model.series.roll_ups_codec import MAX_ROW_BYTES, RUN, Cell, Extremes, Key, Reader, RollUp
 from shoal.model.series.runs import Run
-from shoal.model.series.series import DottedPath, FieldPath, Fields, Summary, Value, field_name
+from shoal.model.series.series import (
+    DottedPath,
+    FieldPath,
+    Fields,
+    Summary,
+    Value,
+    field_name,
+    interpretations,
+)
 from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span
 
@@ -26,6 +34,7 @@ __all__ = [
     "Column",
     "Reader",
     "RollUp",
+    "blanks_in",
     "check",
     "column",
     "column_in",
@@ -107,6 +116,13 @@ def column_in(reader: Reader, fields: Fields, event_type: str | None, *, opening
     )
 
 
+def blanks_in(reader: Reader, path: FieldPath, event_type: str | None) -> list[tuple[int, int]]:
+    """Return the times and positions of a field's blanks outside its intervals' runs."""
+    blanks = reader.blanks()
+    keys = (Key(states=False, event_type=event_type, name=pointer(each)) for each in interpretations(path))
+    return [blank for key in keys for blank in blanks.get(key, ())] if blanks else []
+
+
 def _key(reader: Reader, path: FieldPath, like: Key) -> Key:
     """Return `like` with the name for `path`.
 
@@ -139,7 +155,8 @@ def intervals(row: RollUp) -> list[int]:
     """Return the starts of the intervals that hold anything, in time order."""
     reader = Reader(row)
     columns = (reader.timing(key).starts_us for key in reader.column_keys() if key.event_type is None)
-    return sorted(set(reader.lost()).union(*columns))
+    blanks = (at_us - at_us % row.interval_us for each in reader.blanks().values() for at_us, _ in each)
+    return sorted(set(reader.lost()).union(blanks, *columns))
 
 
 def field_names(row: RollUp, event_type: str | None) -> list[str]:

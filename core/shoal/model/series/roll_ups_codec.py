@@ -1,6 +1,6 @@
 """The stored form of a roll-up: what `RUN` consecutive intervals keep of one stream's removed events.
 
-Releases must keep reading both versions of this format. Any change needs a new `VERSION`.
+Releases must keep reading all versions of this format. Any change needs a new `VERSION`.
 
     data  = version (u8), CRC-32 (u32), length of the index (u32), index, parts
     index = MessagePack of `_Index`
@@ -15,7 +15,7 @@ A column refers to three parts, which have an item for each interval in which th
   value, the time from the last value to its end, and the last value's position minus that of the item before.
 - Values of numbers are a byte for each `head` and then each `tail` (see `roll_ups_runs`), and arrays of doubles:
   minimum, maximum, sum, last, first and `extra`. Version 1 continues with the readings of the heads and of the
-  tails, and version 2 with `area`, all `inner` readings and all `offsets_us`.
+  tails, and version 2 with `area`, all `inner` readings and all `offsets_us`. Version 3 adds `blank_us`.
   Values of states are MessagePack arrays of minimum, maximum and last.
   The part is empty if the column is an opening, and each of its items is the single number `first` of the whole.
 - Extremes are MessagePack. For the minimum and for the maximum, an item has the shapes of the `Extremes`, and their
@@ -43,7 +43,8 @@ from shoal.model.series.series import Value
 from shoal.model.time.timestamps import Span
 
 FIRST_VERSION: Final = 1
-VERSION: Final = 2
+TIMED_VERSION: Final = 2
+VERSION: Final = 3
 RUN: Final = 24
 """The number of intervals in a row. Longer rows would save little, and each step of a removal rewrites a row."""
 MAX_ROW_BYTES: Final = 512 * 1024
@@ -102,6 +103,8 @@ class Content(NamedTuple):
 
     columns: dict[Key, dict[int, Cell]]
     lost: dict[int, int]
+    blanks: dict[Key, list[tuple[int, int]]]
+    """The sorted times and positions of the blanks that lie outside the cells. Their field may have no column."""
 
 
 class Timing(NamedTuple):
@@ -122,7 +125,11 @@ class _Index(NamedTuple):
     lost: dict[Annotated[int, msgspec.Meta(ge=0, lt=RUN)], _Natural]
     columns: list[tuple[bool, str | None, str, bool, _Natural, _Natural, _Natural]]
     gaps: Sequence[tuple[_Natural, int, int, int]] = ()
-    """Only in version 2: the number of a column, the start of an interval, and the ends of one of its gaps."""
+    """From version 2 on: the number of a column, the start of an interval, and the ends of one of its gaps."""
+    blanks: Sequence[
+        tuple[str | None, str, Annotated[list[tuple[int, int]], msgspec.Meta(min_length=1)]]
+    ] = ()
+    """From version 3 on: an event type, the name of a field, and its blanks."""
 
 
 _INDEX: Final = msgspec.msgpack.Decoder(_Index)
@@ -157,8 +164,9 @@ def encode(start_us: int, interval_us: int, content: Content, version: int) -> R
         for at_us, cell in by_start.items()
         for gap in cell.gaps
     ]
-    fields = _Index([*map(len, packed)], lost, columns, gaps)
-    index = _deflated(msgspec.msgpack.encode(fields[:3] if version == FIRST_VERSION else fields))
+    blanks = [(key.event_type, key.name, each) for key, each in content.blanks.items()]
+    fields = _Index([*map(len, packed)], lost, columns, gaps, blanks)
+    index = _deflated(msgspec.msgpack.encode(fields[: 2 + version]))  # Each version has added a field.
     checked = b"".join((len(index).to_bytes(4, "little"), index, *packed))
     data = struct.pack("<BI", version, _checksum(version, start_us, interval_us, checked)) + checked
     return RollUp(start_us, interval_us, start_us + RUN * interval_us, data)
@@ -193,13 +201,13 @@ def _numbers(cells: Sequence[Cell], version: int) -> bytes:
         (cell.lows[0][0], cell.highs[0][0], cell.total, run[-1].value, run[0].value)
         for cell, run in zip(cells, runs, strict=True)
     )
-    heads, tails, extras, areas, inner, offsets_us = zip(*stored, strict=True)
+    heads, tails, extras, areas, inner, offsets_us, blanks_us = zip(*stored, strict=True)
     if version == FIRST_VERSION:
         rest = [each.inner[0] for each in stored if each.head] + [
             each.inner[-1] for each in stored if each.tail
         ]
     else:
-        rest = [*chain(areas, *inner, *offsets_us)]
+        rest = [*chain(areas, *inner, *offsets_us, blanks_us if version > TIMED_VERSION else ())]
     return bytes(heads + tails) + _planes("d", *zip(*items, strict=True), extras, rest)
 
 
@@ -283,6 +291,10 @@ class Reader:
         row = self.row
         return {row.start_us + number * row.interval_us: count for number, count in self._index.lost.items()}
 
+    def blanks(self) -> dict[Key, list[tuple[int, int]]]:
+        """Return `Content.blanks`."""
+        return {Key(states=False, event_type=each[0], name=each[1]): each[2] for each in self._index.blanks}
+
     def timing(self, key: Key) -> Timing:
         """Return when the column had values."""
         part = self._part(self._parts[key][0])
@@ -342,9 +354,11 @@ class Reader:
             return [*map(from_untimed, firsts, lasts, timing.counts, stored)]
         areas, lengths = [*islice(rest, count)], _inner_lengths(part, count)
         inner, offsets_us = ([[*islice(rest, length)] for length in lengths] for _ in range(2))
-        inside = all(0 <= each < self.row.interval_us for each in chain(*offsets_us))
+        blanks_us = [*rest] or [0] * count
+        inside = all(0 <= each < self.row.interval_us for each in chain(blanks_us, *offsets_us))
         self._require(inside and all(heads), "a field's readings are impossible")
-        return [*map(from_timed, firsts, lasts, map(Stored, heads, tails, extras, areas, inner, offsets_us))]
+        stored = map(Stored, heads, tails, extras, areas, inner, offsets_us, blanks_us)
+        return [*map(from_timed, firsts, lasts, stored)]
 
     def gaps(self, key: Key, start_us: int) -> tuple[Span, ...]:
         """Return the ignored periods whose readings were left out of one interval."""
@@ -382,7 +396,7 @@ class Reader:
         for key, cells in columns.items():
             whole = columns.get(key._replace(opening=False), {})
             self._require(cells.keys() <= whole.keys(), "a field has only its opening")
-        return Content(columns, self.lost())
+        return Content(columns, self.lost(), self.blanks())
 
     def _shaped(self, values: Sequence[Any], numbers: Sequence[int]) -> Extremes:
         if self._shapes is None:
@@ -396,7 +410,7 @@ class Reader:
         if self.version == FIRST_VERSION:
             length = 8 * count - part[: 2 * count].count(0)
         else:
-            length = 7 * count + 2 * sum(_inner_lengths(part, count))
+            length = (8 if self.version > TIMED_VERSION else 7) * count + 2 * sum(_inner_lengths(part, count))
         self._require(len(part) == 2 * count + 8 * length, "a field has the wrong length")
         return _unpacked("d", part[2 * count :])
 

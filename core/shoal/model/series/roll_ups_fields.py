@@ -10,6 +10,7 @@ from shoal.model.encoding.values import escape_key
 from shoal.model.series.roll_ups import plain_name, pointer
 from shoal.model.series.roll_ups_codec import Key
 from shoal.model.series.series import (
+    ABSENT,
     FIELD_BYTES,
     INDEX_STEPS,
     DottedPath,
@@ -31,22 +32,25 @@ _LONGEST_NAME: Final = 2 * FIELD_BYTES + 1
 
 
 class Reading(NamedTuple):
-    """The numbers and states of one event, keyed by the names of their columns."""
+    """The numbers, states and blanks of one event, keyed by the names of their columns."""
 
     clock_us: int
     position: int
     event_type: str
     numbers: dict[str, float]
     states: dict[str, str]
+    blanks: list[str]
 
     def values(self, *, states: bool) -> dict[str, Any]:
         """Return the states or the numbers."""
         return self.states if states else self.numbers
 
     def add(self, name: str, value: Any) -> None:
-        """Note `value` as a number, a state, both or neither."""
+        """Note `value` as a number or a blank, and as a state, as far as it is one."""
         if (number := number_in(value)) is not None:
             self.numbers[name] = number
+        elif value is not ABSENT and not isinstance(value, dict | list):
+            self.blanks.append(name)
         if (state := state_in(value)) is not None:
             self.states[name] = state
 
@@ -67,7 +71,7 @@ def fill(reading: Reading, data: Any, dotted: Iterable[str], left_out: set[str])
     if isinstance(data, dict | list):
         _walk(reading, data, "", left_out)
     for name in dotted:
-        reading.add(name, value_at(data, DottedPath(name.split("."))))
+        reading.add(name, value_at(data, DottedPath(name.split(".")), ABSENT))
 
 
 def _walk(reading: Reading, parent: dict[Any, Any] | list[Any], prefix: str, left_out: set[str]) -> None:

@@ -6,6 +6,8 @@ The exception is a reading whose time lies between two that an earlier step has 
 
 from __future__ import annotations
 
+import math
+from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Sequence
 from functools import cache
@@ -17,6 +19,7 @@ from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, Row
 from shoal.model.series.roll_ups import run_start
 from shoal.model.series.roll_ups_codec import (
     MAX_ROW_BYTES,
+    TIMED_VERSION,
     VERSION,
     Cell,
     Content,
@@ -28,7 +31,7 @@ from shoal.model.series.roll_ups_codec import (
     encode,
 )
 from shoal.model.series.roll_ups_fields import Reading, admit, describe, dotted_keys, fill, nested_name
-from shoal.model.series.runs import Mark, Run, joined, run_of
+from shoal.model.series.runs import Mark, Run, joined, run_of, without_blanks
 from shoal.model.series.series import Value
 from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span, happened
@@ -37,10 +40,14 @@ from shoal.types import decode_payload
 REPORTED_FIELDS: Final = 100
 EXTREMES: Final = 32
 """The length limit of `Extremes`. Only an interval with more fields and more shapes than this can exceed it."""
+BLANK_FIELDS: Final = 512
+"""A row keeps the blanks of this many keys, and first those of its columns."""
+_NO_EVENT: Final = -1
 _NO_SHAPE: Final[Shape] = frozenset()
 
 Sieves = Callable[[str], Sieve | None]
 """Returns what is taken out of the column with a given name."""
+_Blanks = list[tuple[int, int]]
 _Sample = tuple[int, int, Any, Shape]
 """The time, position and value of a field in one event, and the event's shape."""
 
@@ -77,8 +84,8 @@ def merge(
     rows = []
     left_out: set[str] = set()
     for start_us, own in by_row.items():
-        content = Reader(stored[start_us]).content() if start_us in stored else Content({}, {})
-        _add(content, own, interval_us, cache(sieves), left_out)
+        content = Reader(stored[start_us]).content() if start_us in stored else Content({}, {}, {})
+        _add(content, own, interval_us, version, cache(sieves), left_out)
         rows.append(_fitted(start_us, interval_us, content, version, left_out))
     return Merged(rows, tuple(sorted(left_out)[:REPORTED_FIELDS]), len(left_out))
 
@@ -95,15 +102,22 @@ def drop_before(row: RollUp, before_us: int) -> RollUp | None:
         if (kept := {start_us: cell for start_us, cell in cells.items() if start_us >= first_us})
     }
     lost = {start_us: count for start_us, count in content.lost.items() if start_us >= first_us}
-    return (
-        encode(row.start_us, row.interval_us, Content(columns, lost), reader.version)
-        if columns or lost
-        else None
-    )
+    blanks = {
+        key: each[bisect_left(each, (first_us,)) :]
+        for key, each in content.blanks.items()
+        if each[-1][0] >= first_us
+    }
+    rest = Content(columns, lost, blanks)
+    return encode(row.start_us, row.interval_us, rest, reader.version) if any(rest) else None
 
 
 def _add(
-    content: Content, events: Sequence[Row], interval_us: int, sieves: Sieves, left_out: set[str]
+    content: Content,
+    events: Sequence[Row],
+    interval_us: int,
+    version: int,
+    sieves: Sieves,
+    left_out: set[str],
 ) -> None:
     """Add `events`, which are in time order, to the content of their row."""
     decoded = []
@@ -117,6 +131,7 @@ def _add(
     _sift(readings, sieves)
     admitted = admit(content.columns, readings, left_out)
     _continue_nested(content, admitted)
+    blanks = _all_blanks(content, readings, admitted, sieves) if version > TIMED_VERSION else {}
     by_interval = defaultdict(list)
     for reading in readings:
         by_interval[reading.clock_us // interval_us * interval_us].append(reading)
@@ -127,14 +142,46 @@ def _add(
         made: dict[Key, tuple[object, Cell]] = {}
         for key, samples in found.items():
             cells = content.columns.setdefault(key, {})
+            known = blanks.get(key, [])
+            within = known[bisect_left(known, (start_us,)) : bisect_left(known, (start_us + interval_us,))]
             # Most fields come in one event type, whose cell equals that of all types.
-            field, inputs = key._replace(event_type=None), (cells.get(start_us), samples)
+            field, inputs = key._replace(event_type=None), (cells.get(start_us), samples, within)
             if field not in made or made[field][0] != inputs:
                 made[field] = inputs, _cell(*inputs, states=key.states)
             cell = made[field][1]
             if sieve := sieves(key.name):
                 cell = cell._replace(gaps=_gaps(cells.get(start_us), cell, sieve))
             cells[start_us] = _shortened(key, cell, EXTREMES, left_out)
+    content.blanks.clear()
+    for key in sorted(blanks, key=lambda key: key not in content.columns)[:BLANK_FIELDS]:
+        if kept := _outer_blanks(blanks[key], content.columns.get(key, {}), interval_us):
+            content.blanks[key] = kept
+
+
+def _all_blanks(
+    content: Content, readings: Sequence[Reading], admitted: Collection[Key], sieves: Sieves
+) -> dict[Key, _Blanks]:
+    """Return the blanks of a row and of `readings`, and the starts of ignored periods."""
+    found: dict[Any, _Blanks] = defaultdict(list, content.blanks)
+    for reading in readings:
+        for name in reading.blanks:
+            for event_type in (None, reading.event_type):
+                found[False, event_type, name, False].append(reading[:2])
+    for key in admitted:
+        if not key.states and (sieve := sieves(key.name)):
+            found[key] += ((each.since_us, _NO_EVENT) for each in sieve.periods)
+    return {Key(*key): sorted(each) for key, each in found.items()}
+
+
+def _outer_blanks(blanks: _Blanks, cells: dict[int, Cell], interval_us: int) -> _Blanks:
+    """Return the first blank before and after the readings of each interval. A field of text needs only one in all."""
+    kept: dict[tuple[int, bool], tuple[int, int]] = {}
+    for time_us, position in blanks:
+        start_us = time_us - time_us % interval_us if cells else 0
+        is_before = start_us not in cells or time_us < cells[start_us].first_us
+        if position != _NO_EVENT and (is_before or (time_us, position) > cells[start_us].last[:2]):
+            kept.setdefault((start_us, is_before), (time_us, position))
+    return [*kept.values()]
 
 
 def _sift(readings: Sequence[Reading], sieves: Sieves) -> None:
@@ -143,6 +190,7 @@ def _sift(readings: Sequence[Reading], sieves: Sieves) -> None:
             for name in [*filter(sieves, values)]:
                 if (sieve := sieves(name)) and sieve.rejects(reading.clock_us, values[name]):
                     del values[name]
+                    reading.blanks.append(name)
 
 
 def _gaps(old: Cell | None, new: Cell, sieve: Sieve) -> tuple[Span, ...]:
@@ -165,7 +213,7 @@ def _readings(content: Content, decoded: Sequence[tuple[Row, Any]], left_out: se
         by_first_step[name].append(name)
     readings = []
     for event, data in decoded:
-        reading = Reading(happened(event), event[POSITION], event[EVENT_TYPE], {}, {})
+        reading = Reading(happened(event), event[POSITION], event[EVENT_TYPE], {}, {}, [])
         steps = (
             map(str, range(len(data))) if isinstance(data, list) else data if isinstance(data, dict) else ()
         )
@@ -212,7 +260,7 @@ def _samples(readings: Sequence[Reading], admitted: Collection[Key]) -> dict[Key
     return found
 
 
-def _cell(old: Cell | None, samples: Sequence[_Sample], *, states: bool) -> Cell:
+def _cell(old: Cell | None, samples: Sequence[_Sample], blanks: _Blanks, *, states: bool) -> Cell:
     """Return the cell of `samples`, which are in time order, together with what `old` holds."""
     by_shape = defaultdict(list)
     for _, _, value, shape in samples:
@@ -222,6 +270,9 @@ def _cell(old: Cell | None, samples: Sequence[_Sample], *, states: bool) -> Cell
     values = [sample[2] for sample in samples]
     events, first_us, last = len(samples), samples[0][0], Value(*samples[-1][:3])
     total = 0.0 if states else sum(values)
+    if blanks:
+        samples = sorted([*samples, *((*each, math.nan, _NO_SHAPE) for each in blanks)])
+        values = [sample[2] for sample in samples]
     if old is None:
         run = None if states else run_of([sample[0] for sample in samples], values)
     else:
@@ -232,7 +283,7 @@ def _cell(old: Cell | None, samples: Sequence[_Sample], *, states: bool) -> Cell
         highs += old.highs
     lows.sort(key=itemgetter(0))
     highs.sort(key=itemgetter(0), reverse=True)
-    return Cell(events, first_us, last, _needed(lows), _needed(highs), total, run)
+    return Cell(events, first_us, last, _needed(lows), _needed(highs), total, run and without_blanks(run))
 
 
 def _extended(old: Cell, run: Run, samples: Sequence[_Sample]) -> Run:
@@ -261,7 +312,7 @@ def _shortened(key: Key, cell: Cell, most: int, left_out: set[str]) -> Cell:
 
 
 def _fitted(start_us: int, interval_us: int, content: Content, version: int, left_out: set[str]) -> RollUp:
-    """Encode a row. If it is too large, first give up the further extremes, and then whole columns, states first."""
+    """Encode a row. If it is too large, give up blanks and further extremes, then whole columns, states first."""
     row = encode(start_us, interval_us, content, version)
     if len(row.data) <= MAX_ROW_BYTES:
         return row
@@ -272,7 +323,7 @@ def _fitted(start_us: int, interval_us: int, content: Content, version: int, lef
         )
     }
     while (
-        len((row := encode(start_us, interval_us, Content(columns, content.lost), version)).data)
+        len((row := encode(start_us, interval_us, Content(columns, content.lost, {}), version)).data)
         > MAX_ROW_BYTES
     ):
         left_out.update(describe(columns.popitem()[0]) for _ in range(1 + len(columns) // 16))

@@ -1,10 +1,11 @@
 """Converts the run of a rolled-up interval to the numbers that a row stores, and back.
 
-Both formats store the first and the last reading, the `extra` of the run, and a head and a tail of further readings.
+All formats store the first and the last reading, the `extra` of the run, and a head and a tail of further readings.
 
 - The first format has no times and no integral. Its head is the second reading if the first is near zero, and its tail
   likewise. `extra` covers the whole interval.
 - The second format has all marks. `head` counts those before the one that is summed up, and `tail` the others.
+- The third format adds `blank_us`, the time between the first and the last reading in which no value held.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
-from shoal.model.series.runs import Mark, Run, is_near_zero, settled, summed_up, true_readings
+from shoal.model.series.runs import Mark, Run, integral, is_near_zero, settled, summed_up, true_readings
 
 NOISY_PEAKS: Final = 10
 """A field is noise if a row has this many peaks of it, and at least one in eight of its marks is a peak."""
@@ -29,6 +30,7 @@ class Stored(NamedTuple):
     area: float
     inner: Sequence[float]
     offsets_us: Sequence[float]
+    blank_us: float = 0
 
 
 def compacted(runs: Sequence[Run]) -> list[Run]:
@@ -55,17 +57,20 @@ def compacted(runs: Sequence[Run]) -> list[Run]:
 
 
 def timed(run: Run) -> Stored:
-    """Convert a run to the second format."""
+    """Convert a run to the second or third format."""
     head = next((index for index, mark in enumerate(run) if mark.extra is not None), len(run))
     extra, area = sum(mark.extra or 0.0 for mark in run), sum(mark.area for mark in run)
     # Each time counts from the nearer end, which gives small numbers that compress well.
     offsets_us = [abs(run[at].time_us - run[0 if at < head else -1].time_us) for at in range(1, len(run) - 1)]
-    return Stored(head, len(run) - head, extra, area, [mark.value for mark in run[1:-1]], offsets_us)
+    blank_us = max(0, run[-1].time_us - run[0].time_us - integral(run)[1])
+    return Stored(
+        head, len(run) - head, extra, area, [mark.value for mark in run[1:-1]], offsets_us, blank_us
+    )
 
 
 def from_timed(first: Mark, last: Mark, stored: Stored) -> Run:
     """Undo `timed`."""
-    head, tail, extra, area, inner, offsets_us = stored
+    head, tail, extra, area, inner, offsets_us, blank_us = stored
     marks = [first] if head + tail > 1 else []
     for value, offset_us in zip(inner, map(int, offsets_us), strict=True):
         marks.append(
@@ -74,9 +79,9 @@ def from_timed(first: Mark, last: Mark, stored: Stored) -> Run:
     marks.append(last)
     if tail:
         time_us, value = marks[head][:2]
-        marks[head] = Mark(time_us, value, extra, area, time_us - marks[head - 1].time_us)
+        marks[head] = Mark(time_us, value, extra, area, time_us - marks[head - 1].time_us - int(blank_us))
     else:
-        marks[-1] = Mark(last.time_us, last.value, None, area)
+        marks[-1] = Mark(last.time_us, last.value, None, area, -int(blank_us))
     return (*marks,)
 
 

@@ -2,13 +2,15 @@
 
 Whether a counter's reading is false depends on its neighbours. A run therefore keeps the readings at its ends, and
 sums up only those between two readings that no neighbour can prove false. Runs can thus be joined in any grouping.
+
+A *blank* is a value of NaN, which says that the field has no value from then on. A run may begin and end with one.
 """
 
 from __future__ import annotations
 
 import math
 from collections.abc import Iterable, Iterator, Sequence
-from itertools import chain, pairwise
+from itertools import chain, compress, pairwise
 from operator import mul, sub
 from typing import Final, NamedTuple
 
@@ -25,8 +27,12 @@ CONTINUES_LATE_WITHIN: Final = 0.001
 """The same after a silence, in which a daily counter may really have come near its old value."""
 FALSE_FROM_ZERO: Final = 1_000
 """A smaller rise from zero and back is real, such as rain just before a daily reset."""
+SLEEPS_FROM: Final = 1_000
+"""A counter of this size may *sleep*: it reads 0 for any time, and then continues where it was."""
+WAKES_WITHIN: Final = 1.01 + 1e-12
+"""It has then grown by at most this factor. The excess allows for the rounding of decimal readings."""
 EDGE_READINGS: Final = 16
-"""A run keeps at most this many readings at each end, even if all of them are in doubt."""
+"""A run keeps about this many readings at each end at most, even if all of them are in doubt."""
 
 
 class Mark(NamedTuple):
@@ -34,7 +40,7 @@ class Mark(NamedTuple):
 
     If `extra` is set, readings before this one were summed up. Since the previous mark, the counter has then grown by
     the difference plus `extra`, and values have held for `held_us` with the integral `area`. An `area` of NaN says that
-    the times of the readings are not known.
+    the times of the readings are not known. In any mark, these two may also correct earlier steps of its run.
     """
 
     time_us: int
@@ -57,11 +63,15 @@ Run = tuple[Mark, ...]
 
 
 def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool = True) -> Run:
-    """Reduce one or more readings in time order. Unless `is_counter`, an `extra` that is slow to find is NaN."""
+    """Reduce readings and blanks in time order. Unless `is_counter`, an `extra` that is slow to find is NaN."""
+    if math.isnan(sum(values)):
+        kept = [*map(math.isfinite, values)]
+        run = run_of([*compress(times_us, kept)], [*compress(values, kept)], is_counter=is_counter)
+        return _with_blanks(run, times_us, values)
     edge = EDGE_READINGS + SHORT_READINGS
     inner = [*values[edge - 1 - SHORT_READINGS : 1 + SHORT_READINGS - edge]]
     # Most fields never come near a reset, and their middle is summed up far more quickly without the rules.
-    is_calm = not inner or _is_calm(inner)
+    is_calm = not inner or (_is_calm(inner) and not (inner[0] <= 0 and inner[-1] >= SLEEPS_FROM))
     if len(values) > 2 * edge and (is_calm or not is_counter):
         steps_us = [*map(sub, times_us[edge : 1 - edge], times_us[edge - 1 :])]
         if max(steps_us) <= HOLD_US:
@@ -80,7 +90,31 @@ def _is_calm(values: list[float]) -> bool:
 def joined(runs: Iterable[Iterable[Mark]]) -> Run:
     """Return the run of the readings of `runs`, which are in time order."""
     marks = (*chain.from_iterable(runs),)
-    return _reduced(marks, 0, len(marks))
+    readings = without_blanks(marks)
+    run = _reduced(readings, 0, len(readings))
+    if len(readings) == len(marks):
+        return run
+    return _with_blanks(run, [mark.time_us for mark in marks], [mark.value for mark in marks])
+
+
+def without_blanks(marks: Iterable[Mark]) -> Run:
+    """Return the marks that are readings."""
+    return (*[mark for mark in marks if not math.isnan(mark.value)],)
+
+
+def _with_blanks(run: Run, times_us: Sequence[int], values: Sequence[float]) -> Run:
+    """Add the blanks among `values` to the run of the others. Those between two readings only shorten its integral."""
+    if not run:
+        return (Mark(times_us[0], math.nan),)
+    readings = [*compress(range(len(values)), map(math.isfinite, values))]
+    area, held_us = run[-1].area, run[-1].held_us
+    for before, after in pairwise(readings):
+        if after > before + 1:
+            blank_us = max(0, min(times_us[after], times_us[before] + HOLD_US) - times_us[before + 1])
+            area, held_us = area - values[before] * blank_us, held_us - blank_us
+    head = [Mark(times_us[0], math.nan)] if times_us[0] < run[0].time_us else []
+    tail = [Mark(times_us[readings[-1] + 1], math.nan)] if math.isnan(values[-1]) else []
+    return (*head, *run[:-1], run[-1]._replace(area=area, held_us=held_us), *tail)
 
 
 def settled(runs: Sequence[Run]) -> Iterator[Run]:
@@ -108,18 +142,40 @@ def integral(marks: Run) -> tuple[float, int]:
     """Return the integral of the values from the first mark to the last, and for how long a value held."""
     area, held_us = 0.0, 0
     for before, mark in pairwise(marks):
-        step_us = min(max(mark.time_us - before.time_us, 0), HOLD_US) if mark.extra is None else 0
+        step_us = mark.time_us - before.time_us if mark.extra is None else 0
+        if not 0 <= step_us <= HOLD_US:
+            step_us = min(max(step_us, 0), HOLD_US)
         area += mark.area + before.value * step_us
         held_us += mark.held_us + step_us
     return area, held_us
 
 
-def true_readings(marks: Sequence[Mark]) -> Iterator[int]:
-    """Yield the indexes of a counter's readings, without those of short excursions."""
-    index = 0
+def true_readings(marks: Sequence[Mark]) -> list[int]:
+    """Return the indexes of a counter's readings, without those of short excursions and the zeros of a sleep."""
+    found: list[int] = []
+    index = zeros = 0
     while index < len(marks):
-        yield index
-        index += 1 + _excursion(marks, index)
+        mark = marks[index]
+        if 0 < zeros < len(found) and may_wake(mark):
+            before = marks[found[-zeros - 1]].value
+            if SLEEPS_FROM <= before <= mark.value <= before * WAKES_WITHIN:
+                del found[-zeros:]
+        zeros = zeros + 1 if may_sleep(mark) else 0
+        found.append(index)
+        index += 1
+        if index < len(marks) and marks[index].extra is None and marks[index].value != mark.value:
+            index += _excursion(marks, index - 1)
+    return found
+
+
+def may_sleep(mark: Mark) -> bool:
+    """Whether a mark stands for nothing but zeros."""
+    return not (mark.value or mark.extra or mark.is_first)
+
+
+def may_wake(mark: Mark) -> bool:
+    """Whether a mark is a single step to a value that could end a sleep."""
+    return mark.value >= SLEEPS_FROM and mark.extra is None and not mark.is_first
 
 
 def is_near_zero(value: float, neighbour: float) -> bool:
@@ -178,4 +234,24 @@ def _reduced(marks: Run, start: int, stop: int) -> Run:
     first, last = ends
     if last - first < 2:
         return marks[start:stop]
-    return (*marks[start : first + 1], summed_up(marks[first : last + 1]), *marks[last + 1 : stop])
+    return (*marks[start : first + 1], *_middle(marks[first : last + 1]), *marks[last + 1 : stop])
+
+
+def _middle(marks: Run) -> Run:
+    """Sum up the steps between two true readings, except those out of and into a sleep that may reach beyond them."""
+    if (marks[0].value and marks[-1].value) or max(mark.value for mark in marks) < SLEEPS_FROM:
+        return (summed_up(marks),)
+    awake = [at for at in true_readings(marks) if marks[at].value or (at and not may_sleep(marks[at]))]
+    first = awake[0] if awake and may_wake(marks[awake[0]]) else 0
+    last = awake[-1] if awake and marks[awake[-1]].value >= SLEEPS_FROM else len(marks) - 1
+    summed = [summed_up(marks[first : last + 1])] if first < last else []
+    return (*_through_zeros(marks[: first + 1]), *summed, *_through_zeros(marks[last:]))
+
+
+def _through_zeros(marks: Run) -> Run:
+    """Return the marks after the first, with just enough zeros before the last that they are no short excursion."""
+    if len(marks) <= SHORT_READINGS + 2 and all(mark.extra is None for mark in marks[1:]):
+        return marks[1:]
+    zeros, last = (Mark(marks[1].time_us, 0.0),) * SHORT_READINGS, Mark(*marks[-1][:2])
+    area, held_us = map(sub, integral(marks), integral((marks[0], *zeros, last)))
+    return (*zeros, last._replace(area=area, held_us=held_us))

@@ -15,7 +15,7 @@ from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import check_text
 from shoal.model.encoding.values import escape_key
 from shoal.model.series.calendar import Every
-from shoal.model.series.runs import Run, joined
+from shoal.model.series.runs import Run, joined, without_blanks
 from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span
 
@@ -29,6 +29,8 @@ NUMBER_CHARACTERS: Final = 64
 """A string longer than this is not parsed as a number. The limit bounds the work for each event."""
 STATE_CHARACTERS: Final = 32
 """The maximum length of a text value (a state, such as `ON`) in a time series."""
+ABSENT: Final = object()
+"""Stands for a field that an event lacks, as opposed to one that is null."""
 
 _INDEX: Final = re.compile(r"0|[1-9][0-9]{0,8}")
 _BAD_ESCAPE: Final = re.compile(r"~(?![01])")
@@ -176,6 +178,10 @@ class Series(NamedTuple):
     first_us: int | None = None
     ignored: int = 0
 
+    def readings(self) -> list[tuple[int, Run]]:
+        """Return the items of `runs` without their blanks."""
+        return [(start_us, kept) for start_us, run in self.runs.items() if (kept := without_blanks(run))]
+
     def then(self, later: Series) -> Series:
         """Return this step of a series together with the following one."""
         points, runs = {**self.points, **later.points}, {**self.runs, **later.runs}
@@ -263,36 +269,33 @@ def is_index(step: str) -> bool:
     return _INDEX.fullmatch(step) is not None
 
 
-def value_at(data: Any, path: FieldPath) -> Any:
-    """Return the value at `path` in an event's data, or None if there is none.
+def value_at(data: Any, path: FieldPath, default: Any = None) -> Any:
+    """Return the value at `path` in an event's data, or `default` if it lacks the field.
 
     An increment, which is written as `{"$sum": n}`, is returned as n.
     """
     for steps in interpretations(path):
-        if (value := _follow(data, steps)) is not None:
+        if (value := _follow(data, steps)) is None:
+            default = None
+        elif value is not ABSENT:
             tag = read_tag(value)
             return tag.value if isinstance(tag, Sum) else value
-    return None
+    return default
 
 
 def is_null_at(data: Any, path: FieldPath) -> bool:
     """Whether the field at `path` is present in an event's data, and is null."""
-    for *steps, last in filter(None, interpretations(path)):
-        parent = _follow(data, tuple(steps))
-        in_array = isinstance(parent, list) and is_index(last) and int(last) < len(parent)
-        if (in_array or (isinstance(parent, dict) and last in parent)) and _follow(parent, (last,)) is None:
-            return True
-    return False
+    return bool(path) and value_at(data, path, ABSENT) is None
 
 
 def _follow(data: Any, steps: FieldPath) -> Any:
     for step in steps:
         if isinstance(data, dict):
-            data = data.get(step)
+            data = data.get(step, ABSENT)
         elif isinstance(data, list) and is_index(step) and int(step) < len(data):
             data = data[int(step)]
         else:
-            return None
+            return ABSENT
     return data
 
 

@@ -49,6 +49,10 @@ class _Readings(NamedTuple):
     run: Run | None
     load: Callable[[], Values] | None
 
+    @classmethod
+    def of_blank(cls, blank: Value) -> _Readings:
+        return cls(blank.clock_us, blank, (Mark(blank.clock_us, math.nan),), None)
+
 
 def _only_first(part: RolledUp) -> RolledUp | None:
     """Reduce a rolled-up interval to its first value. That of a state is known only if the state did not change."""
@@ -76,27 +80,31 @@ class Timeline:
         self._until_us = span.until_us
         self._first_us: int | None = None
         self._ignored = 0
+        periods = query.sieve.periods if query.sieve else ()
+        self.ignored_from_us = sorted(each.since_us for each in periods if step.has(each.since_us))
         self.events_from_us: float = -math.inf
         """No event of the series is earlier. `series` sets this before it takes the first roll-up."""
 
     def series(
         self,
-        rolled_up: Iterable[RolledUp],
+        rolled_up: Iterable[RolledUp | Value],
         cached: Sequence[Cached],
         loose: Iterable[Values],
         *,
         sampled: bool,
     ) -> Series:
-        """Add these values, and return the result. For runs, `rolled_up` must be sorted by `first_us`."""
+        """Add these values, and return the result. For runs, `rolled_up` must be in time order, with its blanks."""
         step = self.intervals.span
         if (sieve := self._query.sieve) is not None:
             cached = [self._sifted_blocks(each, sieve) for each in cached]
             loose = (self._sifted(each, sieve) for each in loose)
         for blocks, load in cached:
             self._add_all(blocks.summaries(self.intervals, load))
-            for index in blocks.overlapping(step)[:1]:
-                first_us = blocks.first_us[index]
-                self._note_first([first_us] if step.has(first_us) else load(index).times_in(step))
+            for index in blocks.overlapping(step):
+                if blocks.events[index] and (
+                    self._first_us is None or blocks.first_us[index] < self._first_us
+                ):
+                    self._note_first(load(index).times_in(step))
         firsts_us = [*chain.from_iterable(each.blocks.first_us[:1] for each in cached)]
         kept = []
         for values in loose:
@@ -108,10 +116,12 @@ class Timeline:
         self.events_from_us = min(firsts_us, default=math.inf)
         if self._query.needs_runs and not sampled:
             sources = (self._place_and_read(rolled_up), *map(self._readings, chain(cached, kept)))
-            self._count(heapq.merge(*sources, key=attrgetter("first_us")))
+            blanks = (_Readings.of_blank(Value(each, 0, math.nan)) for each in self.ignored_from_us)
+            self._count(heapq.merge(*sources, blanks, key=attrgetter("first_us")))
         else:
             for each in rolled_up:
-                self._place(each)
+                if isinstance(each, RolledUp):
+                    self._place(each)
         return Series(
             dict(sorted(self._points.items())),
             self._length_us,
@@ -195,17 +205,19 @@ class Timeline:
             self._note_first([part.first_us])
         return part
 
-    def _place_and_read(self, rolled_up: Iterable[RolledUp]) -> Iterator[_Readings]:
+    def _place_and_read(self, rolled_up: Iterable[RolledUp | Value]) -> Iterator[_Readings]:
         """Add roll-ups to their points and yield their readings in one pass, because they may not fit into memory."""
         for each in rolled_up:
-            if part := self._place(each):
+            if isinstance(each, Value):
+                yield _Readings.of_blank(each)
+            elif part := self._place(each):
                 yield _Readings(part.first_us, part.summary.last, part.run, None)
 
     def _readings(self, cached: Cached) -> Iterator[_Readings]:
         blocks, span = cached.blocks, self.intervals.span
         for index in blocks.overlapping(span):
             first_us = blocks.first_us[index]
-            last = Value(blocks.last_us[index], blocks.last_positions[index], blocks.last_values[index])
+            last = Value(blocks.last_us[index], blocks.last_positions[index], None)
             run = (*map(Mark._make, blocks.runs[index]),) if first_us >= span.since_us else None
             if run and self._query.increase and any(math.isnan(mark.extra or 0.0) for mark in run):
                 run = None

@@ -16,6 +16,7 @@ import msgspec
 from shoal.model.rows import CONTENT_TYPE, DATA, POSITION
 from shoal.model.series.blocks import Values, sorted_values
 from shoal.model.series.series import (
+    ABSENT,
     FIELD_BYTES,
     FieldPath,
     Fields,
@@ -99,7 +100,7 @@ def tail_values(view: ScanView, fields: Fields) -> Values:
         data = decode_payload(row[DATA], row[CONTENT_TYPE])
         for column, path in zip(columns, fields[:3], strict=True):
             if path is not None:
-                column.append(value_at(data, path))
+                column.extend(_values_at([data], path))
     found = Values([*map(happened, view.tail)], [row[POSITION] for row in view.tail], *columns)
     return sorted_values(found, states=fields.states)
 
@@ -188,10 +189,12 @@ def read_values(connection: apsw.Connection, rows: Rows, wanted: Sequence[Fields
 
 
 def _values_at(data: list[Any], path: FieldPath) -> list[Any]:
-    """Return the field's value in each item of `data`. Objects and arrays become None, so that none stays in memory."""
+    """Return the field's value in each item of `data`. Objects and arrays are `ABSENT`, so none stays in memory."""
     if len(path) == 1:
         with suppress(TypeError):  # some data is not an object
-            found = [*map(dict.get, data, repeat(path[0]))]
-            if {*map(type, found)} <= {float, int, bool, str, type(None)}:
+            found = [*map(dict.get, data, repeat(path[0]), repeat(ABSENT))]
+            if {*map(type, found)} <= {float, int, bool, str, type(None), type(ABSENT)}:
                 return found
-    return [None if isinstance(value := value_at(each, path), dict | list) else value for each in data]
+    return [
+        ABSENT if isinstance(value := value_at(each, path, ABSENT), dict | list) else value for each in data
+    ]

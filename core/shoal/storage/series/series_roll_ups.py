@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import heapq
 import json
+import math
 from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import closing
@@ -17,7 +18,16 @@ from shoal.accel.filter import filter_by_wildcard
 from shoal.model.machine.commands import RollUpRow
 from shoal.model.machine.roll_ups import FARTHEST_US, ROW_SPAN_US
 from shoal.model.rows import STREAM_ID, VERSION
-from shoal.model.series.roll_ups import Column, Reader, RollUp, column, column_in, field_names, intervals
+from shoal.model.series.roll_ups import (
+    Column,
+    Reader,
+    RollUp,
+    blanks_in,
+    column,
+    column_in,
+    field_names,
+    intervals,
+)
 from shoal.model.series.series import Series, SeriesQuery, Summary, Value
 from shoal.model.series.timeline import RolledUp, Timeline
 from shoal.model.time.timestamps import ALWAYS, LATEST_US, Span
@@ -109,12 +119,12 @@ class RollUpReader:
         self._span = Span(span.since_us, until_us)
         return Timeline(self._query, span, self._span)
 
-    def parts(self, timeline: Timeline) -> Iterator[RolledUp]:
-        """Yield the intervals of the rows that overlap the step, for each stream sorted by `first_us`."""
+    def parts(self, timeline: Timeline) -> Iterator[RolledUp | Value]:
+        """Yield the intervals and blanks of the rows that overlap the step, for each stream in time order."""
         return chain.from_iterable(self._parts_of(name, timeline) for name in self._names)
 
-    def _parts_of(self, name: str, timeline: Timeline) -> Iterator[RolledUp]:
-        waiting: list[tuple[int, int, RolledUp]] = []
+    def _parts_of(self, name: str, timeline: Timeline) -> Iterator[RolledUp | Value]:
+        waiting: list[tuple[int, int, RolledUp | Value]] = []
         reached_us = -FARTHEST_US
         with closing(self._rows(name, self._span.since_us, self._span.until_us + 1)) as rows:
             for row, following in pairwise(chain(rows, [None])):
@@ -126,8 +136,12 @@ class RollUpReader:
                 self._lost += sum(n for start_us, n in reader.lost().items() if self._touches(start_us, row))
                 others_us = min(timeline.events_from_us, following.start_us if following else FARTHEST_US)
                 is_alone = reached_us <= row.start_us and row.end_us <= others_us
+                is_alone &= not any(row.start_us <= each < row.end_us for each in timeline.ignored_from_us)
                 reached_us = max(reached_us, row.end_us)
-                for part in self._parts_in(reader, row.interval_us, timeline, is_alone=is_alone):
+                found, blanks = self._column(reader)
+                for blank in blanks:
+                    heapq.heappush(waiting, (*blank, Value(*blank, math.nan)))
+                for part in self._parts_in(reader, found, timeline, is_alone=is_alone and not blanks):
                     self._found_in.add(name)
                     heapq.heappush(waiting, (part.first_us, part.summary.last.position, part))
         yield from (part for _, _, part in sorted(waiting))
@@ -135,26 +149,32 @@ class RollUpReader:
     def _touches(self, start_us: int, row: RollUpRow) -> bool:
         return self._span.since_us < start_us + row.interval_us and start_us <= self._span.until_us
 
-    def _parts_in(
-        self,
-        reader: Reader,
-        length_us: int,
-        timeline: Timeline,
-        *,
-        is_alone: bool = False,
-        opening: bool = False,
-    ) -> Iterator[RolledUp]:
-        """Yield a row's intervals. `is_alone` says that no event and no other row lies within its time."""
+    def _column(self, reader: Reader) -> tuple[Column | None, list[tuple[int, int]]]:
+        """Return what the query leaves of a row, and the times and positions of the blanks that it needs."""
         query = self._query
-        found = column_in(reader, query.fields, query.event_type, opening=opening)
+        found = column_in(reader, query.fields, query.event_type, opening=False)
+        blanks = blanks_in(reader, query.fields.value, query.event_type) if query.time_mean else []
         if found is None:
-            self._without_field = self._without_field if opening else reader.row
+            self._without_field = reader.row
+        elif query.sieve is not None:
+            whole, found = found, found.sifted(query.sieve)
+            self._ignored += whole.count_in(self._span) - found.count_in(self._span)
+            blanks += ((each, 0) for each in {*whole.first_times_us} - {*found.first_times_us})
+        return found, [each for each in blanks if self._span.has(each[0])]
+
+    def _openings(self, reader: Reader, timeline: Timeline) -> Iterator[RolledUp]:
+        found = column_in(reader, self._query.fields, self._query.event_type, opening=True)
+        return self._parts_in(reader, found, timeline, is_alone=False)
+
+    def _parts_in(
+        self, reader: Reader, found: Column | None, timeline: Timeline, *, is_alone: bool
+    ) -> Iterator[RolledUp]:
+        """Yield a column's intervals. `is_alone` says that no event, blank or other row lies within its time."""
+        if found is None:
             return
-        if query.sieve is not None and not opening:
-            count, found = found.count_in(self._span), found.sifted(query.sieve)
-            self._ignored += count - found.count_in(self._span)
+        query, length_us = self._query, reader.row.interval_us
         runs = found.runs() if query.needs_runs or query.looks_back else []
-        openings = partial(self._parts_in, reader, length_us, timeline, opening=True)
+        openings = partial(self._openings, reader, timeline)
         starts_us, start = found.starts_us, 0
         while start < len(starts_us):
             stop = start + 1

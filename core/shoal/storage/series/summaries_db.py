@@ -83,7 +83,7 @@ class Chunk(NamedTuple):
     - `first_us` and `last_us` are the earliest and latest event times, or None if the chunk is empty. Events that lack
       a value count too.
     - `is_partial` means that the chunk ended early because no more events were needed or stored.
-    - `has_only_values` means that each of its events has a value.
+    - `has_only_values` means that each of its events has a value or a blank.
     """
 
     start: int

@@ -6,6 +6,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import reduce
 from typing import Final, NamedTuple
 
+from shoal.model.series.measures import may_begin_asleep
 from shoal.model.series.runs import HOLD_US, SHORT_READINGS
 from shoal.model.series.series import Series, SeriesQuery
 from shoal.model.series.sieve import Sieve
@@ -81,32 +82,39 @@ class History(NamedTuple):
 
     async def _part(self, source: Source, query: SeriesQuery) -> Series:
         found = await _read(self.step, source.part_of(query))
-        if not found.runs or found.first_us != source.span.since_us:
-            return found
-        start_us, (first, *others) = next(iter(found.runs.items()))
-        return found._replace(runs={**found.runs, start_us: (first._replace(is_first=True), *others)})
+        # Until a source's first reading, its blanks say nothing about the source before it.
+        runs = {at: run for at, run in found.runs.items() if run[-1].time_us >= source.span.since_us}
+        if runs and found.first_us == source.span.since_us:
+            first, *others = (mark for mark in runs[min(runs)] if mark.time_us >= source.span.since_us)
+            runs[min(runs)] = (first._replace(is_first=True), *others)
+        return found._replace(runs=runs)
 
-    async def before(self, query: SeriesQuery) -> Series:
-        """Return one point with the last value before the query's range, or with as many as an increase needs."""
+    async def before(self, query: SeriesQuery, *later: Series) -> Series:
+        """Return one point with the last value before the query's range, or with all that `later` increases need."""
         if query.since_us is None or query.since_us == EARLIEST_US:
             return NOTHING
         lengths = (*_LOOK_US[:2], HOLD_US) if query.time_mean and not query.increase else _LOOK_US
         spans = [Span(max(EARLIEST_US, query.since_us - each), query.since_us - 1) for each in lengths]
-        return await self._nearest(query, spans)
+        return await self._nearest(query, spans, later if query.increase else ())
 
-    async def after(self, query: SeriesQuery) -> Series:
-        """Return one point with the readings that can show the last ones of the query's range to be false."""
-        if query.until_us is None or query.until_us >= LATEST_US:
+    async def after(self, query: SeriesQuery, end_us: int) -> Series:
+        """Return what follows a series that ends at `end_us`, and can end its last value or show it to be false."""
+        if query.until_us is None and query.time_mean and query.every and end_us < LATEST_US:
+            return await self._nearest(query, [Span(end_us + 1, min(LATEST_US, end_us + HOLD_US))])
+        if not query.increase or query.until_us is None or query.until_us >= LATEST_US:
             return NOTHING
         spans = [Span(query.until_us + 1, min(LATEST_US, query.until_us + each)) for each in _LOOK_US[1:-1]]
         return await self._nearest(query, spans)
 
-    async def _nearest(self, query: SeriesQuery, spans: Sequence[Span]) -> Series:
+    async def _nearest(
+        self, query: SeriesQuery, spans: Sequence[Span], later: Sequence[Series] = ()
+    ) -> Series:
         # The first readings that are found may themselves be an excursion.
         needed = 2 * (SHORT_READINGS + 1) if query.increase else 1
         for span in dict.fromkeys(spans):
             found = await self.series(query._replace(points=1, every=None, looks_back=True, **span._asdict()))
-            if found.sampled or sum(each.events for each in found.points.values()) >= needed:
+            has_enough = sum(each.events for each in found.points.values()) >= needed
+            if found.sampled or (has_enough and not may_begin_asleep(found, later)):
                 break
         return found
 

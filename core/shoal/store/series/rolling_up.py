@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from shoal.errors import DatabaseCorrupt, StreamNotFound
 from shoal.model.machine.commands import RemoveRollUps, RollUpAndCut, RollUpKey, RollUpRow
-from shoal.model.machine.feature_levels import TIMED_ROLL_UPS
+from shoal.model.machine.feature_levels import BLANKS_ROLLED_UP, TIMED_ROLL_UPS
 from shoal.model.machine.head import Head
 from shoal.model.machine.roll_ups import ROWS_BYTES, RollUpsOutdated, rows_bytes
 from shoal.model.rows import VERSION, Row
@@ -94,8 +94,8 @@ async def _merge_some(
 ) -> tuple[list[Row], Merged]:
     """Merge as many of the first `events` into the stored rows as fit into one command, and return those too."""
     taken, starts = await context.compute(_within_rows, events, interval_us, most_rows)
-    is_timed = context.leadership.feature_level >= TIMED_ROLL_UPS
-    version = roll_ups_codec.VERSION if is_timed else roll_ups_codec.FIRST_VERSION
+    level = context.leadership.feature_level
+    version = roll_ups_codec.FIRST_VERSION + sum(level >= each for each in (TIMED_ROLL_UPS, BLANKS_ROLLED_UP))
     index = await context.descriptions()
     while True:
         stored = await context.read_applied(_stored_at, context.queries, stream_id, interval_us, starts)

@@ -106,9 +106,10 @@ class LocalScans:
 
     async def _measured(self, history: History, query: SeriesQuery) -> Series:
         found, context = await history.series(query), self._context
-        if found.sampled or not found.runs or found.span is None:
+        if found.sampled or not (found.points and found.runs) or found.span is None:
             return found
-        before, after = await history.before(query), await history.after(query) if query.increase else NOTHING
+        after = await history.after(query, found.span.until_us)
+        before = await history.before(query, found, after)
         if before.sampled or after.sampled:
             return found._replace(sampled=True)
         intervals = Intervals(found.span, query.points, query.every)
@@ -121,7 +122,7 @@ class LocalScans:
                 context.clock_state().reading.epoch_us, found.points[max(found.points)].last.clock_us
             )
             limits = Span(since_us, min(until_us, now_us))
-            found = await context.compute(with_time_means, found, intervals, earlier, limits)
+            found = await context.compute(with_time_means, found, intervals, earlier, later, limits)
         return found._replace(runs={})
 
     async def awaited_series(self, query: SeriesQuery, scope: Scope) -> Series:
@@ -181,7 +182,7 @@ class LocalScans:
                 )
             # If the cached summaries show that the series is empty and the scan agrees, the result is exact. Do not
             # mark it as sampled.
-            return found if exact is None or found.points else found._replace(sampled=False)
+            return found if exact is None or found.points else found._replace(sampled=False, runs=exact.runs)
 
     async def preceding(self, query: SeriesQuery, scope: Scope) -> Series:
         """Find the last value before the query's time range.

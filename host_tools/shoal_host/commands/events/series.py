@@ -52,6 +52,7 @@ _Read = Callable[..., Awaitable[Series]]
     help="The time zone of intervals and times, such as Europe/Berlin.  [default: UTC]",
 )
 @click.option("--increase", is_flag=True, help="Add how much a counter grew in each interval.")
+@click.option("--time-mean", is_flag=True, help="Add the mean that weights each value by how long it held.")
 @click.option(
     "--since",
     metavar="TIME",
@@ -72,6 +73,7 @@ def series(
     every: str | None,
     zone: str | None,
     increase: bool,
+    time_mean: bool,
     since: str | None,
     until: str | None,
     as_csv: bool,
@@ -92,17 +94,16 @@ def series(
     asked = Span(_time(since, "since", local, EARLIEST_US), _time(until, "until", local, LATEST_US))
     if asked.since_us > asked.until_us:
         raise click.UsageError("--since is later than --until")
+    measures = {"increase": increase, "time_mean": time_mean}
 
     async def fetch(store: Store) -> Series:
         read = partial(_exact, partial(store.series, stream_id, field), work)
-        found = await read(asked, increase=increase and calendar is None)
+        found = await read(asked, **(measures if calendar is None else {}))
         if not found.points:
             await store.streams.read_page(stream_id, None, 1)  # it raises for a stream that does not exist
         if calendar is None:
             return found
-        return await _in_parts(
-            partial(read, every=every, zone=zone, increase=increase), found, asked, calendar
-        )
+        return await _in_parts(partial(read, every=every, zone=zone, **measures), found, asked, calendar)
 
     with ProgressBar("reading the series") as work, warnings.catch_warnings():
         warnings.simplefilter("ignore", SampledSeriesWarning)
@@ -110,9 +111,9 @@ def series(
     if as_json:
         print_json(found)
     elif as_csv:
-        _print_csv(stream_id, found, increase=increase, has_zone=zone is not None)
+        _print_csv(stream_id, found, measures, has_zone=zone is not None)
     else:
-        columns = ["min", "max", "mean", "last", "count", *["increase"] * increase]
+        columns = ["min", "max", "mean", "last", "count", *filter(measures.get, measures)]
         print_table(["time", *columns], (_row(each, columns) for each in found.points))
     for remark in _remarks(found, field):
         note(one_line(remark))
@@ -164,14 +165,9 @@ def _row(point: SeriesPoint, columns: list[str]) -> list[str]:
     ]
 
 
-def _print_csv(stream_id: str, found: Series, *, increase: bool, has_zone: bool) -> None:
+def _print_csv(stream_id: str, found: Series, measures: dict[str, bool], *, has_zone: bool) -> None:
     """Print the columns that the HTTP route has."""
-    wanted = {
-        "increase": increase,
-        "roll_up_us": found.roll_up_us,
-        "lost": found.lost,
-        "local_time": has_zone,
-    }
+    wanted = {**measures, "roll_up_us": found.roll_up_us, "lost": found.lost, "local_time": has_zone}
     added = [name for name in wanted if wanted[name]]
     table = CsvWriter(
         ("stream_id", "time", "min", "max", "mean", "last", "count", "sampled", *added), bom=False
@@ -180,6 +176,7 @@ def _print_csv(stream_id: str, found: Series, *, increase: bool, has_zone: bool)
         is_rolled_up = found.rolled_up_until is not None and each.time < found.rolled_up_until
         extra = {
             "increase": each.increase,
+            "time_mean": each.time_mean,
             "roll_up_us": found.roll_up_us if is_rolled_up else None,
             "lost": found.lost,
             "local_time": wall_clock(each.time),

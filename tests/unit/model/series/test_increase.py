@@ -27,7 +27,7 @@ def marks(values, minutes=1):
         pytest.param([4, 0, 0, 5], [0, 0, 0, 5], id="daily counter"),
         pytest.param([-10, -10, -7], [0, 0, 3], id="below zero"),
         pytest.param([1000, 0, 0, 0, 1001], [0, 0, 0, 0, 1], id="three zeros"),
-        pytest.param([1000, 0, 0, 0, 0, 1001], [0, 0, 0, 0, 0, 1001], id="four zeros"),
+        pytest.param([999, 0, 0, 0, 0, 1001], [0, 0, 0, 0, 0, 1001], id="four zeros"),
         pytest.param([1000, 2**32, 3000, 1001], [0, 0, 0, 1], id="overflow and misread digit"),
         pytest.param([1000, 950, 1001], [0, 0, 1], id="less than a reset"),
         pytest.param([215.6, 215.7, 215.6], [0, 0, 0], id="flickering digit"),
@@ -53,6 +53,28 @@ def test_a_long_run_is_small_and_adds_the_same(values):
     run = run_of([each.time_us for each in whole], values)
     assert len(run) <= 32
     assert (sum(added(run)), integral(run)) == (sum(added(whole)), integral(whole))
+
+
+@pytest.mark.parametrize("zeros", [4, 5, 17, 200])
+@pytest.mark.parametrize(
+    ("before", "after", "total"),
+    [
+        (1000, [1000], 0),
+        (1000, [1010], 10),
+        (1000.3, [1010.303], 10.003),
+        (999, [999], 999),
+        (1000, [1010.001], 1010.001),
+        (8000, [7999.9], 7999.9),
+        (8000, [4000, 8000], 8000),
+    ],
+)
+def test_only_a_large_counter_that_returns_in_one_step_has_slept(before, zeros, after, total):
+    whole = marks([before] * 30 + [0] * zeros + after + after[-1:] * 30, minutes=20)
+    for size in (1, 7, 32, 150, len(whole)):
+        parts = [[*zip(*whole[at : at + size], strict=True)] for at in range(0, len(whole), size)]
+        run = joined(settled([run_of(*part[:2]) for part in parts]))
+        assert sum(added(run)) == pytest.approx(total)
+        assert integral(run) == pytest.approx(integral(whole))
 
 
 @given(
