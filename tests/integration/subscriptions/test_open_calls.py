@@ -449,7 +449,12 @@ async def test_retries_are_reported_a_minute_after_the_first_failure_until_they_
     await append(node)
     failing, other = leases(await subscriptions.pull("sub"))
     await subscriptions.ack_leases("sub", [other])
-    assert await reported() == [("subscription-retrying", {"count": 1, "position": 1, "store": "main"})]
+    assert await reported() == [
+        (
+            "subscription-retrying",
+            {"count": 1, "position": 1, "store": "main", "cause": "subscription-stalled main/sub"},
+        )
+    ]
     assert await reported(may_see=False) == []
     await subscriptions.ack_leases("sub", [failing])
     assert await reported() == []
