@@ -41,4 +41,5 @@ async def test_every_node_needs_the_archive_and_a_new_leader_continues_it(
             assert [event.event_id for event in kept] == [event.event_id for event in stored]
             assert [event.version for event in archived(two)] == [*range(8, 15)]
         (one / MARKER).unlink()
-        assert "not mounted" in (await first.http.call("GET", "/v1/health")).json["problems"][1]
+        (problem,) = (await first.http.call("GET", "/v1/health")).json["problems"]
+        assert problem.count("not mounted") == 2
