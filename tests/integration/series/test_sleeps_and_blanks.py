@@ -42,7 +42,8 @@ async def check_everywhere(board, random, name, by_minute, combine, readings, co
             shown = sorted({minute // length for minute in readings if since <= minute < until})
             query = f"stream=s&every={length // 60}h&from={at(since)}&until={at(until) - 1}"
             expected = [combine(parts[each]) for each in shown]
-            assert await board.column(name, query) == pytest.approx(expected, abs=1e-3), (kept, since, until)
+            points = (await board.call("GET", f"/v1/series?field=v&{name}=true&{query}")).json["points"]
+            assert [each[name] for each in points] == pytest.approx(expected, abs=1e-3), (kept, since, until)
 
 
 @pytest.mark.slow
@@ -87,6 +88,14 @@ async def test_a_value_holds_until_the_sensor_or_the_owner_says_that_there_is_no
     await record_with_a_late_batch(board, readings, random)
     await board.mend(valid=[0, None], ignore=[[at(since), at(end)] for since, end in periods])
     await check_everywhere(board, random, "time_mean", held, fmean, usable, len(readings))
+
+
+@pytest.mark.slow
+async def test_a_range_that_begins_after_days_of_sleep_finds_the_counter_before_them(board):
+    await board.record({0: 8_000} | dict.fromkeys(range(1, 5 * DAY, 30), 0) | {5 * DAY + 9: 8_002})
+    for _ in ("events", "roll-ups"):
+        assert await board.column("increase", f"stream=s&every=1d&from={at(5 * DAY)}") == [2]
+        await board.roll_up()
 
 
 @pytest.mark.sampled

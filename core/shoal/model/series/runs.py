@@ -9,6 +9,7 @@ A *blank* is a value of NaN, which says that the field has no value from then on
 from __future__ import annotations
 
 import math
+from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, compress, pairwise
 from operator import mul, sub
@@ -71,7 +72,10 @@ def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool
     edge = EDGE_READINGS + SHORT_READINGS
     inner = [*values[edge - 1 - SHORT_READINGS : 1 + SHORT_READINGS - edge]]
     # Most fields never come near a reset, and their middle is summed up far more quickly without the rules.
-    is_calm = not inner or (_is_calm(inner) and not (inner[0] <= 0 and inner[-1] >= SLEEPS_FROM))
+    is_calm = not inner or _is_calm(inner)
+    if is_calm and inner and inner[0] <= 0 and inner[-1] >= SLEEPS_FROM:
+        wakes = EDGE_READINGS - 1 + bisect_right(inner, 0)
+        return joined(run_of(times_us[part], values[part]) for part in (slice(wakes), slice(wakes, None)))
     if len(values) > 2 * edge and (is_calm or not is_counter):
         steps_us = [*map(sub, times_us[edge : 1 - edge], times_us[edge - 1 :])]
         if max(steps_us) <= HOLD_US:
@@ -87,11 +91,14 @@ def _is_calm(values: list[float]) -> bool:
     return values == sorted(values) or min(values) >= RESET_BELOW * max(values)
 
 
-def joined(runs: Iterable[Iterable[Mark]]) -> Run:
-    """Return the run of the readings of `runs`, which are in time order."""
+def joined(runs: Iterable[Iterable[Mark]], *, is_counter: bool = True) -> Run:
+    """Return the run of the readings of `runs`, which are in time order. Unless `is_counter`, `extra` is NaN."""
     marks = (*chain.from_iterable(runs),)
     readings = without_blanks(marks)
-    run = _reduced(readings, 0, len(readings))
+    if is_counter or len(readings) < 2:
+        run = _reduced(readings, 0, len(readings))
+    else:
+        run = (readings[0], Mark(*readings[-1][:2], math.nan, *integral(readings)))
     if len(readings) == len(marks):
         return run
     return _with_blanks(run, [mark.time_us for mark in marks], [mark.value for mark in marks])

@@ -74,6 +74,7 @@ class Timeline:
         self._length_us = self.intervals.length_us
         self._points: dict[int, Summary] = {}
         self._runs: dict[int, list[Mark]] = {}
+        self._joined = partial(joined, is_counter=query.increase)
         self._interval = Span(0, -1)
         self._reached: tuple[float, int] = (-math.inf, 0)
         self._roll_up_us = 0
@@ -128,7 +129,7 @@ class Timeline:
             sampled,
             span=self.intervals.whole,
             rest_us=step.until_us + 1 if step.until_us < self._until_us else None,
-            runs={start_us: joined([marks]) for start_us, marks in self._runs.items()},
+            runs={start_us: self._joined([marks]) for start_us, marks in self._runs.items()},
             first_us=self._first_us,
             ignored=self._ignored,
             roll_up_us=self._roll_up_us or None,
@@ -269,5 +270,5 @@ class Timeline:
         marks = self._runs.setdefault(self.around(time_us).since_us, [])
         marks += run
         if len(marks) > _WAITING_MARKS:
-            marks[:] = joined([marks])
+            marks[:] = self._joined([marks])
         self._reached = last[:2]
