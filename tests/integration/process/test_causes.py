@@ -99,3 +99,8 @@ def test_each_dead_target_is_one_finding_and_a_problem_alarm_repeats_nothing():
         for each in of_alarm("main", alarm | {"name": name, "delivery_error": error}, misses_values=False)
     ]
     assert [each.subject for each in one_per_cause(found)] == ["main/http://one:81/***", "main/mqtt://two/t"]
+
+
+def test_a_dead_target_does_not_hide_a_failing_heartbeat():
+    alarm = {"name": "a", "firing": [], "delivery_error": "http://one: late; the heartbeat http://two: late"}
+    assert len(one_per_cause([*of_alarm("main", alarm, misses_values=False)])) == 2

@@ -138,7 +138,7 @@ def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> It
         yield finding("alarm-firing", "warning", what, f"remove the cause; {details} shows the rule")
     if alarm["delivery_error"] is not None:
         remedy = f"correct the target, and try it with {command(store, 'alarm', 'test', name)}"
-        for error in re.split(r"; (?=[\w+]+://)", alarm["delivery_error"]):
+        for error in re.split(r"; (?=the heartbeat |[\w+]+://)", alarm["delivery_error"]):
             target = error.partition(": ")[0]
             found = finding("alarm-undelivered", "warning", f"cannot notify {error}", remedy, target)
             yield found.due_to(found.cause)  # other alarms may have the same target
