@@ -74,7 +74,7 @@ class OutageRecord:
             saved.outages.append(Outage("no-leader", *self._wall_at(self._left_ms), *now, told=not leads))
             self._save("crash")
 
-    def grace_left_ms(self, silent_ms: int, limit_ms: int) -> int:
+    def grace_left_ms(self, silent_ms: int, limit_ms: int) -> int | None:
         self._follow_clock()
         return grace_left_ms(self._saved.outages, self._clock.wall().epoch_us, silent_ms, limit_ms)
 

@@ -28,8 +28,8 @@ class LeaderNode(Protocol):
 class Outages(Protocol):
     """The periods in which no leader worked. See shoal.model.time.outages."""
 
-    def grace_left_ms(self, silent_ms: int, limit_ms: int) -> int:
-        """Return how much longer an outage excuses a silence of this length and with this limit."""
+    def grace_left_ms(self, silent_ms: int, limit_ms: int) -> int | None:
+        """Return how much longer an outage excuses a silence of this length and limit, or None if none fell into it."""
 
     def untold(self) -> list[tuple[Outage, str]]:
         """Return the outages of which the owner is to be told now, with their reports."""

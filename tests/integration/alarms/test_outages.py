@@ -111,8 +111,8 @@ async def test_restarts_do_not_renew_the_grace_and_a_new_reading_does(board):
     for restart in range(20):
         async with board.running(off_ms=4 * MINUTE if restart else 3 * HOUR) as record:
             silent_ms = board.clock.monotonic_ms()
-            assert record.grace_left_ms(silent_ms, HOUR) == max(0, 4 * HOUR - silent_ms)
-            assert record.grace_left_ms(silent_ms + 2 * HOUR, HOUR) == 0  # it was lost before
+            assert (record.grace_left_ms(silent_ms, HOUR) or 0) == max(0, 4 * HOUR - silent_ms)
+            assert record.grace_left_ms(silent_ms + 2 * HOUR, HOUR) is None  # it was lost before
     async with board.running(off_ms=2 * HOUR) as record:
         assert record.grace_left_ms(2 * HOUR - 1, HOUR) == HOUR
 

@@ -30,7 +30,7 @@ async def test_only_critical_findings_fire_and_each_node_has_its_own(tmp_path):
             alarms.found[node] = [disk("critical", 99, node)]
             assert await alarms.after() == [f"firing: {node}: 99 % are used. Free some space"]
         alarms.found["n1"], alarms.members["n2"] = [], False
-        assert await alarms.after(60) == ["over: critical: disk on n1 is no longer found"]
+        assert await alarms.after(60) == ["over: this problem is solved: n1: 99 % are used"]
         assert alarms.alarms.get("a").view().warning == "could not check n2"
 
 
@@ -55,7 +55,7 @@ async def test_what_all_members_report_fires_once_and_a_restart_does_not_end_it(
         assert await alarms.after() == ["firing: NATS is full. Raise its limit"]
     async with stepped(tmp_path, clock) as alarms:
         assert await alarms.after(10) == []
-        assert await alarms.after(10) == ["over: critical: nats is no longer found"]
+        assert await alarms.after(10) == ["over: this problem is solved: NATS is full"]
 
 
 @pytest.mark.slow
@@ -91,3 +91,46 @@ async def test_an_old_client_cannot_save_the_stand_in_over_the_alarm(tmp_path):
         assert (
             await node.call("PUT", "/v1/alarms/trouble", {"condition": listed["condition"]})
         ).status == 400
+
+
+@pytest.mark.parametrize(
+    ("finding", "news"),
+    [
+        (Finding("backup-failed", "warning", "", "", data={"node": "n1"}), "backups work again on n1"),
+        (
+            Finding("connector-failing", "warning", "", "", "barn/input/a"),
+            "the problem with input a of store barn is solved",
+        ),
+        (
+            Finding("alarm-sensor-lost", "warning", "", "", "main/zigbee2mqtt/attic"),
+            "Attic is no longer watched",
+        ),
+    ],
+)
+async def test_an_all_clear_has_no_internal_names(tmp_path, finding, news):
+    async with stepped(tmp_path, FakeClock()) as alarms:
+        alarms.found["n1"] = [finding]
+        await alarms.set(ALL)
+        alarms.found["n1"] = []
+        assert (await alarms.after())[1:] == [f"over: {news}"]
+
+
+async def test_a_problem_that_only_gets_milder_is_not_called_solved(tmp_path):
+    async with stepped(tmp_path, FakeClock()) as alarms:
+        alarms.found["n1"] = [disk("critical", 99)]
+        await alarms.set(CRITICAL)
+        alarms.found["n1"] = [disk("warning", 97)]
+        assert "still a warning" in (await alarms.after())[-1]
+
+
+async def test_a_restart_ends_no_problem_that_is_slow_to_find_or_has_another_name_now(tmp_path):
+    clock, low = FakeClock(), Finding("disk-low", "warning", "low", "")
+    stalled = Finding("subscription-stalled", "warning", "stuck", "", "main/mail")
+    async with stepped(tmp_path, clock) as alarms:
+        alarms.found["n1"] = [stalled, low]
+        await alarms.set(ALL)
+        await alarms.after()
+    async with stepped(tmp_path, clock) as alarms:
+        alarms.found["n1"] = [low.due_to("disk-full")]
+        assert await alarms.after(330) == ["firing: low"]
+        assert await alarms.after(330) == ["over: subscription mail is no longer stuck"]

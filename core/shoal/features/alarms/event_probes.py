@@ -14,7 +14,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shoal.base.clock import WallReading
-from shoal.errors import ShoalError, StreamNotFound, StreamTombstoned
+from shoal.errors import StreamNotFound, StreamTombstoned
 from shoal.features.alarms.evaluation import (
     MAX_FIRING,
     MAX_SUBJECTS,
@@ -30,10 +30,8 @@ from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.timeline import UNDELAYED_US, Reading, Timeline, age_ms, time_of
 from shoal.features.alarms.watched_sensors import WatchedSensors
 from shoal.features.alarms.wording import judge, mismatch, unannounced
-from shoal.model.descriptions.types import Override
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.time.timestamps import EARLIEST_US, duration
-from shoal.sensors.shown import heading
 from shoal.store.common.pages import following
 from shoal.types import NO_STREAM, Event, EventFilter, StreamsPage, timestamp
 
@@ -253,15 +251,6 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         if silent_ms < self._for_ms:
             return False
         return not (self._outages and self._outages.grace_left_ms(silent_ms, self._for_ms))
-
-    async def _title(self, stream_id: str) -> str:
-        try:
-            index = await self._store.descriptions.index()
-        except ShoalError:  # the silence matters more than its name
-            return stream_id
-        return heading(
-            stream_id, index.described(stream_id), index.overrides.get(stream_id, Override())
-        ).title
 
     def _quiet_ms(self) -> int:
         """Return how long the next poll can wait, because no known stream can reach the limit before then."""

@@ -7,19 +7,22 @@ from __future__ import annotations
 
 import asyncio
 from abc import ABC, abstractmethod
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import chain
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
 from shoal.base.clock import Clock
 from shoal.base.findings import Finding
-from shoal.errors import InvalidRequest, NotFound
+from shoal.errors import InvalidRequest, NotFound, ShoalError
+from shoal.features.alarms.all_clear import all_clear
 from shoal.features.alarms.evaluation import Evaluator, Observation, short
 from shoal.features.alarms.fields import FieldCache
 from shoal.features.alarms.rules import AwayCondition, DiskCondition, LagCondition, ProblemCondition
 from shoal.features.alarms.state import AlarmState
+from shoal.model.descriptions.types import Override
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.sensors.inputs import Uptime
+from shoal.sensors.shown import heading
 from shoal.store.leader_work import Outages
 from shoal.store.local import LocalStore
 from shoal.types import Event
@@ -28,6 +31,11 @@ C = TypeVar("C")
 
 REDISCOVERY_MS: Final = 20_000
 """How long a node that has begun to lead gets to find a known problem again, before the problem counts as over."""
+SLOW_REDISCOVERY_MS: Final = 660_000
+_SLOW_KINDS: Final = ("subscription-stalled", "retention-held", "retention-roll-ups", "alarm-undelivered")
+"""These take up to ten minutes to be found."""
+_STARTING_KINDS: Final = ("connector-failing", "member-down", "no-margin")
+"""These are normal just after an outage, while the broker and the other boards start too."""
 _PROBLEM_CHARACTERS: Final = 1_500
 _IGNORED_KINDS: Final = ("alarm-firing", "no-cluster", "no-quorum", "no-leader")
 """Alarms notify by themselves. And since a leader runs them, a member that knows of none has only just started."""
@@ -59,7 +67,9 @@ class Sources(NamedTuple):
     members: Members
     clock: Clock
     fields: FieldCache
-    outages: Outages | None = None
+    outages: Outages | None
+    is_reporting: Callable[[str], bool]
+    """Whether a value alarm of the store gets usable readings from a stream."""
 
 
 class Probe(ABC, Generic[C]):
@@ -110,6 +120,15 @@ class Probe(ABC, Generic[C]):
     async def poll(self) -> None:
         """Pass new observations to the evaluator. Raises ShoalError if the store cannot be read."""
 
+    async def _title(self, stream_id: str) -> str:
+        try:
+            index = await self._store.descriptions.index()
+        except ShoalError:  # the notification matters more than the name
+            return stream_id
+        return heading(
+            stream_id, index.described(stream_id), index.overrides.get(stream_id, Override())
+        ).title
+
     def _observe_now(self, subject: str, predicate: str, *, holds: bool) -> None:
         self.evaluator.observe(Observation(subject, holds, f"{short(subject)} {predicate}", self._now_ms()))
 
@@ -159,40 +178,75 @@ class DiskProbe(Probe[DiskCondition]):
 class ProblemProbe(Probe[ProblemCondition]):
     """Asks each member for its findings.
 
-    A subject has the finding's level and not its words. So a warning that becomes critical notifies again, and a
-    changing number does not.
+    A subject has the finding's level and cause, and not its words. So a warning that becomes critical notifies again,
+    and a changing number does not. The alarm sets `is_cut_off`, which tells if it can reach none of its targets.
     """
 
     interval_s = 5.0
+    is_cut_off: Callable[[], bool]
 
     def __init__(self, condition: ProblemCondition, state: AlarmState, sources: Sources) -> None:
         super().__init__(condition, state, sources)
+        self._firing, self._is_reporting = state.firing, sources.is_reporting
         self._inherited = set(state.firing)
         self._began_ms = self._now_ms()
 
     async def poll(self) -> None:
-        members = self._members.responding()
+        members, was_cut_off = self._members.responding(), self.is_cut_off()
         reports = await asyncio.gather(*map(self._members.findings, members))
         missing = [node_id for node_id, found in zip(members, reports, strict=True) if found is None]
         self.warning = f"could not check {', '.join(missing)}" if missing else None
         unknown = tuple(f" on {node_id}" for node_id in missing)
-        lasting = {subject for subject in self.evaluator.holding if subject.endswith(unknown)}
-        levels = {"critical", "warning"} if self._condition.warnings else {"critical"}
-        for each in chain(*filter(None, reports)):
-            if each.level in levels and each.kind not in _IGNORED_KINDS:
-                node_id = each.data.get("node")
-                name = " ".join(filter(None, (each.cause, node_id and f"on {node_id}")))
-                subject, message = f"{each.level}: {name}", f"{node_id}: {each}" if node_id else str(each)
-                self.evaluator.observe(
-                    Observation(
-                        subject, holds=True, message=message[:_PROBLEM_CHARACTERS], at_ms=self._now_ms()
-                    )
-                )
-                lasting |= {subject, f"warning: {name}"}  # a warning that has got worse is not over
+        found = [each for each in chain(*filter(None, reports)) if each.level != "info"]
+        ignored = self._ignored_kinds(is_cut_off=was_cut_off or self.is_cut_off())
+        lasting = {subject for each in found for subject in self._observe(each, ignored)}
         self._inherited -= lasting
-        if self._now_ms() - self._began_ms < REDISCOVERY_MS:
-            lasting |= self._inherited
-        self._clear_all_but(lasting, "is no longer found")
+        for subject in self.evaluator.holding:
+            if not (subject in lasting or subject.endswith(unknown) or self._may_recur(subject, found)):
+                self._inherited.discard(subject)
+                message = await self._ending(subject, lasting, members)
+                self.evaluator.observe(
+                    Observation(subject, holds=False, message=message, at_ms=self._now_ms())
+                )
+
+    def _observe(self, finding: Finding, ignored: Collection[str]) -> set[str]:
+        """Pass a finding on if it is news, and return the subjects that it keeps from ending."""
+        node_id = finding.data.get("node")
+        name = f"{finding.cause} on {node_id}" if node_id else finding.cause
+        subject, message = f"{finding.level}: {name}", f"{node_id}: {finding}" if node_id else str(finding)
+        if finding.kind not in ignored and (finding.level == "critical" or self._condition.warnings):
+            message = message[:_PROBLEM_CHARACTERS]
+            self.evaluator.observe(Observation(subject, holds=True, message=message, at_ms=self._now_ms()))
+        return {subject, f"warning: {name}"}  # a warning that has got worse is not over
+
+    def _ignored_kinds(self, *, is_cut_off: bool) -> list[str]:
+        ignored: list[str] = [*_IGNORED_KINDS]
+        if self._outages and self._outages.grace_left_ms(REDISCOVERY_MS, REDISCOVERY_MS):
+            ignored += _STARTING_KINDS
+        # The news that a target cannot be reached would reach it only when that is over.
+        return [*ignored, "alarm-undelivered"] if is_cut_off else ignored
+
+    def _may_recur(self, subject: str, found: Sequence[Finding]) -> bool:
+        """Return whether this is an earlier leader's incident that cannot be called over yet."""
+        kind = subject.split(" ")[1]
+        patience_ms = SLOW_REDISCOVERY_MS if kind in _SLOW_KINDS else REDISCOVERY_MS
+        # Releases up to 0.5 had an incident for each symptom of a cause.
+        is_symptom = any(each.kind == kind and "cause" in each.data for each in found)
+        return subject in self._inherited and (is_symptom or self._now_ms() - self._began_ms < patience_ms)
+
+    async def _ending(self, subject: str, lasting: Collection[str], members: Collection[str]) -> str:
+        name = subject.partition(": ")[2]
+        place = next((f" on {each}" for each in members if name.endswith(f" on {each}")), "")
+        began = self._firing[subject].message.partition(". ")[0] if subject in self._firing else ""
+        if f"warning: {name}" in lasting:
+            return f"this is no longer critical, but still a warning: {began}"
+        if (stream_id := name.removeprefix(f"alarm-sensor-lost {self._store.name}/")) != name:
+            state = "reports again" if self._is_reporting(stream_id) else "is no longer watched"
+            return f"{short(await self._title(stream_id))} {state}"
+        news = all_clear(name.removesuffix(place))
+        return (
+            f"this problem is solved: {began}" if news is None else news + (place if len(members) > 1 else "")
+        )
 
 
 class LagProbe(Probe[LagCondition]):

@@ -100,6 +100,8 @@ class RunningAlarm:
         # The wall clock may not be set yet, for example after booting without a hardware clock.
         self._awaits_clock = self._clock.wall().quality == "unknown"
         self._outbox = Outbox(Source(name, state, self._notification, self._changed, self._save), queues)
+        if isinstance(self._probe, ProblemProbe):
+            self._probe.is_cut_off = self._outbox.is_cut_off
         self._members = sources.members
         self._heartbeat = Heartbeat(state.rule.heartbeat, self._can_write) if state.rule.heartbeat else None
 
@@ -112,10 +114,7 @@ class RunningAlarm:
         more = More(len(beyond), and_more(beyond)) if beyond else None
         warnings = (self._sensors.warning() if self._sensors else None, self._warning())
         warning = "; ".join(filter(None, warnings)) or None
-        error = (
-            "; ".join(filter(None, (self._outbox.error, self._heartbeat.error if self._heartbeat else None)))
-            or None
-        )
+        error = self._delivery_error(self._heartbeat.error if self._heartbeat else None)
         return Alarm(
             self.name,
             rule.condition,
@@ -139,13 +138,24 @@ class RunningAlarm:
         losses = self._sensors.losses() if self._sensors else {}
         # A lost sensor already explains why the alarm has no value.
         warning = self._warning() if misses_values or not losses else None
-        store, view = self._store.name, msgspec.to_builtins(self.view()) | {"warning": warning}
+        error = self._delivery_error(self._heartbeat.lasting_error if self._heartbeat else None)
+        store, view = (
+            self._store.name,
+            msgspec.to_builtins(self.view()) | {"warning": warning, "delivery_error": error},
+        )
         found = [*of_alarm(store, view, misses_values=misses_values)]
         for stream_id, (title, what, remedy) in sorted(losses.items()):
             data = {"title": title, "stream": stream_id}
             lost = Finding("alarm-sensor-lost", "warning", f"{short(title)} {what}", remedy, stream_id, data)
             found.append(lost.in_store(store))
         return found
+
+    def is_reporting(self, stream_id: str) -> bool:
+        """Return whether this alarm gets usable readings from a stream."""
+        return self._sensors is not None and self._sensors.is_reporting(stream_id)
+
+    def _delivery_error(self, of_heartbeat: str | None) -> str | None:
+        return "; ".join(filter(None, (self._outbox.error, of_heartbeat))) or None
 
     def _warning(self) -> str | None:
         if self._error is not None:

@@ -157,7 +157,7 @@ class StoreAlarms:
         from shoal.features.alarms.running_alarm import AlarmContext, RunningAlarm
 
         context = AlarmContext(
-            Sources(self._store, self._members, self._clock, self._fields, self._outages),
+            Sources(self._store, self._members, self._clock, self._fields, self._outages, self._is_reporting),
             partial(self._writer.changed, name),
             self._writer.save_changes,
             lambda: self._collection.separate,
@@ -169,6 +169,9 @@ class StoreAlarms:
         if not self._closed:
             self._tasks[name] = asyncio.create_task(alarm.run())
             self._tasks[name].add_done_callback(self._ended)
+
+    def _is_reporting(self, stream_id: str) -> bool:
+        return any(each.is_reporting(stream_id) for each in self._alarms.values())
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         # The tasks of a store that was dropped end with NotFound, which is not a failure.

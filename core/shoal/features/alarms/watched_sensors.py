@@ -93,6 +93,7 @@ class WatchedSensors:
             self._sensors.setdefault(condition.stream, _Sensor(has_field=False))
         self._deletes = self._store.deletes
         self._reworded: set[str] = set()
+        self._outages, self._began_ms = sources.outages, self._clock.monotonic_ms()
 
     @property
     def announced(self) -> tuple[str, ...]:
@@ -122,6 +123,11 @@ class WatchedSensors:
     def losses(self) -> dict[str, Loss]:
         """Say for each lost sensor what happened to it, and what to do."""
         return {name: each.loss for name, each in self._sensors.items() if each.loss}
+
+    def is_reporting(self, stream_id: str) -> bool:
+        """Whether a sensor is watched, and its last survey found it working."""
+        sensor = self._sensors.get(stream_id)
+        return bool(sensor and sensor.field and sensor.silent_us is None and sensor.replaced_us is None)
 
     def warning(self) -> str | None:
         """Describe the first lost sensor, and name some of the others."""
@@ -292,7 +298,11 @@ class WatchedSensors:
             sensor.awaited_ms = None
         elif sensor.silent_us is None:  # only a new loss is put off
             limit_us = SHORTEST_US if field.unusable_since_us and not field.regular else field.silent_after_us
-            left_ms = await self._input_grace_ms(stream.stream_id, sensor, limit_us // 1_000)
+            limit_ms = limit_us // 1_000
+            grace_ms = self._outages.grace_left_ms(limit_ms - left_ms, limit_ms) if self._outages else None
+            left_ms = grace_ms or await self._input_grace_ms(
+                stream.stream_id, sensor, limit_ms, had_grace=grace_ms == 0
+            )
         if left_ms <= 0:
             return field.epoch_us
         sensor.due_ms = min(sensor.due_ms, self._clock.monotonic_ms() + left_ms)
@@ -306,7 +316,7 @@ class WatchedSensors:
         can_rest = (field.kind != "number" or field.resting) and not field.unusable_since_us
         return field.epoch_us == silent_us and not can_rest
 
-    async def _input_grace_ms(self, name: str, sensor: _Sensor, limit_ms: int) -> int:
+    async def _input_grace_ms(self, name: str, sensor: _Sensor, limit_ms: int, *, had_grace: bool) -> int:
         """Return how much longer an interrupted input must be connected before its overdue sensor counts as lost."""
         page = await self._store.streams.read_page(name, None, 1, "backward", consistency="local")
         last = next((each for each in page.events if each.metadata_raw), None)
@@ -317,7 +327,10 @@ class WatchedSensors:
             sensor.awaited_ms = uptime.interrupted_ms
         if sensor.awaited_ms is None:
             return 0
-        until_ms = sensor.awaited_ms + limit_ms if sensor.awaited_ms else min(limit_ms, FIRST_CONNECTION_MS)
+        # After the grace for the node's outage, only the input's delay in connecting remains to be made up for.
+        delay_ms = max(1, self._clock.monotonic_ms() - self._began_ms - uptime.total_ms)
+        first_ms = min(limit_ms, delay_ms if had_grace else FIRST_CONNECTION_MS)
+        until_ms = sensor.awaited_ms + limit_ms if sensor.awaited_ms else first_ms
         return until_ms - uptime.total_ms
 
     async def _without_events(self, name: str, sensor: _Sensor) -> Loss | None:

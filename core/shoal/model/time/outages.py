@@ -49,11 +49,13 @@ class Outage(msgspec.Struct):
         return self.left_quality != "unknown" and self.back_quality not in {self.left_quality, "ntp"}
 
 
-def grace_left_ms(outages: Sequence[Outage], now_us: int, silent_ms: int, limit_ms: int) -> int:
+def grace_left_ms(outages: Sequence[Outage], now_us: int, silent_ms: int, limit_ms: int) -> int | None:
     """Return how much longer a silence is excused, if it has lasted `silent_ms` and usually may last `limit_ms`.
 
-    Only the first outage that moves the deadline counts, so restarts cannot hide a dead sensor.
+    Only the first outage that moves the deadline counts, so restarts cannot hide a dead sensor. The result is None
+    if no outage fell into the silence before its deadline.
     """
+    left_ms = None
     for each in outages:
         back_ago_ms = (now_us - each.back_us) // 1_000
         left_ago_ms = max(back_ago_ms, (now_us - each.left_us) // 1_000)
@@ -63,7 +65,8 @@ def grace_left_ms(outages: Sequence[Outage], now_us: int, silent_ms: int, limit_
         grace_ms = limit_ms if each.is_long or each.cause == "crash" else min(limit_ms, BRIEF_MS)
         if grace_ms - back_ago_ms > limit_ms - silent_ms:
             return max(0, grace_ms - back_ago_ms)
-    return 0
+        left_ms = 0
+    return left_ms
 
 
 def report_of(outage: Outage) -> str | None:

@@ -62,6 +62,10 @@ class Outbox:
         """The delivery errors of all targets as one string without secrets, or None if there is no error."""
         return "; ".join(f"{queue.shown}: {queue.error}" for queue in self._queues if queue.error) or None
 
+    def is_cut_off(self) -> bool:
+        """Return whether notifications wait for every target because of an error."""
+        return bool(self._queues) and all(queue.is_failing for queue in self._queues)
+
     def wake(self) -> None:
         """Wake the delivery tasks, so that they check for new notices."""
         for queue in self._queues:
@@ -111,6 +115,7 @@ class _TargetQueue:
         self.sources: dict[str, tuple[Source, int]] = {}
         """The alarms by name, each with the index of this URL among its targets."""
         self.error = NOT_RESTORED if lacks_secrets(url) else None
+        self.is_failing = False
         self.woken = asyncio.Event()
         self._save = save
         # The result of the last attempt for each message that is still queued, by its key in `_messages`.
@@ -132,8 +137,8 @@ class _TargetQueue:
                     _log.warning(
                         "alarm %s cannot notify %s%s: %s", names, self.shown, retrying, outcome.error
                     )
-                self.error = outcome.error
-                if outcome.status != "delivered":
+                self.error, self.is_failing = outcome.error, outcome.status != "delivered"
+                if self.is_failing:
                     await self._pause(outcome)
 
     def _waiting(self) -> list[_Part]:
@@ -222,6 +227,7 @@ class _TargetQueue:
     async def _deliver(self, message: _Message, reached: frozenset[str]) -> Outcome:
         def report_delay() -> None:  # an attempt can take minutes, so tell the user before it ends
             self.error = self.error or "the server is slow to respond, and the attempt continues"
+            self.is_failing = True
 
         timer = asyncio.get_running_loop().call_later(SLOW_S, report_delay)
         try:

@@ -1,0 +1,49 @@
+"""Words the end of a problem as good news. This module does no I/O."""
+
+from __future__ import annotations
+
+from typing import Final
+
+from shoal.features.alarms.evaluation import short
+
+_SOLVED: Final = "the problem with {} is solved"
+"""For what the owner may have removed instead of repairing it."""
+_BY_CAUSE: Final = {
+    "alarm-blind": "the problem with alarm {} is solved",
+    "alarm-sensor-lost": _SOLVED,
+    "alarm-undelivered": _SOLVED,
+    "archive": "the problem with archive {} is solved",
+    "backup-failed": "backups work again",
+    "backup-secrets": "the secrets are backed up again",
+    "backup-stopped": "backups are no longer overdue",
+    "clock": "the clock is right again",
+    "connector-failing": _SOLVED,
+    "damage": "the damaged data has been repaired",
+    "databases-missing": "the node has its databases again",
+    "disk-full": "the disk has room again",
+    "erasure": "deleted data is being erased again",
+    "job-failed": "{} works again",
+    "member-behind": "{} has caught up",
+    "member-down": _SOLVED,
+    "no-margin": "the cluster can survive a failure again",
+    "output-parked": "output {} has no parked events any more",
+    "subscription-lost-events": "{} has lost no further events",
+    "subscription-parked": "subscription {} has no parked events any more",
+    "subscription-stalled": "subscription {} is no longer stuck",
+    "tokens": "tokens are accepted again",
+}
+_OF_STORES: Final = ("alarm-", "connector-", "output-", "subscription-")
+
+
+def all_clear(cause: str) -> str | None:
+    """Return the all-clear for a `Finding.cause`, or None if it has no words of its own."""
+    kind, _, name = cause.partition(" ")
+    if kind not in _BY_CAUSE:
+        return None
+    of_store = ""
+    if kind.startswith(_OF_STORES):
+        store, _, name = name.partition("/")
+        of_store = "" if store == "main" else f" of store {store}"
+    if kind == "connector-failing":
+        name = name.replace("/", " ", 1)
+    return _BY_CAUSE[kind].format(short(name) + of_store)

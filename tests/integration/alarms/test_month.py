@@ -1,0 +1,227 @@
+"""A home lives through a month on a fake clock. Its phone hears of every cause, briefly, and of nothing else.
+
+The server, its findings and the requests to the phone are real. The test plays the broker, and makes each alarm poll
+once for every step of the clock.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import AsyncExitStack
+from random import Random
+
+import msgspec
+import pytest
+
+from shoal.features.alarms import running_alarm
+from shoal.features.alarms.rules import AlarmRule
+from shoal.features.alarms.runner import AlarmRunner
+from shoal.features.connectors.definitions import InputDefinition
+from shoal.features.connectors.running_connector import RunningConnector
+from shoal.features.connectors.store_connectors import ConnectorRunner
+from shoal.http import findings
+from shoal.node.forecast.watch import GrowthWatch
+from shoal.server.shoald import Shoald
+from shoal.storage.dependencies import Dependencies
+from shoal.testing.clock import FakeClock
+from shoal.types import ANY_VERSION, NewEvent
+from tests.support.fixtures.alarms import hurry, webhook
+from tests.support.fixtures.http_node import configured
+from tests.support.simulation.seeds import FIRST_SEED
+from tests.support.waiting import until
+
+STEP_MS, DAY = 3_600_000, 24
+ROOMS = ("attic", "bath", "hall", "study")
+ALARMS = {
+    "hot": {"kind": "value", "field": "temperature", "above": 30},
+    "frost": {"kind": "value", "field": "temperature", "below": -30},
+    "overload": {"kind": "value", "field": "power", "above": 3_000},
+    "leak": {"kind": "value", "field": "water_leak", "equals": "wet"},
+    "trouble": {"kind": "problem", "warnings": True},
+}
+POLLING_TASKS = 10  # one for each alarm, the `silent` one included, and the surveys of four
+NEWS = {
+    "cut": (None, "the board was off for up to"),
+    "restart": (None, None),
+    "broker": ("input home is failing", "the problem with input home is solved"),
+    "probe": ("Freezer has had no usable reading", "Freezer reports again"),
+    "battery": ("Attic has been silent", "Attic reports again"),
+    "leak": ("Cellar is wet", "Cellar is dry"),
+}
+
+
+class Home:
+    def __init__(self, directory, draw):
+        self.directory, self.draw, self.clock = directory, draw, FakeClock()
+        self.stack, self.sleepers = AsyncExitStack(), []
+        self.failure = draw.choice([{}, {"temperature": None}, {"temperature": "unavailable"}])
+
+    async def sleep(self, _seconds):
+        self.sleepers.append(woken := asyncio.Event())
+        await woken.wait()
+
+    async def boot(self):
+        self.sleepers.clear()
+        server = await self.stack.enter_async_context(
+            Shoald(configured(self.directory), Dependencies(clock=self.clock))
+        )
+        parts, self.store = server._service.context.parts, server._node.store("main")
+        self.outages, self.alarms = server._host.outages, await parts.get(AlarmRunner).of("main")
+        connectors = await parts.get(ConnectorRunner).of("main")
+        await connectors.set("input", "home", InputDefinition(url="mqtt://127.0.0.1", topics=("#",)))
+        self.input = connectors.get("input", "home").activity
+        self.input.failed("the broker has not started yet")
+
+    async def stop(self, *, orderly):
+        if not orderly:
+            self.outages.stop = lambda: None
+        await self.stack.aclose()
+
+    async def set(self, name, condition, url, for_ms=0):
+        await self.alarms.set(
+            name, msgspec.convert({"condition": condition, "notify": [url], "for_ms": for_ms}, AlarmRule)
+        )
+
+    async def poll(self, after_ms=0):
+        await until(lambda: len(self.sleepers) == POLLING_TASKS, poll_s=0.0005)
+        self.clock.advance(after_ms)
+        self.outages.keep()
+        while self.sleepers:
+            self.sleepers.pop().set()
+        await until(lambda: len(self.sleepers) == POLLING_TASKS, poll_s=0.0005)
+
+    async def delivered(self):
+        await until(lambda: not self.outages.may_be_untold())
+        await until(lambda: not any(each.state.outbox for each in self.alarms._alarms.values()))
+
+    async def send(self, device, *messages, is_wired=False):
+        topic, now_us = f"zigbee2mqtt/{device}", self.clock.wall().epoch_us
+        events = [
+            NewEvent(
+                "message",
+                data,
+                metadata=None if is_wired else {"topic": topic},
+                occurred_at=now_us + at * 10**7,
+            )
+            for at, data in enumerate(messages, 1 - len(messages))
+        ]
+        if is_wired or self.input.state == "running":
+            await self.store.streams.append(f"home/{topic}", ANY_VERSION, events)
+
+    async def report(self, step, causes, changed):
+        draw = self.draw
+        probe = self.failure if "probe" in causes else {"temperature": draw.uniform(-20, -17)}
+        sent = [self.send("freezer", {"uptime": step} | probe, is_wired=True)]
+        sent += [
+            self.send(room, {"temperature": draw.uniform(18, 24)}) for room in ROOMS["battery" in causes :]
+        ]
+        if "leak" in changed or step % 12 == 0:
+            sent.append(self.send("cellar", {"water_leak": "leak" in causes, "battery": 90}))
+        for plug in ("washer", "dryer"):
+            if draw.random() < 1 / DAY:
+                sent.append(
+                    self.send(plug, *({"power": draw.randint(50, 2_000)} for _ in range(20)), {"power": 0})
+                )
+        await asyncio.gather(*sent)
+
+
+def plan(draw):
+    """Return each cause with its steps. The probe stays broken through some of the others."""
+    causes = ["cut", "cut", "cut", "broker", "broker", "restart", "restart", "leak", "battery"]
+    draw.shuffle(causes)
+    periods = []
+    for number, cause in enumerate(causes):
+        first = (2 + 3 * number) * DAY + draw.randrange(DAY // 2)
+        length = 1 if cause == "restart" else draw.randint(1 if cause == "cut" else 8, DAY + 10)
+        periods.append((cause, range(first, first + length)))
+    first = (1 + 3 * draw.randrange(4)) * DAY + DAY // 2
+    return [*periods, ("probe", range(first, first + 15 * DAY))]
+
+
+@pytest.fixture
+async def home(tmp_path, monkeypatch):
+    async def nothing(*_, **__):
+        return []
+
+    made = Home(tmp_path, Random(FIRST_SEED))
+    hurry(monkeypatch)
+    monkeypatch.setattr(running_alarm, "sleep_in_step", made.sleep)
+    monkeypatch.setattr(RunningConnector, "start", lambda _: None)
+    # The disk of the machine that runs the test is not the home's.
+    monkeypatch.setattr(findings, "_of_board", nothing)
+    monkeypatch.setattr(GrowthWatch, "findings", nothing)
+    async with webhook() as made.phone, webhook() as made.program, made.stack:
+        await made.boot()
+        made.input.succeeded()
+        for name, condition in ALARMS.items():
+            await made.set(name, condition, made.phone.as_phone)
+        await made.set("quiet", {"kind": "silent", "stream": "*/freezer"}, made.program.url, 2 * STEP_MS)
+        yield made
+
+
+@pytest.mark.slow
+async def test_the_phone_hears_of_every_cause_and_of_nothing_else(home):
+    periods, heard, before = plan(home.draw), {}, set()
+    for step in range(30 * DAY):
+        causes = {cause for cause, steps in periods if step in steps}
+        changed, before = causes ^ before, causes
+        if changed & causes & {"cut", "restart"}:
+            await home.stop(orderly="restart" in causes)
+        if "cut" in causes:
+            home.clock.advance(STEP_MS)
+            continue
+        if "cut" in changed or "restart" in causes:
+            home.phone.status = 503  # the router starts later than the board
+            await home.boot()
+            await until(
+                lambda is_cut="cut" in changed: not is_cut or home.alarms.get("trouble").view().delivery_error
+            )
+            await home.poll(5_000)
+            home.input.succeeded()
+            await home.poll(5_000)
+            await home.poll(5_000)
+            home.phone.status = 200
+            await home.delivered()
+        if "broker" in changed:
+            home.input.failed("connection refused") if "broker" in causes else home.input.succeeded()
+            await home.poll(5_000)
+        await home.poll(STEP_MS)
+        await home.report(step, causes, changed)
+        await home.poll()
+        await home.delivered()
+        for each in home.phone.attempts:
+            heard.setdefault(each["id"], (step, each["text"]))
+    unexplained = [*heard.values()]
+    for cause, steps in periods:
+        for first, words in zip((steps.start, steps.stop), NEWS[cause], strict=True):
+            if words is not None:
+                told = [
+                    (step, text) for step, text in unexplained if first <= step <= first + 6 and words in text
+                ]
+                assert len(told) == 1, (cause, steps, heard.values())
+                assert "\n" not in told[0][1]
+                unexplained.remove(told[0])
+    assert unexplained == []
+    assert home.program.attempts == []
+
+
+@pytest.mark.slow
+async def test_restarts_hide_no_sensor_that_died_in_a_power_cut(home):
+    for step in range(8):
+        await home.poll(STEP_MS)
+        await home.report(step, (), ())
+    await home.poll(1_000)
+    await home.stop(orderly=False)
+    home.clock.advance(DAY * STEP_MS)
+    told = []
+    for _ in range(4):
+        await home.boot()
+        home.input.succeeded()
+        for pause_ms in (STEP_MS, 1_000, 1_000):
+            await home.poll(pause_ms)
+        await home.delivered()
+        told.append(
+            [len(home.program.attempts), *(name in str(home.phone.attempts) for name in ("Attic", "Freezer"))]
+        )
+        await home.stop(orderly=True)
+    assert told == [[0, False, False], [1, False, False], [1, False, False], [1, True, True]]
