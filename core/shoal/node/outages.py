@@ -48,8 +48,8 @@ class OutageRecord:
         """Load what the previous process has saved."""
         if (saved := await self._file.load(if_lost="the latest outage is not reported")) is not None:
             self._saved, self._has_record = saved, True
-        # An event that is much later than the next save was due has a wrong date.
-        if saved is None or (saved.cause == "crash" and last_event_us < saved.alive_us + 2_000 * SAVE_MS):
+        # An event from the future is no sign of life, unless it is only the clock that is not set yet.
+        if last_event_us <= max(self._clock.wall().epoch_us, self._saved.alive_us + 2_000 * SAVE_MS):
             self._saved.alive_us = max(self._saved.alive_us, last_event_us)
 
     def follow(self, *, has_leader: bool, leads: bool) -> None:
