@@ -41,19 +41,20 @@ async def test_each_subscription_is_one_finding_however_many_streams_and_policie
 @pytest.mark.slow
 @pytest.mark.parametrize("mount_point_stays", [False, True])
 async def test_each_pulled_disk_is_one_finding(tmp_path, mount_point_stays):
+    media = tmp_path / "media"
     for folder in ("one/backups", "one/a", "two/b", "two/c"):
-        (tmp_path / folder).mkdir(parents=True)
-        (tmp_path / folder / MARKER).touch()
-    archives = [f"{each[-1]}={tmp_path / each}" for each in ("one/a", "two/b", "two/c")]
-    settings = {"backup_dir": str(tmp_path / "one/backups"), "backup_every": "1s", "archives": archives}
+        (media / folder).mkdir(parents=True)
+        (media / folder / MARKER).touch()
+    archives = [f"{each[-1]}={media / each}" for each in ("one/a", "two/b", "two/c")]
+    settings = {"backup_dir": str(media / "one/backups"), "backup_every": "1s", "archives": archives}
     async with running_node(tmp_path / "data", settings) as node:
         for folder in ("two/b", "two/c"):
-            (tmp_path / folder / MARKER).unlink()
+            (media / folder / MARKER).unlink()
         await findings(node, "archive", "archive")
         for disk in ("one", "two"):
-            (tmp_path / disk).rename(tmp_path / f"{disk}-pulled")
+            (media / disk).rename(tmp_path / f"{disk}-pulled")
             if mount_point_stays:
-                (tmp_path / disk).mkdir()
+                (media / disk).mkdir()
         found = await findings(node, "archive", "backup-failed")
     assert {each["data"]["cause"] for each in found} == {"archive b", "backup-failed"}
 
