@@ -119,7 +119,7 @@ def test_a_leak_comes_first_and_each_problem_is_shown_once_in_its_colour(
     ]
     problem = calm | {"problem": {"kind": "problem", "warnings": True}}
     alarms = [
-        calm,
+        calm | {"warning": "has lost attic: check the sensor"},
         problem | {"name": "mild", "firing": warnings, "heartbeat": "https://example.org/***"},
         problem | {"name": "trouble", "firing": critical + warnings},
         calm | {"name": "water", "firing": [firing("washer", "Washer is wet")]},
@@ -138,7 +138,12 @@ def test_a_leak_comes_first_and_each_problem_is_shown_once_in_its_colour(
     expect(page.locator(".cards h2")).to_have_text(["water", "trouble", "mild", "calm"])
     expect(card(page, "mild").locator(".alarm")).to_have_count(0)
     expect(card(page, "mild")).to_contain_text("Heartbeathttps://example.org/***")
+    expect(page.locator(".notice:visible", has_text="attic")).to_have_count(1)
+    card(page, "calm").get_by_text("Lost sensors").click()
     check_view(page, "alarms-and-problems")
+    alarms[0]["description"] = "Refreshed"
+    expect(card(page, "calm")).to_contain_text("Refreshed")
+    expect(page.get_by_text("check the sensor")).to_be_visible()
     press(card(page, "mild"), "Edit")
     with page.expect_response("**/alarms/mild") as saved:
         press(page, "Save")

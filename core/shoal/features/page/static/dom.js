@@ -40,6 +40,7 @@ function patchNode(node, wanted) {
 	} else if (node instanceof Text) {
 		if (node.data !== wanted.data) node.data = wanted.data;
 	} else {
+		if (node instanceof HTMLDetailsElement) wanted.open = node.open;
 		for (const name of node.getAttributeNames()) if (!wanted.hasAttribute(name)) node.removeAttribute(name);
 		for (const { name, value } of wanted.attributes)
 			if (node.getAttribute(name) !== value) node.setAttribute(name, value);

@@ -3,7 +3,7 @@
 import { get, hasGlobalRole, inStore, request } from "../api.js";
 import { h, patch } from "../dom.js";
 import { count } from "../format.js";
-import { confirmButton, field, labelled, openDialog, select } from "../forms.js";
+import { confirmButton, field, folded, labelled, openDialog, select } from "../forms.js";
 import { polled } from "../polling.js";
 import {
 	badge,
@@ -116,6 +116,12 @@ const urgency = (alarm) => (isRed(alarm) ? (alarm.problem ? 2 : 3) : Math.sign(a
 
 function alarmCard(alarm, controls) {
 	const { name, description, notify, firing, more, delivery_error } = alarm;
+	const caseOf = (each) =>
+		(isWarning(alarm, each) ? warning : firingNotice)(text(each.message, 1500), h("br"), "Since ", time(each.since));
+	// The top of the page already shows lost sensors.
+	const lost = firing.filter(({ subject }) => alarm.problem && subject.startsWith("warning: alarm-sensor-lost "));
+	const others = firing.filter((each) => !lost.includes(each));
+	const doubt = alarm.warning && warning(text(alarm.warning[0].toUpperCase() + alarm.warning.slice(1), 1000));
 	const warns = alarm.warning || firing.length;
 	const state = isRed(alarm) ? firingBadge() : badge(!warns, warns ? "warning" : "ok");
 	return card(
@@ -128,19 +134,11 @@ function alarmCard(alarm, controls) {
 			Heartbeat: alarm.heartbeat && text(alarm.heartbeat, 200),
 		}),
 		stack(
-			firing
-				.slice(0, SHOWN_SUBJECTS)
-				.map((each) =>
-					(isWarning(alarm, each) ? warning : firingNotice)(
-						text(each.message, 1500),
-						h("br"),
-						"Since ",
-						time(each.since),
-					),
-				),
-			firing.length > SHOWN_SUBJECTS && hint(`It fires in ${count(firing.length - SHOWN_SUBJECTS, "more case")}.`),
+			others.slice(0, SHOWN_SUBJECTS).map(caseOf),
+			others.length > SHOWN_SUBJECTS && hint(`It fires in ${count(others.length - SHOWN_SUBJECTS, "more case")}.`),
 			more && (isRed(alarm) ? firingNotice : warning)(text(more.message, 500)),
-			alarm.warning && warning(text(alarm.warning[0].toUpperCase() + alarm.warning.slice(1), 1000)),
+			lost.length > 0 && folded("Lost sensors", lost.map(caseOf)),
+			alarm.warning?.startsWith("has lost ") ? folded("Lost sensors", doubt) : doubt,
 			delivery_error && warning("A notification was not delivered: ", text(delivery_error, 300)),
 		),
 		controls,
