@@ -32,7 +32,7 @@ class ShownField(LatestField, frozen=True, kw_only=True):
 
     `interval_us` is the median time between the field's recent values, or null if that is not known. `regular` means
     that the values come at a steady pace. Otherwise the sender probably reports only changes. `resting` appears
-    if the field has changed to 0 or to a state, and is not being repeated. `unusable_since_us` appears if the sensor
+    if the field has changed to 0, a load or a state, and is not repeated. `unusable_since_us` appears if the sensor
     has since sent null, a word in place of a number, or a value outside `valid`, and is when `value` ceased to hold.
 
     `unit` is null unless it is certain. A lower `rank` comes first. A `diagnostic` is about the sensor itself, and a
@@ -193,16 +193,22 @@ def _with_silence(fields: list[ShownField], stream: LatestStream) -> list[ShownF
         stream.stream_id
     )
     # What came with the last change of the main field rests with it, as a plug's meter does with its power.
-    rest_us = next((each.epoch_us for each in fields[:1] if each.resting and not _drifts(each)), None)
+    rest_us = next((each.epoch_us for each in fields[:1] if _rests(each)), None)
     reports_health &= any(each.epoch_us != rest_us for each in fields)
     found = []
     for each in fields:
         drifts = _drifts(each)
-        rests = not drifts and (each.resting or each.epoch_us == rest_us)
+        rests = _rests(each) or (not drifts and each.epoch_us == rest_us)
         field = replace(each, regular=each.regular and not rests, resting=rests or UNSET)
         after_us, at_us = silence(field, stream.epoch_us, reports_daily=reports_health or drifts)
         found.append(replace(field, silent_after_us=after_us, silent_at_us=at_us))
     return found
+
+
+def _rests(field: ShownField) -> bool:
+    """Only a load rests at another number than 0. Anything else that stops there may be a broken probe."""
+    is_load = field.unit in {"W", "kW"} or field.label == "Power"
+    return bool(field.resting) and (is_load or field.kind != "number" or not (field.value or _drifts(field)))
 
 
 def _drifts(field: ShownField) -> bool:

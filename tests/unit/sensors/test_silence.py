@@ -86,3 +86,18 @@ def test_a_door_rests_unless_it_has_shown_a_heartbeat():
 
 def test_a_thermometer_does_not_rest_at_zero():
     assert is_silent("celsius", [*STEADY, (300, {"celsius": 0})], 1_100)
+
+
+@pytest.mark.parametrize("watts", [0.4, 60])
+def test_a_load_holds_after_a_burst_unless_the_messages_go_on_at_its_pace(watts):
+    burst = [*WASH, (10, OFF | {"power": watts})]
+    assert is_silent("power", burst, 200) == (watts == 60)
+    for count in range(1, 20):
+        assert not is_silent("power", burst + ALIVE * count, 200)
+        assert is_silent("power", WASH + [(10, {"uptime": 1})] * count, 60)
+        assert is_silent("level", [(10, {"level": data["power"]}) for _, data in burst] + ALIVE * count)
+
+
+def test_a_plug_that_has_repeated_its_zeros_does_not_rest():
+    for zeros in (1, 2):
+        assert is_silent("power", [(10, OFF)] * 9 + WASH[:8] + [(10, OFF)] * zeros, 60)

@@ -6,7 +6,7 @@ import re
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 from functools import lru_cache
-from itertools import islice, pairwise
+from itertools import groupby, islice, pairwise
 from typing import Any, Final, Literal, NamedTuple
 
 import msgspec
@@ -14,6 +14,7 @@ import msgspec
 from shoal.errors import InvalidRequest
 from shoal.model.series.field_index import KEPT_VALUES, LEAVES, FieldIndex, FieldKey, Sample, is_blank
 from shoal.model.series.roll_ups import Reader, RollUp, path_of, plain_name
+from shoal.model.series.runs import NEAR_ZERO
 from shoal.model.series.series import field_name, field_path, is_index, leaves, number_in, state_in
 from shoal.types import timestamp
 
@@ -21,12 +22,14 @@ ROLLED_UP_ROWS: Final = 8
 """How many of the newest rows of roll-ups with numbers are searched for fields."""
 SEARCHED_ROWS: Final = 400
 _DAY_US: Final = 86_400_000_000
+_BURST_US: Final = 20_000_000
 _STATE_WORDS: Final = frozenset({"on", "off", "open", "closed", "online", "offline", "true", "false"})
 _FAULT: Final = re.compile(r"offline|unknown|none|err|fail|fault|timeout", re.IGNORECASE)
 _ID_OR_TIME: Final = re.compile(r"\d\d")
 
 Incomplete = Literal["indexing", "too_many_fields", "damaged"]
 Kind = Literal["number", "boolean", "text"]
+_Times = tuple[int, ...]
 
 
 class StreamSearch(NamedTuple):
@@ -79,12 +82,13 @@ def unreadable_stream(stream_id: str, version: int) -> LatestStream:
 
 
 def latest_fields(
-    recent: Iterable[tuple[str, Sample]], index: FieldIndex, needed: Container[str] = ()
+    recent: Iterable[tuple[str, Sample]], index: FieldIndex, needed: Container[str] = (), mean_us: float = 0
 ) -> list[LatestField]:
     """Return the latest values of the data fields that hold a number or a state.
 
     `recent` has the type and data of the stream's newest events, newest first. `index` adds the values of other events.
-    The fields in `needed` are returned even if they look like ids, times or constant labels.
+    The fields in `needed` are returned even if they look like ids, times or constant labels. `mean_us` is the
+    mean interval of all the stream's events, if they cover more than a day.
     """
     values: dict[FieldKey, dict[int, Sample]] = defaultdict(dict)
     oldest, times_us = (0, 0), []
@@ -93,15 +97,14 @@ def latest_fields(
         times_us.append(time_us)
         for steps, value in islice(leaves(data), LEAVES):
             values[event_type, steps][position] = Sample(time_us, position, version, own_us, value)
-    device_us, is_steady = _pace((*times_us,))
     for key, samples in index.samples():
         values[key].update((each.position, each) for each in samples)
     found = []
     # Put fields that are inside arrays last, so that a long array cannot displace other fields in a list.
     for key in sorted(values, key=lambda key: any(map(is_index, key[1]))):
         samples = sorted(values[key].values(), reverse=True)
-        count = sum(each[:2] >= oldest for each in samples) or 1
-        if field := _described(key, samples, needed, count, device_us if is_steady else None):
+        count = len([each for each in samples if each >= oldest]) or 1
+        if field := _described(key, samples, needed, count, (*times_us,), mean_us):
             found.append(field)
     return found
 
@@ -124,7 +127,7 @@ def rolled_up_fields(
                 values = [{"true": True, "false": False}.get(each, each) for each in values]
             time_us = timing.last_times_us[-1]
             samples = [Sample(time_us, 0, 0, time_us, each) for each in values]
-            if field := _described((key.event_type, path_of(key.name)), samples, needed, len(samples), None):
+            if field := _described((key.event_type, path_of(key.name)), samples, needed, len(samples), (), 0):
                 found.append(field)
                 seen.add(field.field)
         with_numbers += any(not key.states for key in keys)
@@ -134,11 +137,16 @@ def rolled_up_fields(
 
 
 def _described(
-    key: FieldKey, samples: list[Sample], needed: Container[str], recent: int, device_us: int | None
+    key: FieldKey,
+    samples: list[Sample],
+    needed: Container[str],
+    recent: int,
+    heard_us: _Times,
+    mean_us: float,
 ) -> LatestField | None:
     """Describe an event field from its values, newest first. Return None if it is not worth charting.
 
-    The first `recent` values are from the stream's newest events, whose interval is `device_us` if it is steady.
+    The first `recent` values are from the stream's newest events, whose times are `heard_us`.
     """
     event_type, steps = key
     name = field_name(steps)
@@ -153,14 +161,17 @@ def _described(
     latest = usable[0]
     if kind == "number" and name not in needed and _is_own_time(latest.own_us, values[0]):
         return None
-    times_us = tuple(each.time_us for each in usable)
+    times_us = (*[each.time_us for each in usable],)
     if kind == "number":
-        # A plug may send 0 twice as its load ends. If it goes on repeating the 0, it has another pace than under load.
+        # A plug that goes on repeating 0 has another pace than under load.
         zeros = next((at for at, value in enumerate(values) if value), len(values))
-        resting, times_us = 0 < zeros <= 2, times_us[:zeros] if zeros > 2 else times_us
+        resting, times_us = (
+            zeros <= 2 and _rests(values, times_us, heard_us, mean_us),
+            times_us[:zeros] if zeros > 2 else times_us,
+        )
     else:  # a state that is never repeated is sent only when it changes
         resting = all(one != other for one, other in pairwise(values))
-    interval_us, regular = _field_pace(times_us, samples[recent - 1].time_us, device_us)
+    interval_us, regular = _field_pace(times_us, samples[recent - 1].time_us, heard_us)
     return LatestField(
         name,
         event_type,
@@ -172,6 +183,21 @@ def _described(
         resting=(resting and len(values) > 2) or msgspec.UNSET,
         unusable_since_us=_unusable_since_us(kind, samples, latest),
     )
+
+
+def _rests(values: Sequence[float], times_us: _Times, heard_us: _Times, mean_us: float) -> bool:
+    """Whether numbers, newest first, may have ended because nothing changes any more."""
+    interval_us, is_in_all = _pace(times_us)[0] or 0, times_us == heard_us
+    if not is_in_all and (later_us := [each for each in heard_us if each > times_us[0]]):
+        values = values[:KEPT_VALUES]  # the verdict must not change when the others are forgotten
+        was_burst = interval_us < min(_BURST_US, (_pace((*later_us, times_us[0]))[0] or 0) / 2)
+        if was_burst and all(one != other for one, other in pairwise(values)):
+            return True
+    elif is_in_all and abs(mean_us - interval_us) < interval_us / 4:
+        return False  # it has never paused
+    # A plug may send 0 twice as its load ends. A third time shows that it also reports while it is idle.
+    idle = NEAR_ZERO * abs(max(values))
+    return 0 <= values[0] <= idle and all(each > idle or len([*run]) < 3 for each, run in groupby(values))
 
 
 def _kind_of(samples: list[Sample], recent: int, *, is_needed: bool) -> Kind | None:
@@ -214,20 +240,21 @@ def is_unusable(kind: Kind, value: Any) -> bool:
     return is_blank(value) or (kind != "text" and number_in(value) is None)
 
 
-def _field_pace(times_us: tuple[int, ...], recent_us: int, device_us: int | None) -> tuple[int | None, bool]:
+def _field_pace(times_us: _Times, recent_us: int, heard_us: _Times) -> tuple[int | None, bool]:
     """Return the pace of a field's readings. Of those before `recent_us`, only a few are known."""
     if times_us[-1] >= recent_us:
         return _pace(times_us)
     # So few may look steady by chance. They must therefore be exact, or have come at the pace of their device.
     interval_us, is_exact = _pace(times_us, tolerance=0.1)
-    kept_up = interval_us and device_us and abs(interval_us - device_us) <= device_us / 4
+    device_us, is_steady = _pace(heard_us)
+    kept_up = is_steady and interval_us and device_us and abs(interval_us - device_us) <= device_us / 4
     if len(times_us) >= KEPT_VALUES and (is_exact or kept_up):
         return interval_us, True
     return _pace(tuple(each for each in times_us if each >= recent_us))
 
 
 @lru_cache(maxsize=16)  # most fields of a stream have the same times
-def _pace(times_us: tuple[int, ...], tolerance: float = 0.5) -> tuple[int | None, bool]:
+def _pace(times_us: _Times, tolerance: float = 0.5) -> tuple[int | None, bool]:
     """Return the median interval of descending times, and whether most intervals are close to it."""
     # Events that are less than 1 ms apart came in one batch.
     distances = sorted(later - earlier for later, earlier in pairwise(times_us) if later - earlier >= 1_000)

@@ -31,6 +31,7 @@ from shoal.model.series.latest import (
     unreadable_stream,
 )
 from shoal.model.series.roll_ups import RollUp
+from shoal.model.series.runs import HOLD_US
 from shoal.model.time.timestamps import EARLIEST_US, Span, happened
 from shoal.storage.extents import (
     altered_ranges,
@@ -212,9 +213,9 @@ def latest(
         index = indexes[name].fields.copy() if tails[name] else indexes[name].fields
         for rows in (tails[name][at : at + _TAIL_STEP] for at in range(0, len(tails[name]), _TAIL_STEP)):
             index.add(_decoded(_of_row(row), row[DATA]) for row in rows)
-        fields = latest_fields(
-            (_decoded(each, payloads[each.position]) for each in decoded[name]), index, needed.get(name, ())
-        )
+        mean_us = (last_us - first_us) / max(1, version - index.first) if last_us - first_us > HOLD_US else 0
+        recent = (_decoded(each, payloads[each.position]) for each in decoded[name])
+        fields = latest_fields(recent, index, needed.get(name, ()), mean_us)
         time_us = max([last_us, *(each.epoch_us for each in fields)])
         if name in rolled_up:
             fields += _rolled_up(connection, view, name, fields, needed.get(name, ()))
