@@ -140,3 +140,26 @@ async def test_level_5_keeps_the_second_format_which_has_sleeps_but_no_blanks(tm
             [0] * 3,
             [2_500, 0, 2_500],
         )
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pauses", [False, True])
+async def test_a_plug_that_has_not_paused_for_days_does_not_rest_at_its_first_zero(board, pauses):
+    minutes = [each for each in range(0, 3 * DAY, 10) if not pauses or each % DAY > 1_000]
+    await board.record({each: 100 + each for each in minutes} | {3 * DAY: 0})
+    for kept in (len(minutes), len(minutes) // 2):
+        await roll_up_all_but(board, kept)
+        (stream,) = (await board.call("GET", "/v1/latest?stream=s")).json["streams"]
+        assert (stream["fields"][0]["silent_at_us"] is None) == pauses
+
+
+@pytest.mark.slow
+async def test_a_series_says_where_its_values_ceased_to_hold(board):
+    await board.record({0: 5, 70: None, 130: "error", 300: 6, 310: -127, 430: 7, 500: 7})
+    await board.mend(valid=[0, 60])
+    for _ in ("events", "roll-ups"):
+        for since, until, ends in ((0, 600, [70, 310]), (60, 240, [70]), (180, 240, [70]), (480, 600, [])):
+            query = f"stream=s&field=v&every=1h&time_mean=true&from={at(since)}&until={at(until) - 1}"
+            found = (await board.call("GET", f"/v1/series?{query}")).json
+            assert found.get("gaps_from_us", []) == [*map(at, ends)]
+        await board.roll_up()

@@ -26,6 +26,13 @@ MINUTES_SINCE_END = """async (stream) => {
     await series.load({}, 300);
     return Math.round((Date.now() - series.lines[0].runs(0, Date.now()).at(-1).at(-1).ms) / 60_000);
 }"""
+DRAWN_AGES = """async (stream) => {
+    const { Series } = await import("./page/charts/series.js");
+    const series = new Series({ query: { stream, field: "celsius" } });
+    await series.load({}, 300);
+    const age = ({ ms }) => 10 * Math.round((Date.now() - ms) / 600_000);
+    return series.lines[0].runs(0, Date.now()).map((run) => [run[0], run.at(-1)].map(age));
+}"""
 
 
 def record_in_may(store, stream: str, field: str, by_minute: dict[int, float]) -> None:
@@ -73,8 +80,16 @@ def test_the_line_of_a_dead_probe_ends_although_its_device_goes_on(page, visit, 
         )
         visit(f"chart?stream={stream}&field=celsius&range=Day")
         expect(page.locator(".badge", has_text="silent")).to_be_visible()
-        assert page.evaluate(MINUTES_SINCE_END, stream) in range(704, 708)
+        assert page.evaluate(MINUTES_SINCE_END, stream) - (700 if failure else 705) in range(-1, 3)
         check_view(page, f"dead-probe-{stream}")
+
+
+def test_a_loss_stays_a_gap_after_the_probe_has_recovered(page, visit, store) -> None:
+    readings = {1400: 1, 1390: 2, 1000: 3, 900: None, 700: 4, 650: "error", 300: 5, 290: 6}
+    record(store, "air", "read", [(age, {"celsius": each}) for age, each in readings.items()])
+    visit("chart?stream=air&field=celsius&range=Day")
+    check_view(page, "recovered-probe")
+    assert page.evaluate(DRAWN_AGES, "air") == [[1400, 900], [700, 650], [300, 0]]
 
 
 def test_a_kettle_is_drawn_at_its_mean_over_time_also_when_it_is_all_rolled_up(page, visit, store) -> None:

@@ -86,14 +86,16 @@ def with_time_means(series: Series, intervals: Intervals, earlier: Run, later: R
     blanks_us = sorted(
         mark.time_us for mark in chain(earlier, later, *series.runs.values()) if math.isnan(mark.value)
     )
-    means, earlier = {}, without_blanks(earlier)
-    for start_us, run in series.readings():
+    means, earlier, readings = {}, without_blanks(earlier), series.readings()
+    ends = {bisect_left(blanks_us, run[-1].time_us) for _, run in [(0, earlier), *readings] if run}
+    for start_us, run in readings:
         since_us, end_us = _window(series, intervals, start_us, run[0].time_us)
         window = Span(max(since_us, limits.since_us), min(end_us, limits.until_us))
         if math.isfinite(mean := _time_mean(earlier, run, window, blanks_us)):
             means[start_us] = mean
         earlier = run
-    return series._replace(time_means=means)
+    gaps_from_us = tuple(time_us for at, time_us in enumerate(blanks_us) if at in ends)
+    return series._replace(time_means=means, gaps_from_us=gaps_from_us)
 
 
 def _time_mean(earlier: Run, run: Run, window: Span, blanks_us: list[int]) -> float:

@@ -153,7 +153,8 @@ class Series(NamedTuple):
     lists the numeric fields of the last event, or without one those of a roll-up.
 
     If an exact series needs them, `runs` has the readings of each interval, from which `increases` and `time_means`
-    come. The increases were measured during `covered`. `first_us` is the time of the first value.
+    come. The increases were measured during `covered`. `first_us` is the time of the first value. `gaps_from_us`
+    has the first blank after each point, and after the value before the range.
 
     `rolled_up_until_us` and `roll_up_us` are set if roll-ups did not fit into the intervals. `lost` counts the lost
     events whose placeholders were rolled up within the range, and `ignored` the readings that were taken out.
@@ -177,6 +178,7 @@ class Series(NamedTuple):
     covered: Span | None = None
     first_us: int | None = None
     ignored: int = 0
+    gaps_from_us: tuple[int, ...] = ()
 
     def readings(self) -> list[tuple[int, Run]]:
         """Return the items of `runs` without their blanks."""

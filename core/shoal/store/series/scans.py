@@ -106,7 +106,7 @@ class LocalScans:
 
     async def _measured(self, history: History, query: SeriesQuery) -> Series:
         found, context = await history.series(query), self._context
-        if found.sampled or not (found.points and found.runs) or found.span is None:
+        if found.sampled or not (query.time_mean or (found.points and found.runs)) or found.span is None:
             return found
         after = await history.after(query, found.span.until_us)
         before = await history.before(query, found, after)
@@ -114,13 +114,12 @@ class LocalScans:
             return found._replace(sampled=True)
         intervals = Intervals(found.span, query.points, query.every)
         earlier, later = joined(before.runs.values()), joined(after.runs.values())
-        if query.increase:
+        if query.increase and found.points and found.runs:
             found = await context.compute(with_increases, found, intervals, earlier, later)
         if query.time_mean:
             since_us, until_us = query.span(ALWAYS)
-            now_us = max(
-                context.clock_state().reading.epoch_us, found.points[max(found.points)].last.clock_us
-            )
+            lasts_us = (each.last.clock_us for each in found.points.values())
+            now_us = max([context.clock_state().reading.epoch_us, *lasts_us])
             limits = Span(since_us, min(until_us, now_us))
             found = await context.compute(with_time_means, found, intervals, earlier, later, limits)
         return found._replace(runs={})

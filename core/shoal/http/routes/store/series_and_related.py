@@ -140,6 +140,7 @@ class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
     If `sampled` is true, only a sample of the events was read. `lost` appears if damage has destroyed events that
     could have had values, and is their number. `ignored` counts the readings that overrides have taken out.
     The increases were measured between the readings at `increase_from_us` and `increase_until_us`.
+    With `time_mean`, `gaps_from_us` has the times from which there was no value until the next reading.
 
     `rolled_up_until` and `roll_up_us` appear if the intervals are finer than roll-ups, or not aligned with them. Before
     that time, the values of each `roll_up_us` are in one point. With `every`, `interval_us` is the usual length.
@@ -168,6 +169,7 @@ class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
     ignored: int | UnsetType = UNSET
     increase_from_us: int | UnsetType = UNSET
     increase_until_us: int | UnsetType = UNSET
+    gaps_from_us: tuple[int, ...] | UnsetType = UNSET
 
 
 class LatestRead(ReadQuery, frozen=True, kw_only=True):
@@ -285,6 +287,7 @@ async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: boo
         ignored=found.ignored or UNSET,
         increase_from_us=found.covered.since_us if found.covered else UNSET,
         increase_until_us=found.covered.until_us if found.covered else UNSET,
+        gaps_from_us=found.gaps_from_us or UNSET,
         interval_us=found.interval_us,
         sampled=found.sampled or before.sampled,
         previous=UNSET

@@ -67,9 +67,8 @@ export class Line {
 		// Other messages of the sensor show that its newest value still holds.
 		const aliveMs = point.ms >= this.info?.epoch_us / 1000 && this.info.silent_at_us / 1000;
 		const ignored = (this.info?.ignore ?? []).map(([from]) => overrideMs(from)).filter((ms) => ms > point.ms);
-		const unusableMs = this.info?.unusable_since_us / 1000;
-		if (point.ms <= unusableMs) ignored.push(unusableMs);
-		return Math.min(Math.max(point.ms + this.maxGapMs, aliveMs || 0), ...ignored);
+		const gapUs = [...(this.gapsFromUs ?? []), this.info?.unusable_since_us].find((us) => us / 1000 >= point.ms);
+		return Math.min(Math.max(point.ms + this.maxGapMs, aliveMs || 0), gapUs / 1000 || Infinity, ...ignored);
 	}
 
 	/**

@@ -73,7 +73,7 @@ export class Series {
 			Object.assign(this, { states, period });
 			const untilMs = Math.min(nodeNowMs(), Date.parse(range.until) || Infinity);
 			const lines = (response.series ?? [response]).map(
-				({ stream_id = stream, points, previous, increase_from_us }) => {
+				({ stream_id = stream, points, previous, increase_from_us, gaps_from_us }) => {
 					const all = points.map((point) => this.#point(point));
 					const rolledUpUntil = Date.parse(response.rolled_up_until);
 					for (const point of all) {
@@ -84,7 +84,7 @@ export class Series {
 					if (previous) all.unshift(single(previous.epoch_us / 1000, this.#scaled(previous.value)));
 					const [label, name] = stream ? [this.label] : [stream_id, nameOf(stream_id, this.titles)];
 					const line = new Line(stream_id, label, all, fields.get(stream_id), name);
-					return Object.assign(line, { countedFromMs: increase_from_us / 1000 });
+					return Object.assign(line, { countedFromMs: increase_from_us / 1000, gapsFromUs: gaps_from_us });
 				},
 			);
 			if (range.from && !period) await this.#lookBack(lines, { ...this.query, states, limit }, range);
@@ -115,7 +115,7 @@ export class Series {
 		const isNew = this.period ? !line?.info?.interval_us : line?.points.length < 4;
 		this.stale ||= line ? isNew || (this.states && typeof value === "number") : !this.response.next;
 		if (!line) return;
-		this.stale ||= value === 0 && !line.stepped && line.points.at(-1)?.last > 0; // it may rest from now on
+		this.stale ||= !line.stepped && Math.abs(value * this.factor) < line.points.at(-1)?.last / 100; // it may rest from now on
 		if (line.info ? isIgnored(line.info, value, eventMs(event)) : this.ignored) {
 			this.stale = true; // the node counts it
 			return;
