@@ -84,7 +84,10 @@ def test_the_report_lists_exactly_the_placeholders_and_the_settings_are_kept(
     for original, event in zip(was, now, strict=True):
         same = ("stream_id", "version", "position") if event.get("lost") else original
         assert [event[key] for key in same] == [original[key] for key in same]
-    for alarm in before["/v1/alarms"][1]["alarms"]:
+    for alarm, salvaged in zip(*(each["/v1/alarms"][1]["alarms"] for each in (before, after)), strict=True):
+        if "sensors" in alarm:  # They are found in the events, so only one with lost events may be missing.
+            missing = alarm.pop("sensors")["titles"].keys() - salvaged["sensors"]["titles"].keys()
+            assert missing <= {stream for stream, _ in gaps}
         del alarm["warning"]  # It describes the events that the alarm has seen, and is not stored.
     settings = {path: response for path, response in before.items() if path in KEPT_PATHS}
     assert len(settings) == len(KEPT_PATHS)

@@ -190,3 +190,17 @@ async def test_the_incidents_of_an_earlier_release_continue(tmp_path):
         await node.alarms.get("a")._sensors.survey()
         node.found["n1"] = [*node.alarms.findings()]
         assert await node.after(600) == []
+
+
+async def test_a_lost_sensor_does_not_hide_that_another_has_never_had_a_number(node):
+    await report(node, "attic")
+    await report(node, "never", [{"celsius": None}])
+    await node.set(HOT)
+    assert await lost(node, 300) == ["alarm-blind", "attic"]
+
+
+async def test_two_dead_topics_of_one_server_are_both_named(node):
+    for name in "ab":
+        await node.set(HOT, name=name)
+        node.alarms.get(name)._outbox._queues[0].error = "refused"
+    assert (await lost(node)).count("alarm-undelivered") == 2

@@ -11,6 +11,8 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import chain
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
+from msgspec.structs import replace
+
 from shoal.base.clock import Clock
 from shoal.base.findings import Finding
 from shoal.errors import InvalidRequest, NotFound, ShoalError
@@ -213,7 +215,8 @@ class ProblemProbe(Probe[ProblemCondition]):
         """Pass a finding on if it is news, and return the subjects that it keeps from ending."""
         node_id = finding.data.get("node")
         name = f"{finding.cause} on {node_id}" if node_id else finding.cause
-        subject, message = f"{finding.level}: {name}", f"{node_id}: {finding}" if node_id else str(finding)
+        text = str(replace(finding, remedy=finding.remedy[:1].upper() + finding.remedy[1:]))
+        subject, message = f"{finding.level}: {name}", f"{node_id}: {text}" if node_id else text
         if finding.kind not in ignored and (finding.level == "critical" or self._condition.warnings):
             message = message[:_PROBLEM_CHARACTERS]
             self.evaluator.observe(Observation(subject, holds=True, message=message, at_ms=self._now_ms()))

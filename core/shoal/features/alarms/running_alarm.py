@@ -137,7 +137,16 @@ class RunningAlarm:
         )
         losses = self._sensors.losses() if self._sensors else {}
         # A lost sensor already explains why the alarm has no value.
-        warning = self._warning() if misses_values or not losses else None
+        warning = self._warning()
+        if (
+            warning
+            and not misses_values
+            and (
+                any(f" in {short(name)} " in warning for name in losses)
+                or (losses and "no recent event" in warning)
+            )
+        ):
+            warning = None
         error = self._delivery_error(self._heartbeat.lasting_error if self._heartbeat else None)
         store, view = (
             self._store.name,

@@ -87,7 +87,9 @@ class StoreAlarms:
     def findings(self) -> Iterator[Finding]:
         """Yield the findings of all alarms. A sensor that several of them have lost is reported once."""
         found = (each for name in sorted(self._alarms) for each in self._alarms[name].findings())
-        yield from {(each.kind, each.subject): each for each in found}.values()
+        yield from {
+            each.subject if each.kind == "alarm-sensor-lost" else (each.what,): each for each in found
+        }.values()
 
     def rules(self) -> dict[str, AlarmRule]:
         """Return the rules by name, with their secrets."""
