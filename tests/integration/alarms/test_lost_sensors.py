@@ -138,7 +138,8 @@ async def test_each_of_many_lost_sensors_is_a_finding(node):
         await report(node, f"room-{number}")
     await node.add("relay", {"inner": 40})
     assert (await node.set(HOT)).sensors.count == 25
-    assert len(await lost(node, 300)) == 25
+    of_relay, *rooms = await lost(node, 300)
+    assert (of_relay, len(rooms)) == ("alarm-blind", 25)
 
 
 @pytest.mark.sampled
