@@ -80,7 +80,7 @@ def test_a_sensor_raises_an_alarm_after_a_restart(pi, token, shoal, phone):
 def test_a_card_that_fails_twice_is_reported_once(pi, shoal, phone):
     for failures in (1, 2):
         pi.run("sudo -u shoal prlimit --fsize=0 --pid $(systemctl show --value --property=MainPID shoald)")
-        until(lambda: str(phone).count("It works again now") == failures)  # noqa: B023 - called at once
+        until(lambda: sum("It works again now" in each for each in phone) == failures)  # noqa: B023 - called at once
     assert sum("cannot write and stops" in each for each in phone) == 1
 
 
