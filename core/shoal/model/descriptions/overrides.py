@@ -88,7 +88,7 @@ def changed(override: Override, change: OverrideChange) -> Override:
 def changed_field(override: FieldOverride, change: FieldChange, pointer: str) -> FieldOverride:
     """Return a field's `override` after `change`. Raises InvalidRequest, with `pointer`."""
     after = replace(override, **_given(change, pointer))
-    low, high, periods = sieve_of(after, pointer) or Sieve()
+    low, high, periods, _ = sieve_of(after, pointer) or Sieve()
     if low > high or not all(math.isfinite(each or 0) for each in after.valid or ()):
         raise InvalidRequest(
             "`valid` is [low, high]: give two finite numbers, the lower one first", pointer=pointer

@@ -71,6 +71,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     6: (
         "Roll-ups keep the times in which a sensor had no value, so that `time_mean` leaves them out.",
         "The store records that regular backups are expected, so it misses them after a restore or a member's loss.",
+        "`time_mean` no longer holds a value through the readings that `valid` and `ignore` take out.",
         "An alarm can have a heartbeat.",
     ),
 }
@@ -157,6 +158,9 @@ SELECTORS_CHANGE: Final = 5
 
 HEARTBEATS: Final = 6
 """From this level on, an alarm can have a `heartbeat`."""
+
+OVERRIDES_LEAVE_GAPS: Final = 6
+"""From this level on, `valid` and `ignore` stop `time_mean`. Before, a stored override means what it did in 0.5."""
 
 BLANKS_ROLLED_UP: Final = 6
 """From this level on, roll-ups are written in their third format."""

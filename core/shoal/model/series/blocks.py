@@ -50,7 +50,7 @@ class Values(NamedTuple):
         """Turn the numbers that `sieve` takes out into blanks, and drop such states. Extremes count as well."""
         lows, highs = self.minima or self.values, self.maxima or self.values
         kept = [not each for each in map(sieve.touches, self.times_us, self.times_us, lows, highs)]
-        if self.values and isinstance(self.values[0], str):
+        if not sieve.leaves_gaps or (self.values and isinstance(self.values[0], str)):
             return self._only(kept)
         return self._replace(values=[each if kept[at] else math.nan for at, each in enumerate(self.values)])
 

@@ -15,6 +15,8 @@ class Sieve(NamedTuple):
     low: float = -math.inf
     high: float = math.inf
     periods: tuple[Span, ...] = ()
+    leaves_gaps: bool = True
+    """If false, the value before holds through what is taken out."""
 
     def rejects(self, time_us: int, value: Any) -> bool:
         """Whether one reading is taken out."""

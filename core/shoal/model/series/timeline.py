@@ -81,7 +81,7 @@ class Timeline:
         self._until_us = span.until_us
         self._first_us: int | None = None
         self._ignored = 0
-        periods = query.sieve.periods if query.sieve else ()
+        periods = query.sieve.periods if query.sieve and query.sieve.leaves_gaps else ()
         self.ignored_from_us = sorted(each.since_us for each in periods if step.has(each.since_us))
         self.events_from_us: float = -math.inf
         """No event of the series is earlier. `series` sets this before it takes the first roll-up."""

@@ -159,7 +159,8 @@ class RollUpReader:
         elif query.sieve is not None:
             whole, found = found, found.sifted(query.sieve)
             self._ignored += whole.count_in(self._span) - found.count_in(self._span)
-            blanks += ((each, 0) for each in {*whole.first_times_us} - {*found.first_times_us})
+            if query.sieve.leaves_gaps:
+                blanks += ((each, 0) for each in {*whole.first_times_us} - {*found.first_times_us})
         return found, [each for each in blanks if self._span.has(each[0])]
 
     def _openings(self, reader: Reader, timeline: Timeline) -> Iterator[RolledUp]:

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from shoal.accel.filter import filter_by_wildcard
 from shoal.errors import DatabaseCorrupt, InvalidRequest, Timeout
 from shoal.model.descriptions.index import DescriptionIndex
+from shoal.model.machine.feature_levels import OVERRIDES_LEAVE_GAPS
 from shoal.model.rows import STREAM_ID
 from shoal.model.series.calendar import Every, parse_every
 from shoal.model.series.field_index import FieldIndex, Indexed
@@ -102,6 +103,11 @@ class LocalScans:
             # What the owner takes out of a chart is also taken out of the history that the chart shows.
             sieve = own.combined(sieve) if (own := index.sieve(name, path)) else sieve
             chain.append(Source(None, name, sieve))
+        if self._context.leadership.feature_level < OVERRIDES_LEAVE_GAPS:
+            chain = [
+                each._replace(sieve=each.sieve._replace(leaves_gaps=False)) if each.sieve else each
+                for each in chain
+            ]
         return await History.of(step, query._replace(until_us=None), chain)
 
     async def _measured(self, history: History, query: SeriesQuery) -> Series:
