@@ -163,7 +163,7 @@ def _described(
         return None
     times_us = (*[each.time_us for each in usable],)
     if kind == "number":
-        # A plug that goes on repeating 0 has another pace than under load.
+        # A plug that keeps repeating 0 has another pace than under load.
         zeros = next((at for at, value in enumerate(values) if value), len(values))
         resting, times_us = (
             zeros <= 2 and _rests(values, times_us, heard_us, mean_us),
