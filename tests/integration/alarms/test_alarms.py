@@ -144,6 +144,9 @@ async def test_restarts_neither_lose_nor_repeat_notifications(tmp_path, hook):
         silent = await shown(node, "quiet", "firing")
         await measure(node, "kiln", 900)
         await measure(node, "oven", 31, 20)
+        await shown(node, "hot", "past")
+        # This saves all three notifications, so that the next start delivers and records them together.
+        await set_alarm(node, "hot", HOT, hook.url)
         assert (await shown(node, "hot", "delivery_error")).endswith("/***: the server responded with 500")
     async with running_node(tmp_path) as node:
         await accept_from_now_on(node, "hot", hook)
