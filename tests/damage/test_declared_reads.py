@@ -107,7 +107,7 @@ ARGUMENTS = {
     "search": StreamSearch(), "name": "s", "after": 0, "count": 10, "max_bytes": 10**7, "before_version": 0,
     "prefix": "", "patterns": (), "without": [], "hidden": {}, "pending": {}, "indexes": {}, "needed": {},
     "policy": RetentionPolicy("all", "*", max_count=1), "pattern": "*", "before_us": START_US + 100,
-    "removed": NOTHING_REMOVED, "definition": Definition("stream", b'"tank"', "beginning"),
+    "stream_pattern": "*", "removed": NOTHING_REMOVED, "definition": Definition("stream", b'"tank"', "beginning"),
 }  # fmt: skip
 """By the name of a parameter, the argument that leads a query to the altered event. Other parameters get None."""
 REFUSING = {

@@ -22,6 +22,7 @@ from shoal.errors import (
     StorageError,
     StreamTombstoned,
 )
+from shoal.model.receipts import Progress
 from shoal.node.node import Dependencies, Node
 from shoal.raft.log import Kind, Member
 from shoal.salvage.report import Report, Versions
@@ -480,3 +481,12 @@ async def test_a_full_disk_is_explained_and_not_left_full(old: Config, call: str
         await asyncio.to_thread(salvage, old, target, [], full, lambda *_: None)
     assert list(target.data_dir.glob("db/g1/*")) == list(target.data_dir.glob("journal/*")) == []
     assert (await salvaged(old))[0].complete
+
+
+@pytest.mark.parametrize("damaged", [False, True])
+async def test_a_receipt_is_kept_only_if_no_event_is_lost(old: Config, damaged) -> None:
+    async with opened(old) as node:
+        await node.store("main").copies.append([], (".site", Progress(1, 200)))
+    alter(old, *[55] * damaged)
+    async with opened((await salvaged(old))[1]) as node:
+        assert bool(await node.store("main").copies.receipts([".site"])) != damaged

@@ -11,6 +11,7 @@ import pytest
 
 from shoal.features.connectors.outputs import engine
 from shoal.model.machine.feature_levels import CONNECTORS, LATEST_LEVEL
+from shoal.model.receipts import PROGRESS, RECEIPTS
 from tests.support.fakes.output_target import set_output, until_status
 from tests.support.fixtures.http_node import running_node
 from tests.support.processes.shoald import Shoald
@@ -54,3 +55,10 @@ async def test_an_output_sends_to_a_release_that_has_connectors(release: Path, t
             await until_status(source, lag=0, transferred=2, parked=0, last_error=None)
         finally:
             await old.close()
+    claim = {PROGRESS: "0123456789abcdef=1:2"}
+    async with running_node(old.data_dir) as target:
+        assert (
+            RECEIPTS not in (await target.call("POST", "/v1/copies", {"events": []}, headers=claim)).headers
+        )
+        assert (await target.call("POST", "/v1/cluster/confirm", {"level": LATEST_LEVEL})).status == 200
+        assert RECEIPTS in (await target.call("POST", "/v1/copies", {"events": []}, headers=claim)).headers

@@ -18,6 +18,7 @@ from shoal.http.protocol.preconditions import MATCH, NONE_MATCH, READS
 from shoal.http.protocol.problems import PROBLEM_TYPE, STATUS, Problem
 from shoal.http.protocol.routing import Response, Route
 from shoal.model.capabilities import KEPT_SNAPSHOTS, PULL_ID
+from shoal.model.receipts import PROGRESS, PROGRESS_FORM, RECEIPTS
 from shoal.types import MAX_VERSION, Limits
 
 Operations = Mapping[str, Mapping[str, Mapping[str, Any]]]
@@ -51,6 +52,14 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     NONE_MATCH: ("`*`: the stream must not exist.", {"type": "string", "const": "*"}),
     KEPT_SNAPSHOTS: (
         "The versions of the snapshots that were kept, separated by commas.",
+        {"type": "string"},
+    ),
+    PROGRESS: (
+        "`SENDER=ROUND:POSITION`: how far the output has come. The store saves it with the batch, as a receipt.",
+        {"type": "string", "pattern": PROGRESS_FORM},
+    ),
+    RECEIPTS: (
+        "Ids of receipts, separated by commas. A response has those saved or found, as `ID=ROUND:POSITION`.",
         {"type": "string"},
     ),
     PULL_ID: (

@@ -15,6 +15,7 @@ import msgspec
 
 from shoal.model.encoding.names import COLLECTIONS, PRIVATE_PREFIX, is_session
 from shoal.model.machine.feature_levels import FIRST_LEVEL
+from shoal.model.receipts import DOCUMENTS
 from shoal.salvage.backups.rows import Backup, chain_of
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import Evidence, Source
@@ -113,7 +114,10 @@ class StoreSalvage:
             old = self._rebuild(examination, new)
         with self._open(store) as new:
             self._replay(examination, losses, store, new)
-            old = [name for name in old if _lacks_secrets(new, name)]
+            receipts = PRIVATE_PREFIX + DOCUMENTS
+            if losses.has_gaps:  # The receipts would keep other stores from sending the lost events again.
+                new.connection.execute("DELETE FROM snapshot WHERE instr(stream, ?) = 1", (receipts,))
+            old = [name for name in old if not name.startswith(receipts) and _lacks_secrets(new, name)]
         if records := [name.removeprefix(PRIVATE_PREFIX) for name in old if not is_session(name)]:
             losses.report.dropped.append(
                 f"These records are as old as the backup, and lack their passwords and keys: {listed(records)}."

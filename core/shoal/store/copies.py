@@ -22,6 +22,7 @@ from shoal.model.machine.commands import AppendSkipping, TimedEvent, TimedWrite
 from shoal.model.machine.feature_levels import COPIES, require_level
 from shoal.model.machine.sizes import proposed_bytes
 from shoal.model.machine.stored_ids import StoredId, digest_of
+from shoal.model.receipts import Progress, document_of, with_receipt
 from shoal.store.common.ports import Queries
 from shoal.store.documents import RevisedDocuments, Revision
 from shoal.store.pipeline.context import StoreContext
@@ -65,8 +66,20 @@ class LocalCopies:
             "output-prefixes", lambda content, _: msgspec.json.decode(content or b"[]", type=list[str])
         )
 
-    async def append(self, copies: list[Copy]) -> dict[int, str]:
-        """Atomically append the copied events that this store does not have yet.
+    async def receipts(self, ids: Sequence[str]) -> dict[str, Progress]:
+        """Return those of these receipts that the store has. Raises Unavailable."""
+        if ids:
+            await self._context.read_barrier(None)
+        return {each: found for each in ids if (found := (await self._document_of(each)).value.get(each))}
+
+    async def _document_of(self, receipt_id: str) -> Revision[dict[str, Progress]]:
+        return await self._documents.load(
+            document_of(receipt_id),
+            lambda content, _: msgspec.json.decode(content or b"{}", type=dict[str, Progress]),
+        )
+
+    async def append(self, copies: list[Copy], receipt: tuple[str, Progress] | None = None) -> dict[int, str]:
+        """Atomically append the copied events that this store does not have yet, and save the `receipt` under its id.
 
         Return the reason for each refused event, keyed by the event's index in the request.
         """
@@ -79,9 +92,12 @@ class LocalCopies:
         # duplicates before appending. In other stores duplicates are rare, so look for them only if the append fails.
         if prefixes:
             copies = await context.read_applied(_missing, context.queries, copies, prefixes, refused)
-        while copies:
+        while copies or receipt:
             try:
-                await self._submit(copies)
+                if receipt is None:
+                    await self._submit(copies)
+                else:
+                    await self._documents.update(partial(self._submit_with_receipt, copies, *receipt))
                 break
             except (EventIdReused, EventDeleted, StreamTombstoned):
                 sent = len(copies)
@@ -91,12 +107,22 @@ class LocalCopies:
         return refused
 
     async def _submit(self, copies: Sequence[Copy]) -> None:
-        writes = [
-            TimedWrite(stream_id, ANY_VERSION, [copy.event for copy in run])
-            for stream_id, run in groupby(copies, attrgetter("stream_id"))
-        ]
+        writes = _writes(copies)
         size = sum(proposed_bytes(copy.event) for copy in copies) + EVENT_OVERHEAD * len(copies)
         await self._context.submit(AppendSkipping(self._context.name, writes), writes[0].stream_id, size)
+
+    async def _submit_with_receipt(self, copies: Sequence[Copy], receipt_id: str, progress: Progress) -> None:
+        document = await self._document_of(receipt_id)
+        if copies or document.value.get(receipt_id) != progress:
+            content = msgspec.json.encode(with_receipt(document.value, receipt_id, progress))
+            await self._documents.save(document, content, writes=_writes(copies))
+
+
+def _writes(copies: Sequence[Copy]) -> list[TimedWrite]:
+    return [
+        TimedWrite(stream_id, ANY_VERSION, [copy.event for copy in run])
+        for stream_id, run in groupby(copies, attrgetter("stream_id"))
+    ]
 
 
 def _missing(

@@ -87,6 +87,11 @@ class OutputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     prefix: _Text | None = None
     table: _Text | None = None
 
+    @property
+    def is_to_shoal(self) -> bool:
+        """Whether the target is another shoal store."""
+        return self.url.startswith("shoal+")
+
 
 Definition = InputDefinition | OutputDefinition
 DEFINITIONS: Final[dict[Kind, type[Definition]]] = {"input": InputDefinition, "output": OutputDefinition}

@@ -73,6 +73,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "The store records that regular backups are expected, so it misses them after a restore or a member's loss.",
         "`time_mean` no longer holds a value through the readings that `valid` and `ignore` take out.",
         "An alarm can have a heartbeat.",
+        "A store records how far each site's output has come, so that they continue from there after its restore.",
     ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
@@ -158,6 +159,9 @@ SELECTORS_CHANGE: Final = 5
 
 HEARTBEATS: Final = 6
 """From this level on, an alarm can have a `heartbeat`."""
+
+RECEIPTS_KEPT: Final = 6
+"""From this level on, a store saves a receipt with the events that another store's output sends."""
 
 OVERRIDES_LEAVE_GAPS: Final = 6
 """From this level on, `valid` and `ignore` stop `time_mean`. Before, a stored override means what it did in 0.5."""

@@ -59,6 +59,7 @@ from shoal.storage.queries.placeholders import is_placeholder as is_placeholder 
 from shoal.storage.queries.places import Places, places_of
 from shoal.storage.queries.places import first_possible as first_possible  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.related import related_rows as related_rows  # noqa: PLC0414 - re-exported for Queries
+from shoal.storage.queries.retention import cut_streams as cut_streams  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.retention import has_cut as has_cut  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.retention import has_expired as has_expired  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.retention import misdated_streams as misdated_streams  # noqa: PLC0414 - a part of Queries

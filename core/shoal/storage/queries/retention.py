@@ -149,3 +149,20 @@ def has_cut(connection: apsw.Connection, definition: Definition) -> bool:
         f"{_GOVERNED if stream_id is None else 's.name = :name AND NOT s.tombstoned'} LIMIT 1"
     )
     return bool(connection.execute(sql, _bindings(selection.stream_pattern or "*") | {"name": stream_id}).get)
+
+
+@reads(no_payloads)
+def cut_streams(connection: apsw.Connection, stream_pattern: str, after: int, count: int) -> list[str]:
+    """Return up to `count` streams from which retention or scavenging may have removed events after a position."""
+    if not has_deletions(connection) or last_removed(connection, "any", "") <= after:
+        return []
+    # Once the last removed event's id is forgotten, only the position of the next event limits its own.
+    sql = (
+        "SELECT s.name FROM deletion d JOIN stream s ON s.id = d.stream WHERE d.life_from < s.visible_from AND "  # noqa: S608 - a constant
+        f"{_GOVERNED} AND :after < coalesce("
+        "(SELECT position FROM event WHERE stream = s.id AND version = s.visible_from - 1), "
+        "(SELECT position FROM deleted_id WHERE stream = s.id AND version = s.visible_from - 1), "
+        "(SELECT position - 1 FROM event WHERE stream = s.id AND version = s.visible_from), :after + 1) LIMIT :count"
+    )
+    found = connection.execute(sql, _bindings(stream_pattern) | {"after": after, "count": count})
+    return [name for (name,) in found]

@@ -570,6 +570,9 @@ class Queries(Protocol):
     def has_cut(self, connection: Any, definition: Definition) -> bool:
         """Return whether retention or scavenging has removed events that a subscription could have selected."""
 
+    def cut_streams(self, connection: Any, stream_pattern: str, after: int, count: int) -> list[str]:
+        """Return up to `count` streams from which retention or scavenging may have removed events after a position."""
+
     def parked_between(self, connection: Any, stream_id: str, first: int, end: int) -> dict[str, int]:
         """Count each subscription's parked events among a stream's versions from `first` to `end - 1`."""
 

@@ -16,7 +16,7 @@ from shoal.errors import AlreadyExists, DatabaseCorrupt, NotFound
 from shoal.model.delivery.definitions import make_definition
 from shoal.model.delivery.selectors import compile_selector
 from shoal.model.delivery.settlement import REASON_CHARS
-from shoal.model.machine.commands import Definition, DeleteSubscription, Parked, Settle
+from shoal.model.machine.commands import Definition, DeleteSubscription, Parked, ResetSubscription, Settle
 from shoal.model.machine.subscriptions import (
     OUTPUT_PREFIX,
     Owner,
@@ -193,6 +193,30 @@ class OutputProgress:
                 await self.remove(name)
             command = create_for_output(context.name, name, wanted)
             await context.submit(command, subscription, COMMAND_BYTES + len(wanted.selector))
+
+    def reached(self, name: str) -> int:
+        """Return the position through which the output has sent or parked its events, or 0 if it has not begun."""
+        known = self._context.memory.subscriptions.get(OUTPUT_PREFIX + name)
+        return 0 if known is None else known.checkpoint
+
+    async def first_parked(self, name: str, after: int = 0) -> int | None:
+        """Return the position of the output's first parked event after a position. Raises Unavailable."""
+        context, head = self._context, self._context.memory.state.position
+        found = await context.read_applied(
+            context.queries.parked_positions, OUTPUT_PREFIX + name, after, 1, head
+        )
+        return found[0] if found else None
+
+    async def cut_streams(self, pattern: str | None, after: int, count: int) -> list[str]:
+        """Return up to `count` streams that may lack events after a position. Raises Unavailable."""
+        return await self._context.read_applied(
+            self._context.queries.cut_streams, pattern or "*", after, count
+        )
+
+    async def move(self, name: str, to: int) -> None:
+        """Make the output continue after a position. Only earlier events stay parked. Raises Unavailable."""
+        context, subscription = self._context, OUTPUT_PREFIX + name
+        await context.submit(ResetSubscription(context.name, subscription, to), subscription, COMMAND_BYTES)
 
     @contextmanager
     def feed(self, name: str) -> Iterator[OutputFeed]:

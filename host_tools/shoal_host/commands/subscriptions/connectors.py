@@ -36,6 +36,11 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 URL_VARIABLE: Final = "SHOAL_CONNECTOR_URL"
+_WITHOUT_PREFIX: Final = (
+    "note: without a prefix, these streams will merge with streams of the same name at the target. "
+    "If other sites send there too, give each its own, such as --prefix barn/"
+)
+_START_POLLS: Final = 15
 _DISCOVERY_S: Final = 15
 _COUNTS: Final = {"input": ("skipped", "lost"), "output": ("lag", "parked", "lost")}
 
@@ -192,12 +197,35 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
     print_result(made, f"{name}: {_describe(made)}", as_json=as_json)
     if made.status.last_change is not None and not as_json:
         print_result(made, made.status.last_change, as_json=False)
-    for warning in warnings_about(definition):
+    failure, warnings = (
+        _use(kind, target, lambda connectors: connectors.test(name)).error,
+        warnings_about(definition),
+    )
+    if isinstance(definition, OutputDefinition):
+        warnings += (made if failure else _once_started(target, made)).status.warnings
+        if definition.is_to_shoal and not definition.prefix:
+            note(_WITHOUT_PREFIX)
+    for warning in dict.fromkeys(warnings):
         note(one_line(f"warning: {warning}"))
-    if (failure := _use(kind, target, lambda connectors: connectors.test(name)).error) is not None:
+    if failure is not None:
         note(one_line(f"warning: {name} is saved and keeps trying, but does not work yet: {failure}"))
     elif fields.get("discover"):
         _report_discovery(target, name, as_json=as_json)
+
+
+def _once_started(target: Target, made: Output) -> Output:
+    """Wait briefly until an output has reached its target, because only then does it know whether it must go back."""
+
+    async def started(connectors: RemoteConnectors[Any]) -> Output:
+        for _ in range(_START_POLLS):
+            outputs = getattr(await connectors.list(), "outputs", ())
+            found = next((each for each in outputs if each.name == made.name), made)
+            if found.status.state != "starting":
+                break
+            await asyncio.sleep(0.1)
+        return found
+
+    return _use("output", target, started)
 
 
 def _report_discovery(target: Target, name: str, *, as_json: bool) -> None:

@@ -2,12 +2,17 @@
 
 from __future__ import annotations
 
+from typing import Final
+
 import msgspec
 from msgspec.structs import replace
 
 from shoal.features.connectors.definitions import OutputDefinition, destination
+from shoal.features.connectors.outputs.ledger import Ledger
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.store.local import LocalStore
+
+_BY_RECEIPT: Final = "If that store has had events from this output, it continues after the last one there."
 
 
 class Saved(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -18,6 +23,8 @@ class Saved(msgspec.Struct, frozen=True, omit_defaults=True):
     that the output had reached when it was last told to start "now". It is kept apart from `after`, because changing
     that replaces the subscription, and with it the list of parked events. `restart` asks for a new subscription
     even if `after` is unchanged. `warnings` is `TargetWarnings.days`.
+
+    After a change of address, `target_id` is "" if a target without a receipt is to get all events again.
     """
 
     after: int
@@ -26,6 +33,7 @@ class Saved(msgspec.Struct, frozen=True, omit_defaults=True):
     since: int = 0
     restart: bool = False
     warnings: dict[str, int] = {}
+    ledger: Ledger = Ledger()
 
     def rewound(self) -> Saved:
         """Return the state of an output that sends its events again."""
@@ -43,14 +51,18 @@ async def carry_over(
     moved = destination(former, "output") != destination(new, "output")
     if saved is None:
         return state, f"It had not started yet, and starts from {new.start}."
+    if replace(former, url=new.url) != new or not new.is_to_shoal:
+        saved = replace(saved, ledger=Ledger())
     if moved and new.start == "beginning":
+        if saved.ledger.entries:
+            said = f"Its destination changed. {_BY_RECEIPT} Otherwise it sends all events again, from the beginning."
+            return msgspec.json.encode(replace(saved, target_id="")), said
         return b"null", "Its destination changed, so it sends all events again, from the beginning."
-    subscriptions, subscription = store.subscriptions, OUTPUT_PREFIX + name
     reached, first_parked = saved.after, None
-    if not saved.restart and await subscriptions.exists(subscription):
-        reached = (await subscriptions.stats(subscription)).checkpoint
-        first_parked = next(
-            (each.position for each in await subscriptions.parked(subscription, count=1)), None
+    if not saved.restart and await store.subscriptions.exists(OUTPUT_PREFIX + name):
+        reached, first_parked = (
+            store.output_progress.reached(name),
+            await store.output_progress.first_parked(name),
         )
     changed = saved
     if new.start == "now" and (moved or former.start != "now"):
@@ -71,6 +83,8 @@ async def carry_over(
                 " The new destination gets no earlier events, unless it starts from the beginning "
                 "(--from beginning)."
             )
+        if moved and saved.ledger.entries:
+            said += f" {_BY_RECEIPT}"
         if first_parked is not None:
             said += f" Its parked events stay parked: send them again (`shoal output replay {name}`)."
     return msgspec.json.encode(changed), said

@@ -13,17 +13,13 @@ from contextlib import asynccontextmanager, suppress
 from typing import Final
 from urllib.parse import quote
 
-import msgspec
-from msgspec.structs import replace
-
 from shoal.base.backoff import backoff
 from shoal.errors import InvalidRequest, StreamNotFound
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import PORTS, OutputDefinition
-from shoal.features.connectors.outputs.changes import Saved
 from shoal.features.connectors.outputs.delivery import Outcome, deliver
-from shoal.features.connectors.outputs.target import Origin, Outage, Target, WrongSetup
-from shoal.features.connectors.outputs.target_warnings import TargetWarnings
+from shoal.features.connectors.outputs.place import Place
+from shoal.features.connectors.outputs.target import KeepsReceipts, Origin, Outage, Target, WrongSetup
 from shoal.features.connectors.views import Counts, Refusal
 from shoal.model.encoding.names import check_text, check_writable_stream_id
 from shoal.model.machine.sizes import row_bytes
@@ -45,6 +41,8 @@ The timeout doubles each time it expires, and is reset when the output has caugh
 MAX_TIMEOUT_FACTOR: Final = 16
 LINGER_S: Final = 0.05
 """The pause after the output has caught up, so that frequent small appends share one batch and one disk write."""
+CONFIRM_S: Final = 300.0
+"""How often an idle output asks for its receipt, so that a restored target is refilled before retention interferes."""
 FIRST_RETRY_S: Final = 0.1
 OUTAGE_RETRY_S: Final = 10.0
 SETUP_RETRY_S: Final = 30.0
@@ -62,12 +60,9 @@ class Output:
     def __init__(self, definition: OutputDefinition, context: ConnectorContext) -> None:
         self._definition = definition
         self._context = context
-        self._store = store = context.store
+        self._store = context.store
         self._url = _checked_url(definition, context)
-        self._saved = msgspec.json.decode(context.saved, type=Saved | None)
-        self._initial = Saved(store.head if definition.start == "now" else 0, store.head)
-        days = self._saved.warnings if self._saved else {}
-        self._warnings = TargetWarnings(days, context.activity, context.clock)
+        self._place = Place(definition, context)
         self._prepared = asyncio.Event()
         self._batch_events = BATCH_EVENTS
         self._timeout_factor = 1
@@ -81,13 +76,19 @@ class Output:
         """Send events until cancelled. Errors of the local store are raised; errors of the destination are retried."""
         self._failures = 1
         while True:
-            await self._prepare()
+            await self._place.prepare()
+            if not self._place.awaits_target:
+                self._prepared.set()
             try:
                 async with self._connected() as (target, target_id):
-                    await self._prepare(target_id)
+                    keeper = target if isinstance(target, KeepsReceipts) else None
+                    if await self._place.follow(target_id, keeper.found if keeper else {}):
+                        self._sent_ahead = set()
+                    self._prepared.set()
                     with self._store.output_progress.feed(self._context.name) as feed:
-                        await self._send_all(feed, target)
+                        await self._send_all(feed, target, keeper)
             except (Outage, WrongSetup, OSError) as error:
+                self._prepared.set()
                 self._failures += 1
                 wrong = isinstance(error, WrongSetup)
                 # The first outage after a success is not reported, because the server may only have closed an idle
@@ -108,12 +109,7 @@ class Output:
     async def status(self) -> Counts:
         """Count the events that are unsent, parked (refused by the target) or lost (removed before being sent)."""
         subscriptions, name = self._store.subscriptions, OUTPUT_PREFIX + self._context.name
-        saved, pattern, progress = self._saved, self._definition.stream_pattern, self._store.output_progress
-        if (
-            saved is None
-            or saved.restart
-            or not progress.is_prepared(self._context.name, pattern, saved.after)
-        ):
+        if not self._place.is_prepared or self._place.awaits_target:
             # The request that creates an output calls this method, and must not return until the output's subscription
             # exists. Without that subscription, retention could remove events that have not been sent.
             await self._prepared.wait()
@@ -126,40 +122,18 @@ class Output:
             parked=stats.parked,
             lost=await self._count_lost(name),
             refusals=refusals,
-            warnings=self._warnings.shown(),
+            warnings=self._place.warnings.shown(),
         )
 
     async def remove(self) -> None:
         """Delete the output's saved progress, so that retention no longer keeps events for this output."""
         await self._store.output_progress.remove(self._context.name)
 
-    async def _prepare(self, target_id: str | None = None) -> None:
-        """Create the subscription that tracks the output's progress, if it is missing.
-
-        `target_id` identifies the destination system. If it has changed, that system was replaced or restored, so all
-        events are sent again.
-        """
-        context, definition, progress = self._context, self._definition, self._store.output_progress
-        saved = self._saved or self._initial
-        replaced = None not in (target_id, saved.target_id) and target_id != saved.target_id
-        if replaced:
-            saved, self._sent_ahead = saved.rewound(), set()
-            _log.warning(
-                "output %r sends all events again: its target was restored or replaced", context.name
-            )
-        if replaced or saved.restart or self._saved is None:
-            await progress.remove(context.name)
-        if (saved := replace(saved, target_id=target_id or saved.target_id, restart=False)) != self._saved:
-            await context.save(msgspec.json.encode(saved))
-            self._saved = saved
-        if self._url.startswith("shoal+"):
-            await self._store.copies.expect_echoes(definition.prefix or "")
-        await progress.prepare(context.name, definition.stream_pattern, saved.after)
-        self._prepared.set()
-
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[tuple[Target, str | None]]:
-        target = create_target(self._url, _origin(self._context), self._warnings.add)
+        receipt_ids = tuple(dict.fromkeys(each.receipt_id for each in self._place.saved.ledger.entries))
+        origin = _origin(self._context)._replace(receipt_ids=receipt_ids)
+        target = create_target(self._url, origin, self._place.warnings.add)
         try:
             async with asyncio.timeout(CONNECT_S):
                 target_id = await target.connect()
@@ -167,22 +141,29 @@ class Output:
         finally:
             await target.close()
 
-    async def _send_all(self, feed: OutputFeed, target: Target) -> None:
+    async def _send_all(self, feed: OutputFeed, target: Target, keeper: KeepsReceipts | None) -> None:
         """Send batches until the target fails, or the feed must be opened again.
 
         Progress is saved while the next batch is being sent.
         """
-        activity = self._context.activity
+        activity, place, is_confirmed = self._context.activity, self._place, False
         while True:
             rows = await feed.next(self._batch_events)
             if not rows:
                 await feed.saved()
+                if keeper and not is_confirmed:
+                    await self._confirm(keeper)
                 if activity.state != "running":
                     activity.succeeded()
                 self._failures, self._timeout_factor = 0, 1
                 await asyncio.sleep(LINGER_S)
-                await feed.wait()
+                is_confirmed = await _woken_within(feed, CONFIRM_S if place.saved.ledger.entries else None)
                 continue
+            if keeper:
+                if feed.is_replay(rows):
+                    await place.next_round(rows[0][POSITION])
+                    is_confirmed = False
+                keeper.ledger = None if feed.is_replay(rows) else place.saved.ledger
             try:
                 refused, doubt = await self._deliver(target, rows)
             except (Outage, WrongSetup, OSError) as error:
@@ -193,18 +174,26 @@ class Output:
                 await feed.saved()
                 raise
             self._batch_events, self._failures = min(BATCH_EVENTS, 2 * self._batch_events), 0
-            await self._save_warnings()
+            await place.note(keeper.saved if keeper else ())
             # Replayed events are parked already. Others are parked only if the target has shown that it works.
             works = len(refused) < len(rows) or rows[0][POSITION] < max(self._sent_ahead, default=0)
             if doubt is not None and not works and not feed.is_replay(rows):
                 await feed.saved()
                 activity.failed(f"{doubt}. If the target accepts a later event, the refused ones are parked")
+                if keeper:
+                    keeper.ledger = None  # a receipt for a later event would cover the waiting ones
                 await self._look_ahead(feed, target, rows[0])
                 return
             await feed.finish(rows, refused)
             self._sent_ahead.difference_update(row[POSITION] for row in rows)
             activity.succeeded(len(rows) - len(refused))
             self._log_refusals(refused)
+
+    async def _confirm(self, keeper: KeepsReceipts) -> None:
+        keeper.ledger = self._place.saved.ledger
+        async with asyncio.timeout(SEND_S):
+            await keeper.confirm(self._place.reached)
+        await self._place.note(keeper.saved)
 
     async def _look_ahead(self, feed: OutputFeed, target: Target, first: Row) -> None:
         """Offer each later event once, to learn whether the target refuses everything. Return when it accepts one.
@@ -222,9 +211,7 @@ class Output:
             await asyncio.sleep(FIRST_RETRY_S)
             if not later:
                 idle += 1
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(backoff(idle, FIRST_RETRY_S, SETUP_RETRY_S)):
-                        await feed.wait()
+                await _woken_within(feed, backoff(idle, FIRST_RETRY_S, SETUP_RETRY_S))
 
     async def _deliver(self, target: Target, rows: Sequence[Row]) -> Outcome:
         """Send the events, except those that `_look_ahead` has delivered."""
@@ -235,12 +222,6 @@ class Output:
         timeout_s = self._timeout_factor * (SEND_S + sum(map(row_bytes, rows)) / SLOWEST_BYTES_PER_S)
         refused, doubt = await deliver(target, events, timeout_s)
         return Outcome({at: self._context.activity.safe(reason) for at, reason in refused.items()}, doubt)
-
-    async def _save_warnings(self) -> None:
-        if self._saved is not None and self._saved.warnings != self._warnings.days:
-            saved = replace(self._saved, warnings=self._warnings.days)
-            await self._context.save(msgspec.json.encode(saved))
-            self._saved = saved
 
     def _log_refusals(self, refused: Mapping[int, str]) -> None:
         if refused and (now_ms := self._context.clock.monotonic_ms()) >= self._warn_after_ms:
@@ -257,7 +238,7 @@ class Output:
 
         The count comes from the `LOSSES` stream. Each call reads only the records added since the previous call.
         """
-        created = (self._saved or self._initial).created
+        created = self._place.saved.created
         async with self._counting:
             with suppress(StreamNotFound):  # nothing was ever lost
                 while events := await self._store.streams.read(
@@ -268,6 +249,14 @@ class Output:
                     )
                     self._lost_version = events[-1].version + 1
         return self._lost
+
+
+async def _woken_within(feed: OutputFeed, timeout_s: float | None) -> bool:
+    with suppress(TimeoutError):
+        async with asyncio.timeout(timeout_s):
+            await feed.wait()
+            return True
+    return False
 
 
 def create_target(url: str, origin: Origin, warn: Callable[[str], None] = _log.warning) -> Target:

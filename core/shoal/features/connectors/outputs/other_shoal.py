@@ -18,8 +18,10 @@ from shoal.client.http_messages import HISTORY
 from shoal.client.problems import error_of
 from shoal.errors import Forbidden, InvalidRequest, NotFound, OtherHistory, Unauthorized
 from shoal.features.connectors.definitions import server_of
+from shoal.features.connectors.outputs.ledger import Ledger
 from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Suspect, WrongSetup
 from shoal.model.event_copies import Received, encode_copies
+from shoal.model.receipts import PROGRESS, RECEIPTS, Progress, encode_progress, parse_receipts
 from shoal.outbound.attempt import verifying_context
 from shoal.system.tls import client_context
 from shoal.types import JSON, Event
@@ -58,6 +60,9 @@ class OtherShoal:
         self._origin = origin
         self._denied: dict[str, str] = {}
         self._session: aiohttp.ClientSession | None = None
+        self.ledger: Ledger | None = None
+        self.found: Mapping[str, Progress] = {}
+        self.saved: Mapping[str, Progress] = {}
 
     async def connect(self) -> str:
         """Send an empty batch, and return the target store's history id, which changes when a backup is restored."""
@@ -68,10 +73,7 @@ class OtherShoal:
             timeout=aiohttp.ClientTimeout(),
             cookie_jar=aiohttp.DummyCookieJar(),  # A real jar would log the text of a malformed cookie.
         )
-        try:
-            _, history = await self._post([])
-        except Refused as error:
-            raise WrongSetup(f"{_NOT_SHOAL} ({error})") from None
+        _, history, self.found = await self._post([], {RECEIPTS: ",".join(self._origin.receipt_ids)})
         if history == self._origin.history:
             raise WrongSetup("the target is the output's own store: name another node or store")
         # Send the target store's history id with every batch. Restoring that store from a backup changes the id, and
@@ -95,7 +97,7 @@ class OtherShoal:
         if denied and len(denied) == len(events):
             raise Suspect(denied[events[0].position], denied)
         try:
-            refused, _ = await self._post(events)
+            refused, _, self.saved = await self._post(events, self._claim(events[-1].position))
         except Suspect as error:
             if len(events) == 1 and len(self._denied) < DENIED_STREAMS:
                 self._denied[events[0].stream_id] = str(error)
@@ -106,14 +108,25 @@ class OtherShoal:
             if place in refused or event.lost
         }
 
-    async def _post(self, events: Sequence[Event]) -> tuple[dict[int, str], str]:
-        """Post a batch. Return the reason for each refused event by index, and the target store's history id."""
+    async def confirm(self, position: int) -> None:
+        """Send an empty batch that asks for a receipt. A store that was restored meanwhile refuses it."""
+        _, _, self.saved = await self._post([], self._claim(position))
+
+    def _claim(self, position: int) -> dict[str, str]:
+        if self.ledger is None:
+            return {}
+        return {PROGRESS: encode_progress({self.ledger.sender: Progress(self.ledger.round, position)})}
+
+    async def _post(
+        self, events: Sequence[Event], headers: dict[str, str]
+    ) -> tuple[dict[int, str], str, dict[str, Progress]]:
+        """Post a batch. Return the reason for each refused event by index, the target's history, and its receipts."""
         if self._session is None:
             raise RuntimeError("the target is not connected")
         body = await asyncio.to_thread(lambda: gzip.compress(encode_copies(events), compresslevel=3))
         try:
             async with self._session.post(
-                self._url, data=body, headers=self._headers, allow_redirects=False
+                self._url, data=body, headers=self._headers | headers, allow_redirects=False
             ) as response:
                 raw = b""
                 while len(raw) < RESPONSE_BYTES and (chunk := await response.content.readany()):
@@ -131,9 +144,17 @@ class OtherShoal:
         except aiohttp.ClientError:
             raise Outage("the target closed the connection: if that persists, check the scheme") from None
         if response.status != HTTPStatus.OK:
-            raise _failure(response.status, raw, from_shoal=response.content_type.endswith("problem+json"))
+            failure = _failure(
+                response.status, raw, from_shoal=response.content_type.endswith("problem+json")
+            )
+            raise (
+                WrongSetup(f"{_NOT_SHOAL} ({failure})")
+                if isinstance(failure, Refused) and not events
+                else failure
+            )
+        receipts = parse_receipts(response.headers.get(RECEIPTS, ""))
         try:
-            return msgspec.json.decode(raw, type=Received).refused, response.headers[HISTORY]
+            return msgspec.json.decode(raw, type=Received).refused, response.headers[HISTORY], receipts
         except (ValueError, KeyError):
             raise WrongSetup(_NOT_SHOAL) from None
 

@@ -7,9 +7,11 @@ text, because `Activity.safe` masks the secret first and shortens the message af
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import NamedTuple, Protocol
+from typing import NamedTuple, Protocol, runtime_checkable
 from urllib.parse import parse_qsl, urlsplit
 
+from shoal.features.connectors.outputs.ledger import Ledger
+from shoal.model.receipts import Progress
 from shoal.types import Event
 
 
@@ -45,11 +47,13 @@ class Origin(NamedTuple):
     """Identifies where sent events come from: the output connector's name, the store's name, and `history`.
 
     `history` is the id of the store's event log. It changes when the store is restored from a backup, for example.
+    `receipt_ids` name the receipts that targets have saved for the output.
     """
 
     output: str
     store: str
     history: str
+    receipt_ids: tuple[str, ...] = ()
 
 
 class Target(Protocol):
@@ -63,7 +67,7 @@ class Target(Protocol):
         """Connect to the external system, and check the credentials and setup without storing an event.
 
         The result is None, or an id that changes whenever the external system may have lost events. When this id
-        changes, the output connector sends all events again. Raises Outage, WrongSetup.
+        changes, the output sends all events again for which the target has no receipt. Raises Outage, WrongSetup.
         """
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
@@ -75,6 +79,22 @@ class Target(Protocol):
 
     async def close(self) -> None:
         """Release the connection quickly and without raising, even if `connect` failed or was never called."""
+
+
+@runtime_checkable
+class KeepsReceipts(Protocol):
+    """A target that records how far the output has come.
+
+    While `ledger` is set, `send` asks for a receipt through its last event. `found` has the receipts that the target
+    had at `connect`, and `saved` the one that it has saved last.
+    """
+
+    ledger: Ledger | None
+    found: Mapping[str, Progress]
+    saved: Mapping[str, Progress]
+
+    async def confirm(self, position: int) -> None:
+        """Ask for a receipt through `position`, without sending an event. Raises Outage, WrongSetup."""
 
 
 def url_options(url: str, known: Sequence[str]) -> dict[str, str]:

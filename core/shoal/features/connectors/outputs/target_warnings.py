@@ -38,6 +38,10 @@ class TargetWarnings:
             _log.warning("%s: %s", self._activity.label, text)
         self.days = days | {text: self._today()}
 
+    def forget(self, beginning: str) -> None:
+        """Drop the warnings that begin with this text."""
+        self.days = {text: day for text, day in self.days.items() if not text.startswith(beginning)}
+
     def shown(self) -> list[str]:
         """Return the warnings for the output's status."""
         return list(self._recent())

@@ -20,6 +20,8 @@ from shoal.model.encoding.values import encode_metadata
 from shoal.model.event_copies import CopiedEvent, Copies, Received
 from shoal.model.machine import payload
 from shoal.model.machine.commands import TimedEvent
+from shoal.model.machine.feature_levels import RECEIPTS_KEPT
+from shoal.model.receipts import PROGRESS, RECEIPTS, encode_progress, parse_ids, parse_progress
 from shoal.store.common.checks import check_event_count
 from shoal.store.copies import Copy
 from shoal.types import JSON, Limits, NewEvent
@@ -36,9 +38,10 @@ ROUTES: Final = RouteTable()
     "/copies",
     "append",
     "Receive events from another store's output",
-    Response("All events but the refused ones are stored durably", Received, (JSON,)),
+    Response("All events but the refused ones are stored durably", Received, (JSON,), (RECEIPTS,)),
     Body(Copies, (JSON,)),
     problems=(BodyTooLarge,),
+    headers=(PROGRESS, RECEIPTS),
 )
 async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
     """Store the events in list order, skipping any event whose id is already in its stream.
@@ -46,11 +49,16 @@ async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
     The output connectors of other stores use this route. The body may be compressed with gzip. An event that cannot be
     stored is named in the response, and does not stop the others.
     """
-    context = call.context
+    context, receipt = call.context, None
+    asked = parse_ids(call.header(RECEIPTS) or "")
+    if (header := call.header(PROGRESS)) is not None and call.store.feature_level >= RECEIPTS_KEPT:
+        receipt = parse_progress(header, call.access.token_id)
     raw = await context.bodies.read(call.request, call.share, inflate=True)
     copies, invalid = await context.bodies.parse(_validate, raw, context.limits, call.access)
     del raw
-    return call.respond(Received(invalid | await call.store.copies.append(copies)))
+    refused = invalid | await call.store.copies.append(copies, receipt)
+    shown = dict([receipt]) if receipt else await call.store.copies.receipts(asked)
+    return call.respond(Received(refused), headers={RECEIPTS: encode_progress(shown)} if shown else None)
 
 
 def _validate(raw: bytes, limits: Limits, access: Access) -> tuple[list[Copy], dict[int, str]]:

@@ -1,0 +1,124 @@
+"""Decides where an output continues when it starts, and when its target was restored or replaced."""
+
+from __future__ import annotations
+
+import logging
+import secrets
+from collections.abc import Iterable, Mapping
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal.features.connectors.connector import ConnectorContext
+from shoal.features.connectors.definitions import OutputDefinition
+from shoal.features.connectors.outputs.changes import Saved
+from shoal.features.connectors.outputs.target_warnings import TargetWarnings
+from shoal.model.receipts import Progress
+
+STREAMS_NAMED: Final = 3
+_MAY_LACK: Final = "the target may lack events that were removed here"
+_LOST_AT_BOTH_ENDS: Final = (
+    "the target may lack events that this store sent before its own restore, and no longer has. "
+    "A later backup of either store may have them"
+)
+
+_log = logging.getLogger("shoal.connectors")
+
+
+class Place:
+    """Keeps an output's saved state and its subscription in step. A crash in any method only makes it run again."""
+
+    def __init__(self, definition: OutputDefinition, context: ConnectorContext) -> None:
+        self._definition, self._context = definition, context
+        self._name, self._progress, head = context.name, context.store.output_progress, context.store.head
+        initial = Saved(head if definition.start == "now" else 0, head, restart=True)
+        self.saved = msgspec.json.decode(context.saved, type=Saved | None) or initial
+        self.warnings = TargetWarnings(self.saved.warnings, context.activity, context.clock)
+
+    @property
+    def is_prepared(self) -> bool:
+        """Whether the subscription exists, and fits the saved state."""
+        pattern = self._definition.stream_pattern
+        return not self.saved.restart and self._progress.is_prepared(self._name, pattern, self.saved.after)
+
+    @property
+    def awaits_target(self) -> bool:
+        """Whether the output has a new address, and only the store there can say where to continue."""
+        return bool(self.saved.ledger.entries) and not self.saved.target_id
+
+    @property
+    def reached(self) -> int:
+        """The position through which the events are sent or parked."""
+        return self._progress.reached(self._name)
+
+    async def prepare(self) -> None:
+        """Create the subscription that tracks the output's progress, if it is missing or outdated."""
+        definition, store, ledger = self._definition, self._context.store, self.saved.ledger
+        if definition.is_to_shoal:
+            await store.copies.expect_echoes(definition.prefix or "")
+            # After this store's restore, positions beyond the output's own may stand for other events than before.
+            if ledger.history != store.history:
+                ledger = replace(
+                    ledger.next_round(self.reached), sender=secrets.token_hex(8), history=store.history
+                )
+        if not self.is_prepared:
+            self.warnings.forget(_MAY_LACK)
+            await self._warn_of_removed(self.saved.after)
+        if self.saved.restart:
+            await self._progress.remove(self._name)
+        await self._save(replace(self.saved, restart=False, ledger=ledger))
+        await self._progress.prepare(self._name, definition.stream_pattern, self.saved.after)
+
+    async def follow(self, target_id: str | None, receipts: Mapping[str, Progress]) -> bool:
+        """If the target was restored or replaced, continue from its receipt, or else send everything again.
+
+        Return whether that was so.
+        """
+        ledger = self.saved.ledger.compared_with(receipts)
+        if any(ledger.ahead.get(name, 0) < position for name, position in self.saved.ledger.ahead.items()):
+            self.warnings.add(_LOST_AT_BOTH_ENDS)
+        await self._save(replace(self.saved, ledger=ledger))
+        if target_id in (None, self.saved.target_id):
+            return False
+        held = self.saved.ledger.held(receipts, self.reached)
+        if held is None and self.saved.target_id is None:
+            await self._save(replace(self.saved, target_id=target_id))
+            return False
+        await self.next_round(await self._progress.first_parked(self._name, held or 0))
+        what = "sends all events again" if held is None else f"continues after position {held}"
+        _log.warning("output %r %s: its target was restored, moved or replaced", self._name, what)
+        if held is None:
+            await self._save(replace(self.saved.rewound(), target_id=target_id, restart=True))
+            await self.prepare()
+        else:
+            await self._progress.move(self._name, held)
+            await self._warn_of_removed(held)
+            await self._save(replace(self.saved, target_id=target_id, since=min(self.saved.since, held)))
+        return True
+
+    async def next_round(self, retried: int | None) -> None:
+        """Call this before the output goes back. `retried` is the first parked event that it will send again."""
+        if self._definition.is_to_shoal:
+            await self._save(replace(self.saved, ledger=self.saved.ledger.next_round(self.reached, retried)))
+
+    async def note(self, receipt_ids: Iterable[str]) -> None:
+        """Save the warnings and the ids of the target's receipts, if any are new."""
+        await self._save(replace(self.saved, ledger=self.saved.ledger.noted(receipt_ids)))
+
+    async def _warn_of_removed(self, after: int) -> None:
+        if found := await self._progress.cut_streams(
+            self._definition.stream_pattern, after, STREAMS_NAMED + 1
+        ):
+            streams = ", ".join(map(repr, found[:STREAMS_NAMED])) + " and others" * (
+                len(found) > STREAMS_NAMED
+            )
+            self.warnings.add(
+                f"{_MAY_LACK}{f' after position {after}' if after else ''}, in {streams}. The rest is sent, but no "
+                "snapshots or roll-ups, so totals there may be wrong. An archive or a backup may have the events"
+            )
+
+    async def _save(self, saved: Saved) -> None:
+        if (saved := replace(saved, warnings=self.warnings.days)) != self.saved:
+            await self._context.save(msgspec.json.encode(saved))
+            self.saved = saved
