@@ -157,7 +157,7 @@ class Output:
                     activity.succeeded()
                 self._failures, self._timeout_factor = 0, 1
                 await asyncio.sleep(LINGER_S)
-                is_confirmed = await _woken_within(feed, CONFIRM_S if place.saved.ledger.entries else None)
+                is_confirmed = await _woken_within(feed, CONFIRM_S if keeper else None)
                 continue
             if keeper:
                 if feed.is_replay(rows):
