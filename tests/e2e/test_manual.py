@@ -280,12 +280,20 @@ async def test_readings_of_the_unix_port_reach_the_node(tmp_path: Path) -> None:
     node = Shoald(tmp_path / "data", environ={"SHOAL_DISCOVERY_DEVICE_PORT": "0"})
     try:
         await node.start()
-        for block in (TITLED["sensor"], TITLED["readings"]):
-            script = f"export SHOAL_URL={node.url}\n{block.text}"
+        steps = [
+            (TITLED[name].text, TITLED[name].expected_output) for name in ("sensor", "readings", "release")
+        ]
+        # The device exits once it has installed the release, whose program must then find its own file.
+        updated = (
+            "cd desk; micropython main.py; micropython main.py &\n"
+            "until shoal read device-desk | grep -F ':22.5}'; do :; done; kill $!"
+        )
+        for text, expected in (*steps, (updated, ['{"celsius":22.5}'])):
+            script = f"export SHOAL_URL={node.url}\n{text}"
             # If the script hangs, `timeout` kills its whole process group, including the device that runs in the
             # background.
             command = ("timeout", str(PATIENCE_S // 2), "bash", "-ec", f"trap wait EXIT; {script}")
-            assert_printed(block.expected_output, await output_of(*command, cwd=tmp_path))
+            assert_printed(expected, await output_of(*command, cwd=tmp_path))
     finally:
         await node.close()
 

@@ -211,3 +211,47 @@ def test_list_shows_what_is_available(monkeypatch):
         monkeypatch.setitem(sys.modules, "serial.tools.list_ports", None)
         assert mp_json("list")["devices"] == []
         assert 'pip install "littlefs-python' in mp("list", *nowhere, code=5)
+
+
+@pytest.mark.slow
+def test_a_release_names_its_devices_and_asks_if_several_were_not_chosen(monkeypatch):
+    def on_terminal(*options, agrees=False, code=0):
+        with monkeypatch.context() as patch:
+            for module in ("terminal.risks", "commands.mp.release"):
+                patch.setattr(f"shoal_host.{module}.can_ask", lambda: True)
+            patch.setattr("shoal_host.terminal.risks.ask_yes_no", lambda _: agrees)
+            return mp("release", "app", *options, code=code)
+
+    mp("provision", "barn")
+    mp("provision", "meter", "--target", "meters")
+    assert "program of barn;" in on_terminal()
+    mp("provision", "desk")
+    assert "programs of barn, desk\n" in on_terminal(code=1)
+    assert "Version 2 " in on_terminal(agrees=True)
+    assert "program of barn, desk;" in on_terminal("--target", "default")
+    assert mp_json("release", "app")["devices"] == ["barn", "desk"]
+
+
+@pytest.mark.slow
+def test_provisioning_warns_only_of_a_release_that_the_device_will_install():
+    async def run_version_1():
+        with closing(Device("barn/dev.json", version=1)) as device:
+            assert await device.flush()
+
+    mp("release", "app")
+    assert "will replace the program of barn" in run("mp", "provision", "barn", "--json").stderr
+    assert "warning" not in mp("provision", "meter", "--target", "meters")
+    deploy()
+    asyncio.run(run_version_1())
+    assert "warning" not in mp("provision", "barn")
+    mp("release", "--withdraw")
+    assert "warning" not in mp("provision", "desk")
+
+
+def test_provisioning_all_warns_of_addresses_with_the_other_scheme(url):
+    mp("provision", "barn")
+    mp("provision", "desk")
+    edit_json(FILE, urls=[url.replace("http", "https")])
+    result = run("mp", "provision", "--all", "--json")
+    (warning,) = result.stderr.splitlines()
+    assert (result.exit_code, warning[:28]) == (0, "warning: barn sends to https")

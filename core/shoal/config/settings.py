@@ -20,6 +20,7 @@ HTTPS_ADVICE: Final = (
     "Clients then need https:// URLs, and the cluster's ca.pem in SHOAL_CA_FILE"
 )
 """How to make a cluster's nodes serve HTTPS with the certificates that they have."""
+CABLE_ADVICE: Final = "Each microcontroller then needs a cable, for `shoal mp provision` and `deploy`"
 _MIB: Final = 1024 * 1024
 
 

@@ -14,7 +14,7 @@ groups:
       - record: cluster:shoal_problems:max
         expr: |
           max by (job, cluster, kind, level) (shoal_problems{level!="info",
-            kind=~"(no|non|member|nats|retention|subscription|output|alarm|connector)(-.+)?|backup-stopped"} > 0)
+            kind=~"(no|non|member|nats|retention|subscription|output|alarm|connector|device)(-.+)?|backup-stopped"} > 0)
 
       # A lost member is reported once, by its worst effect. A firing alarm sends its own notification.
       - alert: ShoalClusterProblem

@@ -23,7 +23,7 @@ from shoal.base.address import is_loopback, join_address, split_address
 from shoal.base.clock import Clock, SystemClock
 from shoal.base.findings import Finding
 from shoal.config import Config
-from shoal.config.settings import HTTPS_ADVICE
+from shoal.config.settings import CABLE_ADVICE, HTTPS_ADVICE
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
 from shoal.http import Connections, Service
 from shoal.http.feature import LeaderWork
@@ -171,7 +171,8 @@ class Shoald:
         for note in (*self._node.notes, *notes_of(config.limits)):
             _log.warning("%s", note)
         if config.plain_http:
-            _log.warning("clients use plain HTTP, so tokens and events are not encrypted: %s", HTTPS_ADVICE)
+            advice = f"{HTTPS_ADVICE}. {CABLE_ADVICE}"  # the registry of devices may not have arrived yet
+            _log.warning("clients use plain HTTP, so tokens and events are not encrypted: %s", advice)
         self._service = Service(
             self._node, config, tokens, now_ms=clock.epoch_ms, cluster=self._cluster, features=FEATURES
         )

@@ -3,16 +3,20 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from typing import Any
 from urllib.parse import urlsplit
 
+import msgspec
+
+from shoal.base import timeouts
 from shoal.base.address import is_loopback
 from shoal.base.findings import Finding, one_per_cause
-from shoal.config.settings import HTTPS_ADVICE
+from shoal.config.settings import CABLE_ADVICE, HTTPS_ADVICE
 from shoal.errors import Forbidden, ShoalError, Unauthorized
 from shoal.observe import cluster_findings
-from shoal_host.admin.cluster_client import NodeResponse, View, reported_views
+from shoal_host.admin.cluster_client import ClusterClient, NodeResponse, View, decode_response, reported_views
 
 _EARLY_VERSION = "0.1.0"
 """The version of all releases up to the feature level `_LAST_EARLY_LEVEL`. Their cluster status states no version."""
@@ -81,6 +85,18 @@ def plain_http(responses: Sequence[NodeResponse]) -> list[Finding]:
     names = sorted({view["node_id"] for view in reported_views(responses) if _serves_plain_http(view)})
     what = f"clients of {', '.join(names)} use plain HTTP, so tokens and events are not encrypted"
     return [Finding("plain-http", "warning", what, HTTPS_ADVICE)] if names else []
+
+
+async def https_advice(client: ClusterClient, responses: Sequence[NodeResponse]) -> list[Finding]:
+    """Return `plain_http`, with what HTTPS means for microcontrollers unless the leader says that there are none."""
+    found = plain_http(responses)
+    leader = next((each.url for each in responses if each.view and each.view["role"] == "leader"), None)
+    if found and leader:
+        with suppress(ShoalError):  # only an admin's token may list them
+            listed = await client.get(leader, "/v1/mp/devices", timeouts.SHORT)
+            if not decode_response(listed.body, "devices")["devices"]:
+                return found
+    return [msgspec.structs.replace(each, remedy=f"{each.remedy}. {CABLE_ADVICE}") for each in found]
 
 
 def _serves_plain_http(view: View) -> bool:

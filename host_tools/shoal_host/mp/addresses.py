@@ -45,6 +45,18 @@ def has_loopback(urls: Sequence[str]) -> bool:
     return any(is_loopback(urlsplit(url).hostname or "") for url in urls)
 
 
+def scheme_warnings(settings: Settings, node_urls: Sequence[str]) -> list[str]:
+    """Warn if a device has addresses for HTTP while the nodes are reached by HTTPS, or the reverse."""
+    schemes = {urlsplit(url).scheme for url in node_urls}
+    other = [url for url in settings.urls if url.partition(":")[0] not in schemes]
+    option = " --device-url URL" if settings.host.chosen_urls else ""
+    warning = (
+        f"{settings.name} sends to {' '.join(other)}, but the node uses {min(schemes).upper()}: unless a proxy "
+        f"is between them, run `shoal mp provision {settings.name}{option}`, and deploy by cable"
+    )
+    return [warning] if other else []
+
+
 def cluster_urls(given: Sequence[str], view: View) -> tuple[str, ...]:
     """Return `given` plus the URLs of all non-witness members. Drop loopback URLs unless there are no others."""
     members = [member["url"] for member in view["members"] if member["role"] != "witness"]

@@ -15,7 +15,7 @@ from shoal_host.terminal.exits import USAGE, Failure
 
 
 class Offer(msgspec.Struct, frozen=True):
-    """A published release, and the names of the devices that it is for."""
+    """A published release, and the names of the devices that will install it."""
 
     target: str
     version: int
@@ -38,28 +38,29 @@ def publish_release(
     def upload(number: int) -> Offer:
         body = msgspec.json.encode(signed_release(files, target, number, key))
         request(cluster, "PUT", f"releases/{target}", body)
-        return Offer(target, number, [device.name for device in devices])
+        return Offer(target, number, [device.name for device in devices if (device.version or 0) < number])
 
     if version:
         return upload(version)
     # Choose a version above any that a device runs. A cluster restored from a backup may not know the newest release.
     running = [device.version or 0 for device in devices]
     try:
-        return upload(max([_offered_version(cluster, target), *running]) + 1)
+        return upload(max([offered_version(cluster, target), *running]) + 1)
     except AlreadyExists as error:  # a withdrawn release already used this version number, or a higher one
         return upload(error.facts["version"] + 1)
 
 
 def withdraw_release(cluster: Target, target: str) -> int:
     """Stop offering the current release to `target`, and return the release's version. Raises ShoalError."""
-    version = _offered_version(cluster, target)
+    version = offered_version(cluster, target)
     if not version:
         raise NotFound(f"no release is offered to the target {target}: check --target")
     request(cluster, "DELETE", f"releases/{target}")
     return version
 
 
-def _offered_version(cluster: Target, target: str) -> int:
+def offered_version(cluster: Target, target: str) -> int:
+    """Return the version that is offered to `target`, or 0 if none is. Raises ShoalError."""
     try:
         return int(msgspec.json.decode(request(cluster, "GET", f"releases/{target}"))["version"])
     except NotFound:

@@ -43,7 +43,7 @@ def saved_or_new_settings(target: Target, directory: Path, name: str) -> Setting
     return Settings(name, secrets.token_hex(32), secrets.token_hex(8), (), "default", (ota_key,))
 
 
-def register(target: Target, directory: Path, settings: Settings) -> None:
+def register(target: Target, directory: Path, settings: Settings) -> RegisteredDevice:
     """Register a device's key with the cluster, and save the settings. This is idempotent."""
     path, host = settings_path(directory, settings.name), settings.host
     body = {"key": settings.key, "target": settings.target, "streams": host.streams}
@@ -53,7 +53,7 @@ def register(target: Target, directory: Path, settings: Settings) -> None:
     if is_new := not path.exists():
         save_settings(directory, settings)  # save first, so the key is kept if the response is lost
     try:
-        request(target, "PUT", f"devices/{settings.name}", msgspec.json.encode(body))
+        reply = request(target, "PUT", f"devices/{settings.name}", msgspec.json.encode(body))
     except AlreadyExists as error:
         raise _other_key(directory, settings.name) from error
     except InvalidRequest:
@@ -61,6 +61,7 @@ def register(target: Target, directory: Path, settings: Settings) -> None:
             path.unlink()
         raise
     save_settings(directory, settings)
+    return msgspec.json.decode(reply, type=RegisteredDevice)
 
 
 def rotate_key(target: Target, directory: Path, name: str) -> None:

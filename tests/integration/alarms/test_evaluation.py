@@ -169,6 +169,35 @@ async def test_silence_ignores_restart_reports_and_other_types(node):
     assert "firing: oven has had no read event for 2 hours" in await node.after(HOUR)
 
 
+@pytest.mark.parametrize("kind", ["dropped", "gap", "rejected", "diverged", "conflict"])
+async def test_a_report_about_a_chip_counts_only_if_its_type_is_named(node, kind):
+    await node.add("oven", 20)
+    await node.after(HOUR)
+    await node.add("oven", None, kind=f"device.{kind}")
+    await node.set(QUIET, for_s=HOUR)
+    await node.set(QUIET | {"types": [f"device.{kind}"]}, for_s=HOUR, name="typed")
+    assert await node.after(120) == [SILENT]
+    await node.add("oven", None, kind=f"device.{kind}")
+    assert await node.after(5) == []
+    await node.add("oven", None, kind="device.opened")
+    assert await node.after(5) == ["over: oven gets events again"]
+
+
+@pytest.mark.parametrize("pattern", ["oven", "ov*"])
+async def test_a_stream_that_begins_with_a_crash_neither_postpones_nor_ends_a_silence(tmp_path, pattern):
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as node:
+        await node.set(QUIET | {"stream": pattern}, for_s=HOUR)
+        assert await node.after(HOUR - 60) == []
+        await node.add("oven", None, kind="device.crashed")
+        assert await node.after(120) == [f"firing: {pattern} has had no event for 1 hour"]
+    async with stepped(tmp_path, clock) as node:
+        await node.add("oven", None, kind="device.crashed")
+        assert await node.after(120) == []
+        await node.add("oven", 20)
+        assert [each[:5] for each in await node.after(5)] == ["over:"]
+
+
 @pytest.mark.sampled
 @pytest.mark.parametrize(
     ("condition", "level_2"),

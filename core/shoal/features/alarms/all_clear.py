@@ -20,6 +20,7 @@ _BY_CAUSE: Final = {
     "connector-failing": _SOLVED,
     "damage": "the damaged data has been repaired",
     "databases-missing": "the node has its databases again",
+    "device-failing": "microcontroller {} has reported no further failures",
     "disk-full": "the disk has room again",
     "erasure": "deleted data is being erased again",
     "job-failed": "{} works again",
@@ -32,7 +33,7 @@ _BY_CAUSE: Final = {
     "subscription-stalled": "subscription {} is no longer stuck",
     "tokens": "tokens are accepted again",
 }
-_OF_STORES: Final = ("alarm-", "connector-", "output-", "subscription-")
+_OF_STORES: Final = ("alarm-", "connector-", "device-", "output-", "subscription-")
 
 
 def all_clear(cause: str) -> str | None:

@@ -30,7 +30,7 @@ from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.timeline import UNDELAYED_US, Reading, Timeline, age_ms, time_of
 from shoal.features.alarms.watched_sensors import WatchedSensors
 from shoal.features.alarms.wording import judge, mismatch, unannounced
-from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.model.encoding.names import DEVICE_REPORTS, SYSTEM_PREFIX
 from shoal.model.time.timestamps import EARLIEST_US, duration
 from shoal.store.common.pages import following
 from shoal.types import NO_STREAM, Event, EventFilter, StreamsPage, timestamp
@@ -54,14 +54,6 @@ QUIET_PAUSE_MS: Final = 30_000
 """The longest pause of a probe for silent streams while no stream is near its limit."""
 LATE_WARNING_MS: Final = 600_000
 """Warn once a stream's readings have arrived out of order for this long. A device clock reset can cause that."""
-RESTART_REPORTS: Final = frozenset(
-    f"device.{name}"
-    for name in (
-        *("booted", "crashed", "boot_error"),
-        *("update_trying", "update_delayed", "update_failed", "update_refused", "updated"),
-    )
-)
-"""Event types that a microcontroller sends on restart. Such events do not prove that its sensor works."""
 
 
 class _EventProbe(Probe[C]):
@@ -195,10 +187,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
-        """Return `{}` if the alarm's stream pattern matches a stream.
-
-        Otherwise, map the pattern to the time since which no stream has matched it.
-        """
+        """Map the pattern to the time at which it matched no stream, unless an event has counted since."""
         return {} if self._unmatched_since_ms is None else {self._condition.stream: self._unmatched_since_ms}
 
     def backdate(self, first_check_ms: int) -> None:
@@ -224,23 +213,21 @@ class SilenceProbe(_EventProbe[SilentCondition]):
                 await self._check(stream_id, version)
             if self._is_overdue(self._silences[stream_id].lasted_ms(began_ms)):
                 await self._report_silence(stream_id, version)
-        if versions:
-            counted = any(each.timeline.latest for each in self._silences.values())
-            self.warning = (
-                None if counted else f"{short(pattern)} {self._silence_text} that this alarm counts"
-            )
-            self._unmatched_since_ms = None
-            if pattern not in versions:
-                self._observe_now(pattern, "matches streams now", holds=False)
-        else:
+        counted = any(each.timeline.latest for each in self._silences.values())
+        self.warning = None if counted else f"{short(pattern)} {self._silence_text} that this alarm counts"
+        if not versions:
             # No stream matches, so the pattern may be misspelt. Warn now, and fire the alarm if this lasts for
             # `_for_ms`.
             self.warning = f"no stream matches {short(pattern)}"
             if self._unmatched_since_ms is None:
                 self._unmatched_since_ms = began_ms
-            if self._is_overdue(began_ms - self._unmatched_since_ms):
-                await self._report_silence(pattern, NO_STREAM)
-        self._clear_all_but(versions or [pattern], "was deleted")
+        elif counted or self._unmatched_since_ms is None:  # a stream with only a crash does not end the wait
+            self._unmatched_since_ms = None
+            if pattern not in versions:
+                self._observe_now(pattern, "matches streams now", holds=False)
+        if self._unmatched_since_ms is not None and self._is_overdue(began_ms - self._unmatched_since_ms):
+            await self._report_silence(pattern, NO_STREAM)
+        self._clear_all_but([*versions, pattern], "was deleted")
         if self._started:
             self._quiet_pause_ms = self._quiet_ms()
             pause_ms = max(self._quiet_pause_ms, (self._now_ms() - began_ms) * PAUSE_FACTOR)
@@ -268,7 +255,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
         def take(event: Event) -> int | None:
             nonlocal newest, newest_us
-            counts = self._condition.types or event.event_type not in RESTART_REPORTS
+            counts = self._condition.types or event.event_type not in DEVICE_REPORTS
             if counts and (newest is None or time_of(event, now) > newest_us):
                 newest, newest_us = event, time_of(event, now)
             return newest_us

@@ -4,11 +4,13 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from shoal.base.findings import Finding
 from shoal.features.devices import mip
 from shoal.features.devices.discovery_responder import Responder
 from shoal.features.devices.fleet import Fleet
 from shoal.features.devices.routes import ROUTES
 from shoal.http.feature import Feature, Host
+from shoal.http.protocol.auth import Access
 
 
 class Devices(Feature):
@@ -26,3 +28,7 @@ class Devices(Feature):
             responder = Responder(self._fleet.registry, self.context.config, urls)
             self._fleet.registry.on_change = responder.wake
             host.start_task("device discovery", responder.run)
+
+    async def findings(self, access: Access) -> list[Finding]:
+        fleet = self.context.parts.get(Fleet)
+        return await fleet.findings(access.allows) if fleet and self.context.node.leads else []

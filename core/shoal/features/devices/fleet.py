@@ -2,24 +2,30 @@
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections import defaultdict
+from collections.abc import Callable
+from contextlib import suppress
 from functools import partial
 from typing import Final, Literal, NamedTuple, Protocol
 
 import msgspec
 
 from shoal.base.clock import Clock
+from shoal.base.findings import Finding
 from shoal.base.ids import EventIds
 from shoal.base.text import escape_controls
 from shoal.config import DEFAULT_STORE
-from shoal.errors import ShoalError, TooBusy, Unauthorized
+from shoal.errors import DatabaseCorrupt, ShoalError, TooBusy, Unauthorized, Unavailable
 from shoal.features.devices import wire
 from shoal.features.devices.events import Source
+from shoal.features.devices.failures import warning
 from shoal.features.devices.log_progress import Mark, contradicts
 from shoal.features.devices.receiving import load_marks, receive
 from shoal.features.devices.registry import Device, Registry, signing_key
 from shoal.features.devices.releases import Releases
+from shoal.features.devices.stored_failures import StoredFailures
 from shoal.features.devices.views import DeviceLog, RegisteredDevice
 from shoal.model.time.shared_time import is_plausible
 from shoal.store.local import LocalStore
@@ -28,6 +34,7 @@ from shoal.types import timestamp
 Action = Literal["hello", "events", "file"]
 
 _ERROR_CHARACTERS: Final = 200
+_READING_S: Final = 1
 
 _log = logging.getLogger("shoal.devices")
 
@@ -87,6 +94,7 @@ class Fleet:
         self._clock = node.clock
         self._ids = ids
         self._contacts: defaultdict[str, _Contact] = defaultdict(_Contact)
+        self._failures: StoredFailures | None = None
         self.registry = Registry(self._store)
         self.releases = Releases(self._store)
 
@@ -186,11 +194,32 @@ class Fleet:
         await self.registry.revoke(name)
         self._contacts.pop(name, None)
 
-    async def view(self, name: str, device: Device) -> RegisteredDevice:
+    async def failures(self) -> StoredFailures:
+        """Return the stored failures, as far as they can be read in time. Raises NotFound."""
+        if self._failures is None or self._failures.store is not self._store():
+            self._failures = StoredFailures(self._store())
+        # A store that hangs or is damaged has findings of its own, which must still get out.
+        with suppress(TimeoutError, Unavailable, DatabaseCorrupt):
+            async with asyncio.timeout(_READING_S):
+                await self._failures.update(await self.registry.all())
+        return self._failures
+
+    async def findings(self, may_see: Callable[[str], bool]) -> list[Finding]:
+        """Return a warning for each failing device, from the streams that pass `may_see`. Raises NotFound."""
+        failures, now_us = await self.failures(), self._clock.wall().epoch_us
+        found = (
+            warning(name, [kind for kind in failures.of(name) if may_see(kind[0].stream_id)], now_us)
+            for name in sorted(failures.devices)
+        )
+        return [*filter(None, found)]
+
+    async def view(self, name: str, device: Device, failures: StoredFailures) -> RegisteredDevice:
         """Return the description of a device that is shown to administrators. Raises Unavailable."""
         marks, contact = await load_marks(self._store(), name), self._contacts[name]
         registered = await self.registry.load()
-        error = contact.error or _problem_in(contact.report)
+        now_us = self._clock.wall().epoch_us
+        stored = [f"{last.text} at {timestamp(last.time_us(now_us))[:19]}Z" for last, *_ in failures.of(name)]
+        error = "; ".join(filter(None, [contact.error or _problem_in(contact.report), *stored])) or None
         return RegisteredDevice(
             name=name,
             target=device.target,

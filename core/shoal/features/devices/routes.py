@@ -68,22 +68,22 @@ async def register(call: Call, query: NoQuery) -> web.StreamResponse:
     _check_name(wanted.target, "/target")
     fleet = await _current_fleet(call)
     await fleet.registry.register(name, wanted)
-    return call.respond(await fleet.view(name, await fleet.registry.get(name)))
+    return call.respond(await fleet.view(name, await fleet.registry.get(name), await fleet.failures()))
 
 
 @ROUTES.add("GET", _DEVICE, "admin", "Get a microcontroller", _ONE)
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with a device."""
     name, fleet = _name(call, "device"), await _current_fleet(call)
-    return call.respond(await fleet.view(name, await fleet.registry.get(name)))
+    return call.respond(await fleet.view(name, await fleet.registry.get(name), await fleet.failures()))
 
 
 @ROUTES.add("GET", _DEVICES, "admin", "List microcontrollers", _ALL)
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with all devices."""
     fleet = await _current_fleet(call)
-    registered = await fleet.registry.load()
-    views = [await fleet.view(name, registered.devices[name]) for name in sorted(registered.devices)]
+    registered, failures = await fleet.registry.load(), await fleet.failures()
+    views = [await fleet.view(name, device, failures) for name, device in sorted(registered.devices.items())]
     return call.respond(RegisteredDevices(views, registered.problem))
 
 

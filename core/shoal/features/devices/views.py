@@ -15,9 +15,9 @@ class DeviceLog(msgspec.Struct, frozen=True):
 class RegisteredDevice(msgspec.Struct, frozen=True):
     """A registered microcontroller. `logs` lists its most recently active log first.
 
-    `has_key` is false after a restore, until the device is registered again. `version`, `last_seen`, `address` and
-    `last_error` reflect only the requests that the responding node has seen since it started. `last_error` is why the
-    node refused the last request, or else a problem that the device has reported.
+    `has_key` is false after a restore, until the device is registered again. `version`, `last_seen` and `address`
+    reflect only the requests that the responding node has seen since it started. `last_error` has the problem of the
+    last such request, and then the latest stored failure of each kind, such as a crash, with its reason and time.
     """
 
     name: str

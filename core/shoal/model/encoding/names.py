@@ -17,6 +17,14 @@ PRIVATE_PREFIX = "$\0"
 
 Clients cannot use such ids, because every release refuses a NUL character in a client's ids.
 """
+DEVICE_REPORTS = frozenset(
+    f"device.{name}"
+    for name in (
+        *("booted", "crashed", "boot_error", "dropped", "gap", "rejected", "diverged", "conflict"),
+        *("update_trying", "update_delayed", "update_failed", "update_refused", "updated"),
+    )
+)
+"""The types of shoal's own events about a microcontroller. They do not prove that its sensor works."""
 
 # The private documents that a salvage and a restore must understand, as they run without the features that write them.
 ALARM_COLLECTION = "alarms"

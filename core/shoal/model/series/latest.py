@@ -12,6 +12,7 @@ from typing import Any, Final, Literal, NamedTuple
 import msgspec
 
 from shoal.errors import InvalidRequest
+from shoal.model.encoding.names import DEVICE_REPORTS
 from shoal.model.series.field_index import KEPT_VALUES, LEAVES, FieldIndex, FieldKey, Sample, is_blank
 from shoal.model.series.roll_ups import Reader, RollUp, path_of, plain_name
 from shoal.model.series.runs import NEAR_ZERO
@@ -91,12 +92,17 @@ def latest_fields(
     mean interval of all the stream's events, if they cover more than a day.
     """
     values: dict[FieldKey, dict[int, Sample]] = defaultdict(dict)
-    oldest, times_us = (0, 0), []
+    oldest, times_us, has_reports = (0, 0), [], False
     for event_type, (time_us, position, version, own_us, data) in recent:
+        if event_type in DEVICE_REPORTS:
+            has_reports = True
+            continue
         oldest = time_us, position
         times_us.append(time_us)
         for steps, value in islice(leaves(data), LEAVES):
             values[event_type, steps][position] = Sample(time_us, position, version, own_us, value)
+    if has_reports and len(times_us) < KEPT_VALUES:
+        oldest = 0, 0  # The reports have displaced the recent readings, so those in the index stand in.
     for key, samples in index.samples():
         values[key].update((each.position, each) for each in samples)
     found = []
@@ -155,7 +161,7 @@ def _described(
     except InvalidRequest:  # skip a field whose name cannot be used in a time series query
         return None
     kind = _kind_of(samples, recent, is_needed=name in needed)
-    if kind is None:
+    if kind is None or event_type in DEVICE_REPORTS:
         return None
     usable, values = zip(*_readings(kind, samples), strict=True)
     latest = usable[0]

@@ -18,6 +18,7 @@ from typing import Final, NamedTuple
 import apsw
 from msgspec import UNSET, UnsetType
 
+from shoal.model.encoding.names import DEVICE_REPORTS
 from shoal.model.lost import is_lost
 from shoal.model.rows import CLOCK_US, CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, STREAM_ID, VERSION, Row
 from shoal.model.series.field_index import Indexed, Sample
@@ -180,7 +181,7 @@ def latest(
     sampled = _search(connection, view, stored, newest)
     damaged = _with_altered(connection, view)
     found = {}
-    heads: dict[str, tuple[int, int, int]] = {}
+    heads: dict[str, tuple[int, int, int, list[int]]] = {}
     decoded: dict[str, list[_Event]] = {}
     payloads: dict[int, bytes] = {}
     for name in names:
@@ -200,6 +201,7 @@ def latest(
             rows[-1][VERSION] if rows else version,
             events[0].clock_us,
             min(first_us, events[-1].clock_us),
+            [each.clock_us for each in events if each.type not in DEVICE_REPORTS],
         )
         small = [each for each in events if each.size <= RECENT_BYTES]
         decoded[name] = small[: sum(size <= RECENT_BYTES for size in accumulate(each.size for each in small))]
@@ -208,7 +210,7 @@ def latest(
     rolled_up = roll_ups.with_roll_ups(
         connection, view.roll_ups, [n for n in heads if indexes[n].is_complete]
     )
-    for name, (version, last_us, first_us) in heads.items():
+    for name, (version, last_us, first_us, heard_us) in heads.items():
         # Work on a copy, because a query may run twice.
         index = indexes[name].fields.copy() if tails[name] else indexes[name].fields
         for rows in (tails[name][at : at + _TAIL_STEP] for at in range(0, len(tails[name]), _TAIL_STEP)):
@@ -216,9 +218,10 @@ def latest(
         mean_us = (last_us - first_us) / max(1, version - index.first) if last_us - first_us > HOLD_US else 0
         recent = (_decoded(each, payloads[each.position]) for each in decoded[name])
         fields = latest_fields(recent, index, needed.get(name, ()), mean_us)
-        time_us = max([last_us, *(each.epoch_us for each in fields)])
+        heard_us.extend(each.epoch_us for each in fields)
         if name in rolled_up:
             fields += _rolled_up(connection, view, name, fields, needed.get(name, ()))
+        time_us = max(heard_us or [each.epoch_us for each in fields] or [last_us])
         incomplete = _incomplete(indexes[name]._replace(fields=index), is_damaged=name in damaged)
         lost = sum(each.lost for each in newest[name]) or UNSET
         head = (name, version, timestamp(time_us), time_us, first_us)

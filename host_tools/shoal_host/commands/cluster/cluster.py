@@ -28,9 +28,9 @@ from shoal_host.admin.diagnosis import (
     accepts_writes,
     best_view,
     diagnose,
+    https_advice,
     member_rows,
     on_jetstream,
-    plain_http,
     printed,
     release_of,
     severity,
@@ -81,7 +81,8 @@ def status(*, target: Target, as_json: bool) -> None:
     """
     responses = with_cluster(target, lambda client: client.query_members())
     found = views(responses)
-    view, findings = best_view(found), diagnose(responses) + plain_http(responses)
+    unencrypted = with_cluster(target, lambda client: https_advice(client, responses))
+    view, findings = best_view(found), diagnose(responses) + unencrypted
     good = accepts_writes(findings)
     with exiting_with(0 if good else UNAVAILABLE):
         if as_json:

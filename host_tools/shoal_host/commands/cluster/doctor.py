@@ -27,7 +27,7 @@ from shoal_host.admin.cluster_client import (
     open_cluster,
     reported_views,
 )
-from shoal_host.admin.diagnosis import diagnose, plain_http, severity
+from shoal_host.admin.diagnosis import diagnose, https_advice, severity
 from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.terminal.exits import ERROR, advice, exiting_with, one_line
 from shoal_host.terminal.output import print_json, print_table
@@ -97,12 +97,13 @@ async def _run_checks(config: str | None, target: Target) -> list[Check]:
         for other in responses:
             if other.url not in client.urls and other.view is not None:
                 rows += await _check_member(client, other.url)
+        unencrypted = await https_advice(client, responses)
     found = reported_views(responses)
     if settings is not None and settings.mode == "cluster":
         rows += await _discovery(settings, found)
     if identity is not None:
         rows += await _peer_ports(identity, found, () if settings is None else settings.seeds)
-    rows += [Check("HTTPS", "warning", one_line(each.what), each.remedy) for each in plain_http(responses)]
+    rows += [Check("HTTPS", "warning", one_line(each.what), each.remedy) for each in unencrypted]
     return rows + list(_quorum(responses))
 
 

@@ -15,7 +15,7 @@ from shoal.features.connectors.views import of_connector
 from shoal.observe import cluster_findings
 from shoal.observe.released_texts import IN_PROBLEMS, in_health, in_plan, misses_values
 from shoal_host.admin.cluster_client import reported_views
-from shoal_host.admin.diagnosis import accepts_writes, best_view, by_severity, diagnose, plain_http
+from shoal_host.admin.diagnosis import accepts_writes, best_view, by_severity, diagnose
 from shoal_host.commands.cluster.status_survey import Answer, Survey
 
 _SUBJECTS_NAMED: Final = 3
@@ -40,7 +40,7 @@ def find_problems(survey: Survey) -> list[Finding]:
     of_cluster = diagnose(survey.responses)
     reported = {name: in_health(each) for name, each in survey.health.items() if isinstance(each, dict)}
     # The owner may have chosen plain HTTP, so it does not change the exit code.
-    unencrypted = [replace(each, level="info") for each in plain_http(survey.responses)]
+    unencrypted = [replace(each, level="info") for each in survey.unencrypted]
     skew = [
         Finding("clock-skew", "warning", each.what, each.do) for each in survey.clock if each.result != "ok"
     ]

@@ -9,10 +9,11 @@ from dataclasses import dataclass
 from typing import Any, Final
 from urllib.parse import quote
 
+from shoal.base.findings import Finding
 from shoal.client.support import lacks_route
 from shoal.errors import NoLeader, NotFound, ShoalError
 from shoal_host.admin.cluster_client import ClusterClient, NodeResponse, View, decode_response, views
-from shoal_host.admin.diagnosis import best_view
+from shoal_host.admin.diagnosis import best_view, https_advice
 from shoal_host.commands.cluster.doctor import Check, check_clock
 
 Answer = dict[str, Any] | ShoalError
@@ -45,6 +46,7 @@ class Survey:
     health: Mapping[str, Answer]
     clock: Sequence[Check]
     parts: Mapping[str, Answer]
+    unencrypted: Sequence[Finding]
 
 
 async def take_survey(client: ClusterClient, store: str) -> Survey:
@@ -61,15 +63,18 @@ async def take_survey(client: ClusterClient, store: str) -> Survey:
     )
     has_leader = best["leader"] is not None and best["quorum"]["margin"] >= 0
     questions = _StoreQuestions(client, source_url, store, has_leader, source["role"] == "leader")
-    health, clock, parts = await asyncio.gather(
+    health, clock, parts, unencrypted = await asyncio.gather(
         asyncio.gather(*(_ask(client, address, "/v1/health", "disk") for address in urls.values())),
         check_clock(client, url, "", time.time()),
         questions.ask_all(),
+        https_advice(client, responses),
     )
     counts = parts["counts"]
     if has_leader and isinstance(counts, NotFound) and not lacks_route(counts):
         raise counts
-    return Survey(store, url, asked, responses, dict(zip(urls, health, strict=True)), clock, parts)
+    return Survey(
+        store, url, asked, responses, dict(zip(urls, health, strict=True)), clock, parts, unencrypted
+    )
 
 
 async def _ask(client: ClusterClient, url: str, path: str, field: str) -> Answer:

@@ -29,8 +29,8 @@ T = TypeVar("T")
 def list_(target: Target, *, as_json: bool) -> None:
     """List the USB serial ports and the registered devices.
 
-    If one of the lists is unavailable, the other is still shown. The version, last contact and last error of a device
-    are those that the responding node has seen since it started.
+    If one of the lists is unavailable, the other is still shown. The version and last contact of a device are those
+    that the responding node has seen since it started. The last error includes the latest stored failure of each kind.
     """
     errors: dict[str, ShoalError] = {}
 

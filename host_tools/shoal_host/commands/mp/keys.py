@@ -20,13 +20,16 @@ from shoal_host.mp.addresses import (
     cluster_urls,
     has_loopback,
     needs_clock,
+    scheme_warnings,
     with_addresses,
 )
+from shoal_host.mp.offers import offered_version
 from shoal_host.mp.registry import register, revoke_key, rotate_key, saved_or_new_settings
 from shoal_host.mp.settings import Settings, Wifi, device_names, load_settings, settings_path
 from shoal_host.terminal.exits import ERROR, NOT_FOUND, Failure, one_line
 from shoal_host.terminal.output import note, print_json, print_table
 from shoal_host.terminal.progress import steps
+from shoal_host.terminal.risks import warn
 
 
 @click.command(
@@ -104,7 +107,15 @@ def provision(
             target.urls, views(with_cluster(target, ClusterClient.query_members))[0]
         )
         settings = with_addresses(settings, addresses, target.ca_file)
-        register(target, mp_dir, settings)
+        offered = offered_version(target, settings.target)
+        running = register(target, mp_dir, settings).version
+    warnings = [] if urls else scheme_warnings(settings, target.urls)
+    if offered > (running or 0):
+        warnings.append(
+            f"release {offered} is offered to the target {settings.target}, and will replace the program of {name} "
+            "unless it has that version already. For a program of its own, provision it with another --target"
+        )
+    warn(warnings)
     _show(settings, settings_path(mp_dir, name), as_json=as_json)
 
 
@@ -152,17 +163,20 @@ def _register_all(target: Target, mp_dir: Path, *, as_json: bool) -> None:
     errors: dict[str, str | None] = dict.fromkeys(device_names(mp_dir))
     if not errors:
         raise Failure(f"{mp_dir} has no devices: pass the --mp-dir that you used for provisioning", NOT_FOUND)
+    warnings = []
     with steps(quiet=True) as step:
         for name in errors:
             step(f"registering {name}")
             try:
-                register(target, mp_dir, load_settings(mp_dir, name))
+                register(target, mp_dir, settings := load_settings(mp_dir, name))
+                warnings += scheme_warnings(settings, target.urls)
             except (Failure, InvalidRequest) as error:  # one bad file must not block the other devices
                 errors[name] = str(error)
     if as_json:
         print_json({"devices": [{"name": name, "error": error} for name, error in errors.items()]})
     else:
         print_table(("device", "result"), [(name, error or "registered") for name, error in errors.items()])
+    warn(warnings)
     if any(errors.values()):
         click.get_current_context().exit(ERROR)
 

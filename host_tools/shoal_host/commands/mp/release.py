@@ -5,20 +5,22 @@ from __future__ import annotations
 from pathlib import Path
 
 import click
+from click.core import ParameterSource
 
 from shoal_host.arguments.options import Target, target_options
 from shoal_host.commands.mp.options import SHORT_NAME, mp_dir_option
 from shoal_host.mp.offers import publish_release, withdraw_release
+from shoal_host.mp.registry import registered_devices
 from shoal_host.mp.releases import application_files, confirm_application
 from shoal_host.terminal.output import print_json
 from shoal_host.terminal.progress import steps
-from shoal_host.terminal.risks import warning_of
+from shoal_host.terminal.risks import can_ask, warn_and_ask, warning_of
 
 
 @click.command(
-    epilog="\b\nExamples:\n  shoal mp release device/examples/temperature\n"
+    epilog="\b\nExamples:\n  shoal mp release device/examples/temperature --target thermometers\n"
     "  shoal mp release device/examples/pulse_counter --target meters --version 7\n"
-    "  shoal mp release --withdraw\n"
+    "  shoal mp release --withdraw --target meters\n"
 )
 @click.argument("app_dir", required=False, type=click.Path(exists=True, file_okay=False, path_type=Path))
 @click.option(
@@ -53,7 +55,8 @@ def release(
     """Sign the application in APP_DIR and offer it to devices.
 
     Each device installs the release when it next contacts a node, and returns to its previous version if the new one
-    fails. The outcome is an event in the stream device-NAME.
+    fails. The outcome is an event in the stream device-NAME. On a terminal, the command asks before it replaces the
+    programs of several devices, unless you give --target.
     """
     if withdraw:
         if version or source:
@@ -67,6 +70,12 @@ def release(
     if app_dir is None:
         raise click.UsageError("pass the directory that contains app.py, or use --withdraw")
     warnings = confirm_application(app_dir)
+    is_chosen = click.get_current_context().get_parameter_source("release_target") != ParameterSource.DEFAULT
+    if not is_chosen and can_ask():
+        names = [each.name for each in registered_devices(target) if each.target == release_target]
+        if len(names) > 1:
+            risk = f"without --target, this replaces the programs of {', '.join(names)}"
+            warn_and_ask([risk], "Release it to all of them?")
     with warning_of(warnings, as_json=as_json), steps(quiet=as_json) as step:
         step("compiling")
         files = application_files(app_dir, compiled=not source)
@@ -76,8 +85,10 @@ def release(
         print_json(offer)
     elif offer.devices:
         click.echo(
-            f"Version {offer.version} is offered to devices with the target {offer.target}; "
-            "`shoal mp list` shows the progress."
+            f"Version {offer.version} is offered to devices with the target {offer.target}, and will replace the "
+            f"program of {', '.join(offer.devices)}; `shoal mp list` shows the progress."
         )
     else:
-        click.echo(f"Version {offer.version} is offered, but no device has the target {offer.target} yet.")
+        click.echo(
+            f"Version {offer.version} is offered, but no device with the target {offer.target} needs it."
+        )

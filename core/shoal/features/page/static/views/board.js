@@ -147,7 +147,7 @@ function certificateCards(certificates) {
 		return card(
 			"Certificate",
 			hint(
-				"This board has none, so its connections are not encrypted. To serve HTTPS, set `http.tls_cert` and `http.tls_key`.",
+				"This board has none, so its connections are not encrypted. To serve HTTPS, set `http.tls_cert` and `http.tls_key`. Each microcontroller then needs a cable.",
 			),
 		);
 	return certificates.map(({ use, subject, issuer, names, not_after, sha256 }) => {
