@@ -155,3 +155,10 @@ async def test_a_crash_loop_leaves_the_tile_and_its_silence_alone(chip, minutes)
         chip.at(number)
         await chip.emit("device.crashed", version=1)
         assert await chip.tile() == before
+
+
+@pytest.mark.parametrize("wall_us", [0, 3 * START_US])
+async def test_a_clock_that_is_not_set_hides_no_warning(chip, wall_us):
+    chip.clock.set_wall(wall_us, "unknown")
+    await chip.emit("device.dropped", count=1)
+    assert await chip.warnings()

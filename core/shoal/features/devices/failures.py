@@ -8,6 +8,7 @@ from typing import Final, NamedTuple
 from shoal.base.findings import Finding, command
 from shoal.base.text import counted, escape_controls
 from shoal.config import DEFAULT_STORE
+from shoal.model.time.event_time import APART_US, JUMP_US
 from shoal.types import Event
 
 DAY_US: Final = 86_400_000_000
@@ -37,8 +38,10 @@ class Failure(NamedTuple):
     text: str
 
     def time_us(self, now_us: int) -> int:
-        """Return when the report arrived. After a node's clock was set back, `epoch_us` stays in the future."""
-        return self.epoch_us if self.epoch_us <= now_us else min(self.epoch_us, self.clock_us)
+        """Return when the report arrived, or else when it happened."""
+        # `epoch_us` follows neither a clock that is set back, nor one that jumps far ahead.
+        is_off = self.epoch_us > now_us + APART_US or self.epoch_us < self.clock_us - JUMP_US
+        return self.clock_us if is_off and self.clock_us <= now_us + APART_US else self.epoch_us
 
 
 def failure_of(event: Event) -> Failure:

@@ -29,7 +29,7 @@ from shoal.features.devices.stored_failures import StoredFailures
 from shoal.features.devices.views import DeviceLog, RegisteredDevice
 from shoal.model.time.shared_time import is_plausible
 from shoal.store.local import LocalStore
-from shoal.types import timestamp
+from shoal.types import EventFilter, timestamp
 
 Action = Literal["hello", "events", "file"]
 
@@ -95,6 +95,7 @@ class Fleet:
         self._ids = ids
         self._contacts: defaultdict[str, _Contact] = defaultdict(_Contact)
         self._failures: StoredFailures | None = None
+        self._last_event_us = 0
         self.registry = Registry(self._store)
         self.releases = Releases(self._store)
 
@@ -201,12 +202,23 @@ class Fleet:
         # A store that hangs or is damaged has findings of its own, which must still get out.
         with suppress(TimeoutError, Unavailable, DatabaseCorrupt):
             async with asyncio.timeout(_READING_S):
-                await self._failures.update(await self.registry.all())
+                if (devices := await self.registry.all()) and not self._known_time_ms():
+                    streams = self._store().streams
+                    last = await streams.read_events(EventFilter(), None, 1, "backward", consistency="local")
+                    self._last_event_us = max((event.epoch_us for event in last.events), default=0)
+                await self._failures.update(devices)
         return self._failures
+
+    def _now_us(self) -> int:
+        """Return the time. Until the clock is set, that is no earlier than the store's last event."""
+        wall_us = self._clock.wall().epoch_us
+        return 1000 * self._known_time_ms() or max(
+            self._last_event_us, wall_us if is_plausible(wall_us) else 0
+        )
 
     async def findings(self, may_see: Callable[[str], bool]) -> list[Finding]:
         """Return a warning for each failing device, from the streams that pass `may_see`. Raises NotFound."""
-        failures, now_us = await self.failures(), self._clock.wall().epoch_us
+        failures, now_us = await self.failures(), self._now_us()
         found = (
             warning(name, [kind for kind in failures.of(name) if may_see(kind[0].stream_id)], now_us)
             for name in sorted(failures.devices)
@@ -217,7 +229,7 @@ class Fleet:
         """Return the description of a device that is shown to administrators. Raises Unavailable."""
         marks, contact = await load_marks(self._store(), name), self._contacts[name]
         registered = await self.registry.load()
-        now_us = self._clock.wall().epoch_us
+        now_us = self._now_us()
         stored = [f"{last.text} at {timestamp(last.time_us(now_us))[:19]}Z" for last, *_ in failures.of(name)]
         error = "; ".join(filter(None, [contact.error or _problem_in(contact.report), *stored])) or None
         return RegisteredDevice(

@@ -109,13 +109,12 @@ def provision(
         settings = with_addresses(settings, addresses, target.ca_file)
         offered = offered_version(target, settings.target)
         running = register(target, mp_dir, settings).version
-    warnings = [] if urls else scheme_warnings(settings, target.urls)
     if offered > (running or 0):
-        warnings.append(
+        warning = (
             f"release {offered} is offered to the target {settings.target}, and will replace the program of {name} "
             "unless it has that version already. For a program of its own, provision it with another --target"
         )
-    warn(warnings)
+        warn([warning])
     _show(settings, settings_path(mp_dir, name), as_json=as_json)
 
 
