@@ -230,7 +230,7 @@ class Fleet:
         marks, contact = await load_marks(self._store(), name), self._contacts[name]
         registered = await self.registry.load()
         now_us = self._now_us()
-        stored = [f"{last.text} at {timestamp(last.time_us(now_us))[:19]}Z" for last, *_ in failures.of(name)]
+        stored = [f"{timestamp(last.time_us(now_us))[:19]}Z: {last.text}" for last, *_ in failures.of(name)]
         error = "; ".join(filter(None, [contact.error or _problem_in(contact.report), *stored])) or None
         return RegisteredDevice(
             name=name,
