@@ -6,7 +6,8 @@ import sys
 
 import click
 
-from shoal.errors import Forbidden, NotFound, StreamNotFound, StreamTombstoned
+from shoal.base.wildcard import compile_wildcard
+from shoal.errors import Forbidden, NotFound, ShoalError, StreamNotFound, StreamTombstoned
 from shoal.model.machine.retention_policies import archives_of
 from shoal.store.api import Store
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
@@ -43,7 +44,8 @@ def delete(
     On a terminal, the command asks first. It writes nothing to an archive, and warns if the stream has one.
 
     With --hard, every node also erases the stream's data, metadata and snapshots from its files. That reads the whole
-    store. The node's health reports the erasure until then. Backups and archives are not changed.
+    store. The node's health reports the erasure until then. Backups, archives and the copies that outputs have
+    sent are not changed. The command names those outputs.
 
     With --json it prints one document: {"stream_id", "deleted", "existed"}. "deleted" is "hard" if this delete
     or an earlier one was permanent, otherwise "soft". "existed" says whether there was anything to delete.
@@ -61,6 +63,7 @@ def delete(
         was_permanent = not existed and await _is_tombstoned(store, stream_id)
         also = await _and_roll_ups(store, stream_id) if existed else ""
         warnings = await _archive_warnings(store, stream_id) if existed and not asks else []
+        warnings += await _output_warnings(store, stream_id) if hard and not asks else []
         with warning_of(warnings, as_json=as_json):
             await store.streams.delete(stream_id, hard=hard, expected_version=expected_version)
             return existed, was_permanent, also
@@ -89,8 +92,9 @@ def delete(
 
 
 async def _prepare_question(store: Store, stream_id: str, *, hard: bool) -> str | None:
-    """Warn of the stream's archives, and return a question that says what goes, or None if nothing does."""
+    """Warn of the stream's archives and copies, and return a question that says what goes, or None if nothing does."""
     name, how = visible(stream_id), " permanently" if hard else ""
+    warn(await _output_warnings(store, stream_id) if hard else [])
     try:
         page = await store.streams.read_page(stream_id, None, 1)
     except StreamNotFound:
@@ -119,6 +123,24 @@ async def _archive_warnings(store: Store, stream_id: str) -> list[str]:
         "`shoal export` before you delete"
         for archive in archives
     ]
+
+
+async def _output_warnings(store: Store, stream_id: str) -> list[str]:
+    from shoal.client.remote import RemoteStore
+
+    if not isinstance(store, RemoteStore):
+        return []
+    copies = f"may have sent copies of {visible(stream_id)}, which stay until you delete them at the target"
+    try:
+        listed = await store.ask("GET", f"/v1/stores/{store.name}/outputs")
+    except NotFound:  # a node of a release without outputs
+        return []
+    except ShoalError as error:  # a mere warning must not prevent the delete
+        return [f"the outputs cannot be listed ({error}). If there are any, they {copies}"]
+    sending = (
+        each for each in listed["outputs"] if compile_wildcard(each["stream_pattern"] or "*")(stream_id)
+    )
+    return [f"the output '{each['name']}' {copies}" for each in sending]
 
 
 async def _and_roll_ups(store: Store, stream_id: str) -> str:
