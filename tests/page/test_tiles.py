@@ -320,3 +320,15 @@ def test_a_phone_shows_eight_sensors_of_a_home_on_its_first_screen(home_page):
     home_page.set_viewport_size({"width": 390, "height": 664})
     expect(home_page.locator(".tile h3 button").first).to_be_visible()
     assert sum(box["bottom"] <= 664 for box in home_page.locator(".tile").evaluate_all(BOXES)) >= 8
+
+
+@pytest.mark.parametrize("width", [1280, 360])
+def test_tiles_and_charts_tell_equal_titles_apart(page, visit, node, store_name, width) -> None:
+    names = ["barn/zigbee2mqtt/freezer", "shop/zigbee2mqtt/freezer", "shop/zigbee2mqtt/till"]
+    writes = [{"stream_id": name, "events": [{"event_type": "measured", "data": CLIMATE}]} for name in names]
+    node.call("POST", f"/v1/stores/{store_name}/appends", {"appends": writes})
+    page.set_viewport_size({"width": width, "height": 700})
+    visit("now")
+    expect(page.locator(".tile .head h3")).to_have_text(["Freezer (barn)", "Freezer (shop)", "Till"])
+    visit(f"chart?stream={names[1]}&field=humidity")
+    expect(page.get_by_role("heading", name="Freezer (shop): Humidity")).to_be_visible()

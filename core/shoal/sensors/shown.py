@@ -63,7 +63,8 @@ class ShownStream(LatestStream, frozen=True, kw_only=True):
     """A stream with its latest values, the most important first.
 
     `title` is the stream's id unless a better one is known. `device` appears if the name of the device is known.
-    `hidden` means that an admin has taken the stream off the page.
+    `hidden` means that an admin has taken the stream off the page. `qualifier` appears if another stream that the token
+    may read has the same title, and is the part of the id that tells them apart.
 
     `time` and `epoch_us` say when its latest event happened, and `first_epoch_us` says when its first event happened.
     `sampled` is true if the search was incomplete, because too many events were stored out of time order. The stream
@@ -82,6 +83,7 @@ class ShownStream(LatestStream, frozen=True, kw_only=True):
     hidden: bool
     device: str | UnsetType = UNSET
     omitted_fields: int | UnsetType = UNSET
+    qualifier: str | UnsetType = UNSET
 
 
 class Heading(NamedTuple):

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta, tzinfo
 from functools import partial
@@ -87,6 +87,17 @@ class LocalStore:
         """Refuse later calls from any other process or event loop than the current ones, and return those."""
         self._context.home = Home(f"store {self.name!r}")
         return self._context.home
+
+    def take_stream_changes(self) -> dict[str, bool] | None:
+        """Map the streams created (True) or deleted since the last call, or return None if they are not known."""
+        changes, self._context.memory.stream_changes = self._context.memory.stream_changes, {}
+        return changes
+
+    async def count_snapshots_and_tombstones(self, patterns: Sequence[str]) -> tuple[int, int]:
+        """Count both in the streams that match any pattern, without system streams."""
+        return await self._context.read_applied(
+            self._context.queries.count_snapshots_and_tombstones, patterns
+        )
 
     def private_document(self, name: str) -> PrivateDocument:
         """Return a replicated document for the leader's internal state. It is writable only in the current term."""

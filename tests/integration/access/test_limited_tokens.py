@@ -41,6 +41,7 @@ CONFINED = {
     "/overrides",
     "/related",
     "/export",
+    "/export/omissions",
     "/correlations/{id}",
     *(f"/events/{{event_id}}/{part}" for part in ("cause", "effects", "chain", "graph")),
 }

@@ -101,6 +101,7 @@ REQUESTS: dict[str, list[Request]] = {
         for after in (0, 120, 170)
     ],
     "GET /related": paged("correlation_id=c"),
+    "GET /export/omissions": each("", "stream_pattern=secret"),
     "GET /export": [
         Request(f"?{one}", accept="*/*")
         for one in ("format=jsonl", "types=a,secret", "stream_pattern=secret", f"since={SECONDS}")

@@ -68,7 +68,7 @@ async def test_a_sensor_that_sends_other_states_than_it_announced_does_not_pass_
     await send(node, "loft", value="Closed")
     assert (await node.set(state("value", "open"))).warning is None
     await send(node, "loft", value="Open")
-    assert await node.after() == ["firing: Window is Open"]
+    assert await node.after() == ["firing: Window (loft) is Open"]
     await send(node, "hall", value="on")
     await node.after()
     assert 'value in hall is "on" instead of ON or OFF' in node.alarms.get("a").view().warning

@@ -156,7 +156,9 @@ def test_the_lines_of_a_pattern_have_their_titles_and_units(page, visit, store, 
         record(store, stream, "read", [(5, {"air": 20})])
         describe(stream, title, "air", {"unit": unit})
     visit("chart?stream_pattern=*&field=air")
-    expect(page.locator(".values button bdi")).to_have_text(["Attic", "20 °C", "b", "20 °F", "c", "20 °F"])
+    expect(page.locator(".values button bdi")).to_have_text(
+        ["Attic", "20 °C", "Barn (b)", "20 °F", "Barn (c)", "20 °F"]
+    )
 
 
 def test_states_are_shown_in_their_words(page, visit, store) -> None:

@@ -291,14 +291,14 @@ class SilenceProbe(_EventProbe[SilentCondition]):
 
     async def _report_end(self, stream_id: str) -> None:
         if self.evaluator.holds(stream_id):
-            message = f"{short(await self._title(stream_id))} gets events again"
+            message = f"{await self._title(stream_id)} gets events again"
             self.evaluator.observe(Observation(stream_id, holds=False, message=message, at_ms=self._now_ms()))
 
     async def _report_silence(self, subject: str, version: int) -> None:
         if self.evaluator.holds(subject):
             return
-        name = subject if version == NO_STREAM else await self._title(subject)
-        message = f"{short(name)} {self._silence_text} for {duration(self._for_ms)}"
+        name = short(subject) if version == NO_STREAM else await self._title(subject)
+        message = f"{name} {self._silence_text} for {duration(self._for_ms)}"
         self.evaluator.observe(
             Observation(subject, holds=True, message=message, at_ms=self._now_ms(), version=version)
         )
@@ -421,6 +421,7 @@ class ValueProbe(_EventProbe[ValueCondition]):
         batch: list[tuple[Event, Value]] = []
         while after < head:
             events, after = await self._read_values(after)
+            await self.sensors.follow_names()  # one of the events may be the first of a namesake
             for event, value in events:
                 if batch and self._ends_batch(batch[-1][0], event, len(batch)):
                     await self._evaluate_batch(batch)

@@ -24,6 +24,7 @@ from shoal.features.alarms.state import AlarmState
 from shoal.model.descriptions.types import Override
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.sensors.inputs import Uptime
+from shoal.sensors.namesakes import Namesakes, namesakes_of
 from shoal.sensors.shown import heading
 from shoal.store.leader_work import Outages
 from shoal.store.local import LocalStore
@@ -72,6 +73,13 @@ class Sources(NamedTuple):
     outages: Outages | None
     is_reporting: Callable[[str], bool]
     """Whether a value alarm of the store gets usable readings from a stream."""
+
+
+def qualified(namesakes: Namesakes, stream_id: str, title: str) -> str:
+    """Return what a message calls a stream. A deleted one gets its whole id, so that it passes for no namesake."""
+    is_gone = title != stream_id and stream_id not in namesakes.titles and title in namesakes.titles.values()
+    part = stream_id if is_gone else namesakes.qualifiers.get(stream_id)
+    return f"{short(title)} ({short(part)})" if part else short(title)
 
 
 class Probe(ABC, Generic[C]):
@@ -125,11 +133,13 @@ class Probe(ABC, Generic[C]):
     async def _title(self, stream_id: str) -> str:
         try:
             index = await self._store.descriptions.index()
+            await namesakes_of(self._store).refresh(self._store)
         except ShoalError:  # the notification matters more than the name
-            return stream_id
-        return heading(
+            return short(stream_id)
+        title = heading(
             stream_id, index.described(stream_id), index.overrides.get(stream_id, Override())
         ).title
+        return qualified(namesakes_of(self._store), stream_id, title)
 
     def _observe_now(self, subject: str, predicate: str, *, holds: bool) -> None:
         self.evaluator.observe(Observation(subject, holds, f"{short(subject)} {predicate}", self._now_ms()))
@@ -245,7 +255,7 @@ class ProblemProbe(Probe[ProblemCondition]):
             return f"this is no longer critical, but still a warning: {began}"
         if (stream_id := name.removeprefix(f"alarm-sensor-lost {self._store.name}/")) != name:
             state = "reports again" if self._is_reporting(stream_id) else "is no longer watched"
-            return f"{short(await self._title(stream_id))} {state}"
+            return f"{await self._title(stream_id)} {state}"
         news = all_clear(name.removesuffix(place))
         return (
             f"this problem is solved: {began}" if news is None else news + (place if len(members) > 1 else "")

@@ -17,7 +17,15 @@ from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observati
 from shoal.features.alarms.event_probes import PAUSE_FACTOR, SilenceProbe, ValueProbe
 from shoal.features.alarms.notify.heartbeat import Heartbeat
 from shoal.features.alarms.notify.outbox import Outbox, SharedQueues, Source
-from shoal.features.alarms.probes import AwayProbe, DiskProbe, LagProbe, Probe, ProblemProbe, Sources
+from shoal.features.alarms.probes import (
+    AwayProbe,
+    DiskProbe,
+    LagProbe,
+    Probe,
+    ProblemProbe,
+    Sources,
+    qualified,
+)
 from shoal.features.alarms.rules import (
     AlarmRule,
     AwayCondition,
@@ -42,6 +50,7 @@ from shoal.features.alarms.views import (
 from shoal.features.alarms.watched_sensors import WatchedSensors
 from shoal.outbound.urls import hide_secrets
 from shoal.outbound.views import TargetResult
+from shoal.sensors.namesakes import namesakes_of
 
 FIRST_CHECK_S: Final = 2.0
 """How long a request to create or replace an alarm waits for the alarm's first check."""
@@ -96,6 +105,7 @@ class RunningAlarm:
         self._quoted: set[str] = set()
         """The streams that may have been deleted, and whose values the stored state has or had."""
         self._checked = asyncio.Event()
+        self._scanned = asyncio.Event() if self._sensors else self._checked
         self._first_check_ms: int | None = None
         # The wall clock may not be set yet, for example after booting without a hardware clock.
         self._awaits_clock = self._clock.wall().quality == "unknown"
@@ -155,7 +165,8 @@ class RunningAlarm:
         found = [*of_alarm(store, view, misses_values=misses_values)]
         for stream_id, (title, what, remedy) in sorted(losses.items()):
             data = {"title": title, "stream": stream_id}
-            lost = Finding("alarm-sensor-lost", "warning", f"{short(title)} {what}", remedy, stream_id, data)
+            name = qualified(namesakes_of(self._store), stream_id, title)
+            lost = Finding("alarm-sensor-lost", "warning", f"{name} {what}", remedy, stream_id, data)
             found.append(lost.in_store(store))
         return found
 
@@ -175,7 +186,8 @@ class RunningAlarm:
             return f"follows {MAX_SUBJECTS:,} streams and ignores the rest: narrow the stream pattern"
         if self._survey_error is not None:
             return f"cannot tell whether its sensors still report: {self._survey_error}"
-        return self._probe.warning
+        mixed = self._sensors.mixed_types() if self._sensors else None
+        return "; ".join(filter(None, (self._probe.warning, mixed))) or None
 
     async def until_checked(self) -> None:
         """Wait briefly for the alarm's first check, so that `view` can include any warning from that check."""
@@ -238,7 +250,7 @@ class RunningAlarm:
 
     async def _survey_repeatedly(self, sensors: WatchedSensors, surveyed: asyncio.Event) -> None:
         while True:
-            began_ms = self._clock.monotonic_ms()
+            began_ms, was_scanned = self._clock.monotonic_ms(), self._scanned.is_set()
             try:
                 await sensors.survey()
             except (ShoalError, OSError) as error:
@@ -247,7 +259,13 @@ class RunningAlarm:
                 self._survey_error = None
             surveyed.set()
             pause_s = min((self._clock.monotonic_ms() - began_ms) * PAUSE_FACTOR // 1_000, SURVEY_PAUSE_S)
-            await sleep_in_step(max(self._probe.interval_s, pause_s))
+            if was_scanned:
+                self._checked.set()
+                await sleep_in_step(max(self._probe.interval_s, pause_s))
+            else:  # the first check includes a survey of the sensors that the scan finds
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(max(self._probe.interval_s, pause_s)):
+                        await self._scanned.wait()
 
     async def _evaluate_repeatedly(self) -> None:
         while True:
@@ -264,7 +282,7 @@ class RunningAlarm:
             else:
                 self._error = None
             if not self._probe.scanning:
-                self._checked.set()
+                self._scanned.set()
             await sleep_in_step(self._probe.interval_s)
 
     async def _evaluate(self) -> None:

@@ -37,11 +37,12 @@ class More(msgspec.Struct, frozen=True):
     message: str
 
 
-class Sensors(msgspec.Struct, frozen=True):
-    """How many streams have the field of a value alarm, and the titles of the first 100 by their ids."""
+class Sensors(msgspec.Struct, frozen=True, omit_defaults=True):
+    """How many streams have the field of a value alarm, and the titles and qualifiers of the first 100 by their ids."""
 
     count: int
     titles: dict[str, str]
+    qualifiers: dict[str, str] = {}
 
 
 class Alarm(msgspec.Struct, frozen=True):

@@ -12,7 +12,7 @@ from msgspec.structs import replace
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import ShoalError
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
-from shoal.features.alarms.probes import Sources
+from shoal.features.alarms.probes import Sources, qualified
 from shoal.features.alarms.rules import AlarmCondition, ValueCondition
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.views import Sensors
@@ -24,6 +24,7 @@ from shoal.model.series.series import field_name, field_path, interpretations, n
 from shoal.model.series.sieve import Sieve
 from shoal.sensors.home_assistant import described_by
 from shoal.sensors.latest import read_latest
+from shoal.sensors.namesakes import namesakes_of
 from shoal.sensors.shown import ShownField, ShownStream, heading, shown_value
 from shoal.sensors.silence import SHORTEST_US
 from shoal.sensors.successors import successors
@@ -42,6 +43,9 @@ STORED_SILENCES: Final = 1_000
 FIRST_CONNECTION_MS: Final = 12 * 3_600_000
 """The longest wait for a sensor after its input has started, so that a nightly restart cannot hide its loss."""
 _CACHED_WORDINGS: Final = 512
+_NAMED_TYPES: Final = 4
+_FORMER_TYPE_US: Final = 86_400_000_000
+"""A type whose last reading is this much older than the stream's latest is no longer in use."""
 _OVERLAP_US: Final = 60_000_000
 
 
@@ -59,6 +63,8 @@ class _Sensor:
     said: StreamDescription | None = None
     """What its own events say about it."""
     title: str | None = None
+    types: tuple[str, ...] = ()
+    """Some of the event types that carry the alarm's field."""
     has_field: bool = True
     """False until the stream is known to have had the alarm's field."""
     loss: Loss | None = None
@@ -82,6 +88,7 @@ class WatchedSensors:
         self._members, self._path = sources.members, field_path(condition.field, "field")
         self._names = [*map(field_name, interpretations(self._path))]
         self._index = DescriptionIndex((), {})
+        self._namesakes, self._qualifiers = namesakes_of(self._store), dict[str, str]()
         self._successors: dict[str, list[str]] = {}
         self._wordings: dict[tuple[object, ...], Wording] = {}
         self._announced = set(state.announced)
@@ -118,7 +125,22 @@ class WatchedSensors:
             name: known[name] or heading(name, *_layers(self._index, name)).title
             for name in nsmallest(MAX_FIRING, known)
         }
-        return Sensors(len(known), titles)
+        return Sensors(
+            len(known), titles, {name: part for name in titles if (part := self._qualifiers.get(name))}
+        )
+
+    def mixed_types(self) -> str | None:
+        """Warn if the alarm names no type, although several types in one stream carry its field."""
+        mixed = [(name, each.types) for name, each in self._sensors.items() if len(each.types) > 1]
+        if self._condition.types or not mixed:
+            return None
+        name, types = min(mixed)
+        more = f" and {len(mixed) - 1:,} more" if len(mixed) > 1 else ""
+        return (
+            f"several types ({', '.join(map(short, sorted(types)))}) carry {short(self._condition.field)} in "
+            f"{short(name)}{more}, so they cancel each other's --for and incidents: "
+            "set one alarm for each --type, or name them all if they are one sensor's"
+        )
 
     def losses(self) -> dict[str, Loss]:
         """Say for each lost sensor what happened to it, and what to do."""
@@ -157,6 +179,8 @@ class WatchedSensors:
         self.consider(event.stream_id)
         if sensor := self._sensors.get(event.stream_id):
             sensor.has_field = True
+            if event.event_type not in sensor.types:
+                sensor.types = (*sensor.types, event.event_type)[:_NAMED_TYPES]
             if (said := described_by(event)) != sensor.said:
                 sensor.said, sensor.field = said, None
                 self._wordings.clear()
@@ -197,16 +221,23 @@ class WatchedSensors:
         if title == stream_id and described is None:
             return Wording(f"{short(self._condition.field)} in {short(stream_id)}", field, is_named=False)
         repeats = f" {title}".casefold().endswith(f" {field.label}".casefold())
-        return Wording(
-            short(title) if repeats else f"{short(field.label)} in {short(title)}", field, is_named=True
-        )
+        name = qualified(self._namesakes, stream_id, title)
+        return Wording(name if repeats else f"{short(field.label)} in {name}", field, is_named=True)
 
     async def reworded(self) -> set[str]:
         """Return the streams whose descriptions have changed since the last call."""
-        with suppress(ShoalError):  # the survey reports it, and readings must still be checked
-            await self._follow_descriptions()
+        await self.follow_names()
         found, self._reworded = self._reworded, set()
         return found
+
+    async def follow_names(self) -> None:
+        """Bring the titles and qualifiers up to date."""
+        with suppress(ShoalError):  # the survey reports it, and readings must still be checked
+            await self._follow_descriptions()
+            await self._namesakes.refresh(self._store)
+        if self._qualifiers is not self._namesakes.qualifiers:
+            self._qualifiers = self._namesakes.qualifiers
+            self._wordings.clear()
 
     async def _follow_descriptions(self) -> None:
         if (index := await self._store.descriptions.index()) is self._index:
@@ -241,6 +272,7 @@ class WatchedSensors:
         names = sorted({*due, *(self._successors[name][0] for name in due if name in self._successors)})
         try:
             read = await read_latest(self._store, names, Scope(system=True), watched=self._names)
+            await self._namesakes.refresh(self._store, read)
             streams = {each.stream_id: each for each in read}
             for name, sensor in due.items():
                 sensor.loss = await self._loss(name, sensor, streams)
@@ -252,13 +284,16 @@ class WatchedSensors:
     async def _loss(self, name: str, sensor: _Sensor, streams: dict[str, ShownStream]) -> Loss | None:
         is_chosen = name == self._condition.stream
         if (stream := streams.get(name)) is None:
+            sensor.types = ()
             return await self._without_events(name, sensor)
         types = self._condition.types
-        fields = (f for f in stream.fields if f.field in self._names and (not types or f.type in types))
+        fields = [f for f in stream.fields if f.field in self._names and (not types or f.type in types)]
         known, read = sensor.field, max(fields, key=lambda each: each.epoch_us, default=None)
         if (known and (known.label, known.unit)) != (read and (read.label, read.unit)):
             self._wordings.clear()
         sensor.field, sensor.title = read, stream.title
+        in_use = {each.type for each in fields if read and read.epoch_us - each.epoch_us < _FORMER_TYPE_US}
+        sensor.types = tuple(nsmallest(_NAMED_TYPES, in_use))
         sensor.has_field |= read is not None
         if stream.incomplete == "indexing":
             sensor.due_ms = min(sensor.due_ms, sensor.read_ms + sensor.pause_ms)

@@ -51,6 +51,7 @@ from shoal.storage.filters import (
 from shoal.storage.filters import version_after as version_after  # noqa: PLC0414 - re-exported for Queries
 from shoal.storage.queries.causation import causation_lookups as causation_lookups  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.counts import count_readable as count_readable  # noqa: PLC0414 - a part of Queries
+from shoal.storage.queries.counts import count_snapshots_and_tombstones as count_snapshots_and_tombstones  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.id_ranges import ids_beginning as ids_beginning  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.id_ranges import last_ids as last_ids  # noqa: PLC0414 - a part of Queries
 from shoal.storage.queries.placeholders import count_placeholders as count_placeholders  # noqa: PLC0414 - a part of Queries

@@ -503,6 +503,9 @@ class Queries(Protocol):
     ) -> list[StreamInfo]:
         """Return up to `count` readable streams, sorted by id."""
 
+    def count_snapshots_and_tombstones(self, connection: Any, patterns: Sequence[str]) -> tuple[int, int]:
+        """Count both in the streams that match any pattern, without system streams."""
+
     def count_readable(self, connection: Any, without: Sequence[str]) -> tuple[int, int]:
         """Return the numbers of readable streams and of their events, without system streams and those in `without`."""
 

@@ -8,7 +8,7 @@ would be trimmed.
 from __future__ import annotations
 
 from collections import deque
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from operator import itemgetter
 from typing import Protocol
 
@@ -38,6 +38,7 @@ from shoal.store.state.tail import MemoryTail
 from shoal.types import EventFilter, Query
 
 HEADS_CACHED = 10_000
+STREAM_CHANGES_REMEMBERED = 5_000
 DELETES_REMEMBERED = 1_000
 _NEVER = 2**63 - 1
 _id_of, _data_of, _metadata_of = itemgetter(EVENT_ID), itemgetter(DATA), itemgetter(METADATA)
@@ -91,6 +92,8 @@ class StoreMemory:
         """The number of deletes applied since the node started. Removing a stream's oldest events also counts."""
         self.last_deleted: deque[str] = deque(maxlen=DELETES_REMEMBERED)
         """The stream of each of the latest `deletes`."""
+        self.stream_changes: dict[str, bool] | None = None
+        """Whether each stream that was created or deleted exists now. None while nobody follows these changes."""
         self._cuts: list[tuple[int, Removed]] = []
         self.removed = NOTHING_REMOVED
         """The types and tags of events whose removal is not yet committed to SQLite. Append conditions need them."""
@@ -142,7 +145,7 @@ class StoreMemory:
                     self.apply(index, change.roll_ups)
             else:
                 self._roll_ups[change.stream_id] = [(index, None)]
-            self.heads[change.stream_id] = change.head
+            self._set_heads([(change.stream_id, change.head)])
             self._deleted[change.stream_id] = index
             self._hidden[change.stream_id] = _NEVER if change.head.tombstoned else change.head.visible_from
             if self.feed is not None:
@@ -176,8 +179,17 @@ class StoreMemory:
         if self.feed is not None:
             self.feed.changed(change)
 
+    def _set_heads(self, heads: Sequence[tuple[str, Head]]) -> None:
+        if self.stream_changes is not None:
+            for name, head in heads:
+                if (before := self.heads.get(name)) is None or before.live != head.live:
+                    self.stream_changes[name] = head.live
+            if len(self.stream_changes) > STREAM_CHANGES_REMEMBERED:
+                self.stream_changes = None
+        self.heads.update(heads)
+
     def _append(self, change: RowsAppended) -> None:
-        self.heads.update(change.heads)
+        self._set_heads(change.heads)
         self.tail.extend(change.rows)
         self.events_appended += len(change.rows)
         self.bytes_appended += sum(map(len, map(_data_of, change.rows)))

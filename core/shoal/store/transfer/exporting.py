@@ -42,6 +42,8 @@ class Export:
         """The number of selected streams that have roll-ups, which no export includes. `start` sets it."""
         self.beginnings_removed = 0
         """The number of streams so far whose export begins right after removed events."""
+        self.snapshots = 0
+        """The number of snapshots so far that replace those removed events."""
         self._store = store
         self._selection = selection
         self._consistency = consistency
@@ -99,6 +101,7 @@ class Export:
                 last = self._last_versions.get(event.stream_id)
                 if last is None and event.version > 0 and (beginning := await self._beginning(event)):
                     self.beginnings_removed += 1
+                    self.snapshots += beginning.snapshot is not None
                     yield [*items, beginning]  # `beginning` may hold large snapshots, so end the page here
                     items = []
                 elif last is not None and self._whole_streams and event.version != last + 1:

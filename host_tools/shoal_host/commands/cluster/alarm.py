@@ -176,7 +176,8 @@ def _targets(shown: Alarm) -> str:
 
 
 def _watched(sensors: Sensors) -> str:
-    titles = [*sensors.titles.values()][:_NAMED_SENSORS]
+    qualified = {name: f"{sensors.titles[name]} ({part})" for name, part in sensors.qualifiers.items()}
+    titles = [*(sensors.titles | qualified).values()][:_NAMED_SENSORS]
     more = f" and {sensors.count - len(titles):,} more" if sensors.count > len(titles) else ""
     named = f": {', '.join(titles)}{more}" if titles else ""
     return counted(sensors.count, "sensor") + named

@@ -4,14 +4,19 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import aclosing, closing
+from contextlib import aclosing, closing, suppress
 from importlib.util import find_spec
 from pathlib import Path
 from typing import BinaryIO, Final
+from urllib.parse import quote
 
 import click
 
 from shoal.base.extras import install_command
+from shoal.base.text import counted
+from shoal.client.support import lacks_route
+from shoal.errors import Forbidden, ShoalError
+from shoal.store.api import Store
 from shoal.store.transfer.export_file import SUFFIXES, Beginning, Compression, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.types import Event, EventFilter
@@ -27,6 +32,7 @@ from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.signals import run_until_signalled
 
 _SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
+_OMITTED: Final = (("override", " (edited tiles)"), ("snapshot", ""), ("tombstone", " (hard deletes)"))
 
 
 @click.command(
@@ -76,7 +82,7 @@ def export(
 
     The suffix chooses the format. .jsonl, .jsonl.zst and .jsonl.lz4 are lossless, and `shoal import` reads them. .csv
     and .parquet have a column for each field of the data. System streams (`$...`) are left out, and so are roll-ups
-    and the events that are appended during the export.
+    and the events that are appended during the export. Notes on stderr name what else the file lacks.
 
     With --json it prints one document: {"file", "events", "bytes", "signature"?, "public_key"?}.
     """
@@ -174,8 +180,8 @@ async def _write_lines(
         source = Export(store, selection)
         writer = Writer(await source.start(), compression)
         await _read(source, lambda items: file.write(writer.encode(items)))
-    await asyncio.to_thread(file.write, writer.end())
-    return writer.events, _left_out(source)
+        await asyncio.to_thread(file.write, writer.end())
+        return writer.events, _left_out(source) + await _omissions(store, selection, source.snapshots)
 
 
 async def _fill_table(target: Target, selection: EventFilter, table: EventTable) -> tuple[int, list[str]]:
@@ -185,7 +191,32 @@ async def _fill_table(target: Target, selection: EventFilter, table: EventTable)
         events = await _read(
             source, lambda items: table.take(item for item in items if isinstance(item, Event))
         )
-    return events, _left_out(source)
+        return events, _left_out(source) + await _omissions(store, selection, 0)
+
+
+async def _omissions(store: Store, selection: EventFilter, written_snapshots: int) -> list[str]:
+    """Name what the node has besides these events. The file is complete by now, so a failure is only noted."""
+    from shoal.client.remote import RemoteStore
+
+    if not isinstance(store, RemoteStore):
+        return []
+    query = f"?stream_pattern={quote(selection.stream_pattern, safe='')}" if selection.stream_pattern else ""
+    found = []
+    try:
+        with suppress(Forbidden):  # only an admin may learn of other stores
+            names = (each["name"] for each in (await store.ask("GET", "/v1/stores"))["stores"])
+            if others := ", ".join(name for name in names if name != store.name):
+                found.append(f"the other stores ({others}): export each with --store")
+        counts = await store.ask("GET", f"/v1/stores/{store.name}/export/omissions{query}")
+        counts["snapshots"] -= written_snapshots
+        if some := [
+            counted(counts[f"{noun}s"], noun) + what for noun, what in _OMITTED if counts[f"{noun}s"] > 0
+        ]:
+            found.append(f"{', '.join(some)}: `shoal backup` keeps everything")
+    except ShoalError as error:
+        reason = "its release is older" if lacks_route(error) else error
+        found.append(f"any overrides, snapshots and tombstones, which the node cannot count: {reason}")
+    return [one_line(f"the export leaves out {each}") for each in found]
 
 
 def _left_out(source: Export) -> list[str]:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
 from collections.abc import Sequence
 from typing import Final
@@ -74,8 +75,17 @@ def _lines(stories: Sequence[Sequence[Notification]], room: int) -> str:
     room -= len(_MORE.format(total))
     lines: list[str] = []
     for story in stories:
-        line = shorten(story[-1].text, max(_SHORTEST_LINE, room // (len(stories) - len(lines)) - 1))
+        line = _shortened(story[-1], max(_SHORTEST_LINE, room // (len(stories) - len(lines)) - 1))
         if (room := room - len(line) - 1) < 0:
             break
         lines.append(line)
     return "\n".join([*lines, _MORE.format(total - len(lines))] if total > len(lines) else lines)
+
+
+def _shortened(notification: Notification, characters: int) -> str:
+    """Shorten the text, but keep the part of the id that tells its stream from others with the same title."""
+    text, line = notification.text, shorten(notification.text, characters)
+    for part in (found[0] for found in re.finditer(r" \([^()]+\)", text)):
+        if part[2:-1] in notification.subject and part not in line:
+            return shorten(text.replace(part, ""), max(_SHORTEST_LINE // 2, characters - len(part))) + part
+    return line

@@ -40,3 +40,6 @@ export function visible(text, limit) {
 	const shown = text.slice(0, limit).replace(/(?![\n\t])[\p{Cc}\u202a-\u202e\u2066-\u2069]/gu, escaped);
 	return text.length > limit ? `${shown}…` : shown;
 }
+
+/** A stream's title or another `name` for it, with the part of its id that tells it from others with that title. */
+export const qualified = ({ title, qualifier }, name = title) => (qualifier ? `${name} (${qualifier})` : name);

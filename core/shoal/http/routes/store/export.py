@@ -6,8 +6,10 @@ import asyncio
 from contextlib import aclosing
 from typing import Final, Literal
 
+import msgspec
 from aiohttp import web
 
+from shoal.base.wildcard import compile_wildcard
 from shoal.errors import ShuttingDown, TooBusy
 from shoal.http.formats.ndjson import telling_of_damage
 from shoal.http.protocol import cancellation, negotiation
@@ -16,6 +18,7 @@ from shoal.http.protocol.pacing import STREAMED_PAGE_BYTES, write_parts
 from shoal.http.protocol.params import Pattern, ReadQuery, Since, Texts, Until
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.http.routes.store.events import confined
+from shoal.store.common.checks import check_stream_texts
 from shoal.store.common.read_memory import charged_to
 from shoal.store.transfer.export_file import Writer, compression_of
 from shoal.store.transfer.exporting import Export
@@ -45,7 +48,32 @@ class ExportQuery(ReadQuery, frozen=True, kw_only=True):
     until: Until | None = None
 
 
+class OmissionsQuery(ReadQuery, frozen=True, kw_only=True):
+    """Selects among the streams that the token may read."""
+
+    stream_pattern: Pattern | None = None
+
+
+class Omissions(msgspec.Struct, frozen=True):
+    """What streams have besides events. An export includes only those snapshots that replace removed events."""
+
+    overrides: int
+    snapshots: int
+    tombstones: int
+
+
 ROUTES: Final = RouteTable()
+
+
+@ROUTES.add("GET", "/export/omissions", "read", "Count what an export lacks", Response("Counts", Omissions))
+async def omissions(call: Call, query: OmissionsQuery) -> web.StreamResponse:
+    """Count the overrides, snapshots and tombstones of the selected streams."""
+    pattern = call.access.confine(query.stream_pattern)
+    check_stream_texts(call.context.limits, stream_pattern=pattern)
+    selects = compile_wildcard(pattern) if pattern else call.access.allows
+    overrides = sum(map(selects, (await call.store.descriptions.index()).overrides))
+    patterns = [pattern] if pattern else call.access.patterns or ["*"]
+    return call.respond(Omissions(overrides, *await call.store.count_snapshots_and_tombstones(patterns)))
 
 
 @ROUTES.add(

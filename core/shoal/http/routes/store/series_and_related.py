@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import defaultdict
+from contextlib import suppress
 from typing import Annotated, Final, Literal
 from urllib.parse import quote
 
@@ -35,6 +36,7 @@ from shoal.model.series.series import Fields, Intervals, Series, SeriesQuery, Su
 from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span, parse_timestamp
 from shoal.sensors.latest import read_latest
+from shoal.sensors.namesakes import namesakes_of, qualifiers_of
 from shoal.sensors.search import matches, with_candidates
 from shoal.sensors.shown import ShownStream, shortened
 from shoal.store.common.ports import Relation, Scope
@@ -561,6 +563,12 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
         found[limit - 1].stream_id if len(found) > limit else names[done - 1] if done < len(names) else None
     )
     headers = {} if following is None else {"Link": _next_link(call, following)}
+    namesakes = namesakes_of(call.store)
+    with suppress(DatabaseCorrupt):  # damage to other streams is reported by health, and must not hide these
+        await namesakes.refresh(call.store, found)
+    if (parts := namesakes.qualifiers) and call.access.patterns:
+        parts = await asyncio.to_thread(qualifiers_of, namesakes.titles, call.access.allows)
+    found = [msgspec.structs.replace(each, qualifier=parts.get(each.stream_id, UNSET)) for each in found]
     return call.respond_with_data(LatestStreams(found[:limit], following), headers=headers)
 
 

@@ -2,7 +2,7 @@
 
 import { getLocal, inStore } from "../api.js";
 import { eventMs, isIgnored, keysOf, numberAt, pointer, valueAt } from "../fields.js";
-import { offset } from "../format.js";
+import { offset, qualified } from "../format.js";
 import { nodeNowMs } from "../status.js";
 import { addReading, periodFor, wholePeriods } from "./bars.js";
 import { Line, single } from "./line.js";
@@ -21,12 +21,6 @@ export function matches(pattern, id) {
 }
 
 const hasValues = ({ series, points, previous }) => (series ?? points).length > 0 || previous;
-
-/** A line's name is the title of its stream, unless another line has the same. */
-function nameOf(id, titles) {
-	const title = titles.get(id);
-	return title && [...titles.values()].filter((each) => each === title).length === 1 ? title : id;
-}
 
 export class Series {
 	lines = [];
@@ -82,7 +76,7 @@ export class Series {
 							point.weighedMs = Math.max(point.ms, Math.min(point.start + response.interval_us / 1000, untilMs));
 					}
 					if (previous) all.unshift(single(previous.epoch_us / 1000, this.#scaled(previous.value)));
-					const [label, name] = stream ? [this.label] : [stream_id, nameOf(stream_id, this.titles)];
+					const [label, name] = stream ? [this.label] : [stream_id, this.titles.get(stream_id) ?? stream_id];
 					const line = new Line(stream_id, label, all, fields.get(stream_id), name);
 					return Object.assign(line, { countedFromMs: increase_from_us / 1000, gapsFromUs: gaps_from_us });
 				},
@@ -136,7 +130,7 @@ export class Series {
 		const { streams } = await getLocal(inStore("latest"), { stream, stream_pattern, limit, with_values: true });
 		const isShown = (each) => sameField(each.field, field) && (!type || each.type === type);
 		const found = streams.filter(({ fields }) => fields.some(isShown));
-		this.titles = new Map(found.map(({ stream_id, title }) => [stream_id, title]));
+		this.titles = new Map(found.map((each) => [each.stream_id, qualified(each)]));
 		return new Map(found.map(({ stream_id, fields }) => [stream_id, fields.find(isShown)]));
 	}
 

@@ -3,7 +3,7 @@
 import { hasGlobalRole } from "../api.js";
 import { h, patch } from "../dom.js";
 import { eventMs, isIgnored, numberAt, valueAt } from "../fields.js";
-import { visible } from "../format.js";
+import { qualified, visible } from "../format.js";
 import { badge, firingBadge, link, problem, text } from "../widgets.js";
 import { isFiring } from "./alarms.js";
 import { Chart } from "./chart.js";
@@ -157,7 +157,11 @@ export class Tile {
 		// Indexing concerns most streams at once, so the view mentions it and not each tile.
 		const incomplete = !isIndexing(stream) && incompleteWarning(stream);
 		patch(this.#notes, lateWarning(stream), incomplete, this.#failure && problem(this.#failure));
-		const edit = { type: "button", "aria-label": `Edit ${visible(stream.title, 80)}`, onclick: () => this.#edit() };
+		const edit = {
+			type: "button",
+			"aria-label": `Edit ${visible(qualified(stream), 200)}`,
+			onclick: () => this.#edit(),
+		};
 		patch(
 			this.#actions,
 			PHONE.matches && link("stream", { id: stream.stream_id }, "Events"),
@@ -171,7 +175,7 @@ export class Tile {
 		const prefix = `${this.heading} `;
 		const own = this.heading === stream.device && stream.title.startsWith(prefix) && stream.title.slice(prefix.length);
 		const isShortened = own && /^\p{Lu}/u.test(own);
-		const title = wholeWords(isShortened ? own : stream.title);
+		const title = wholeWords(qualified(stream, isShortened ? own : stream.title));
 		if (isShortened) title.prepend(h("span", { class: "implied" }, visible(prefix, 200)));
 		const control = PHONE.matches
 			? h("button", { type: "button", "aria-expanded": String(this.#isOpen) }, title)

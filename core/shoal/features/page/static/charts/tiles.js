@@ -2,7 +2,7 @@
 
 import { hasGlobalRole } from "../api.js";
 import { h, patch } from "../dom.js";
-import { count, visible } from "../format.js";
+import { count, qualified, visible } from "../format.js";
 import { repeat } from "../polling.js";
 import { status } from "../status.js";
 import { link, stack, text, warning } from "../widgets.js";
@@ -100,10 +100,11 @@ function foldedGrid(title, tileOf, toggled) {
 /** A battery may have a stream of its own. That is folded away, but its warning must show. */
 function foldedWarnings(streams) {
 	const all = streams.filter((stream) => warningsOf(stream).length);
-	const warned = [...new Map(all.map((each) => [`${each.device ?? each.title} ${warningsOf(each)}`, each])).values()];
+	const nameOf = (stream) => qualified(stream, stream.device);
+	const warned = [...new Map(all.map((each) => [`${nameOf(each)} ${warningsOf(each)}`, each])).values()];
 	const named = (stream, index) => [
 		index > 0 && "; ",
-		link("stream", { id: stream.stream_id }, text(stream.device ?? stream.title)),
+		link("stream", { id: stream.stream_id }, text(nameOf(stream))),
 		": ",
 		text(warningsOf(stream).join(", ")),
 	];

@@ -2,7 +2,7 @@
 
 import { get, hasGlobalRole, inStore, request } from "../api.js";
 import { h, patch } from "../dom.js";
-import { count } from "../format.js";
+import { count, qualified } from "../format.js";
 import { confirmButton, field, folded, labelled, openDialog, select } from "../forms.js";
 import { polled } from "../polling.js";
 import {
@@ -102,10 +102,10 @@ export function alarmsView(_parameters, signal) {
 	];
 }
 
-function watched({ count: total, titles }) {
+function watched({ count: total, titles, qualifiers }) {
 	const links = Object.entries(titles).map(([id, title], at) => [
 		at ? ", " : ": ",
-		link("stream", { id }, text(title)),
+		link("stream", { id }, text(qualified({ title, qualifier: qualifiers?.[id] }))),
 	]);
 	return [count(total, "sensor"), links, total > links.length && " and more"];
 }
