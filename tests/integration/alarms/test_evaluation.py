@@ -190,7 +190,8 @@ async def test_a_stream_that_begins_with_a_crash_neither_postpones_nor_ends_a_si
         await node.set(QUIET | {"stream": pattern}, for_s=HOUR)
         assert await node.after(HOUR - 60) == []
         await node.add("oven", None, kind="device.crashed")
-        assert await node.after(120) == [f"firing: {pattern} has had no event for 1 hour"]
+        assert await node.after(120) == [SILENT]
+        assert await node.after(HOUR) == []
     async with stepped(tmp_path, clock) as node:
         await node.add("oven", None, kind="device.crashed")
         assert await node.after(120) == []

@@ -225,8 +225,10 @@ class SilenceProbe(_EventProbe[SilentCondition]):
             self._unmatched_since_ms = None
             if pattern not in versions:
                 self._observe_now(pattern, "matches streams now", holds=False)
-        if self._unmatched_since_ms is not None and self._is_overdue(began_ms - self._unmatched_since_ms):
-            await self._report_silence(pattern, NO_STREAM)
+        since_ms, is_reported = self._unmatched_since_ms, versions and self.evaluator.holding
+        if since_ms is not None and not is_reported and self._is_overdue(began_ms - since_ms):
+            for subject, version in (versions or {pattern: NO_STREAM}).items():
+                await self._report_silence(subject, version)
         self._clear_all_but([*versions, pattern], "was deleted")
         if self._started:
             self._quiet_pause_ms = self._quiet_ms()
