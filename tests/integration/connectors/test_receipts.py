@@ -99,7 +99,7 @@ async def test_a_receipt_for_another_selection_skips_nothing(site, centre, first
         assert await readings(centre.http) == [1]
 
 
-@pytest.mark.parametrize("how", ["replayed", "sent to an empty centre"])
+@pytest.mark.parametrize("how", ["replayed", "sent to an empty centre", "replayed to an empty centre"])
 async def test_an_event_that_was_parked_at_the_time_of_the_backup_is_not_skipped(site, centre, how):
     await site.send_to((await centre.start(None, {"limits.depth": 4})).http)
     await site.measure(1, deep := [[[[[[2]]]]]], 3)
@@ -108,6 +108,11 @@ async def test_an_event_that_was_parked_at_the_time_of_the_backup_is_not_skipped
         assert (await site.send_to((await centre.start(backup)).http))["parked"] == 1
         await site.http.call("POST", "/v1/subscriptions/$output:out/parked/replay")
     else:
+        await centre.aclose()
+        if how.startswith("replayed"):
+            await site.http.append("door", 1)
+            await until_status(site.http, state="failing")
+            await site.http.call("POST", "/v1/subscriptions/$output:out/parked/replay")
         await site.send_to((await centre.start()).http)
     await until_status(site.http, parked=0, lag=0)
     await site.send_to((await centre.start(backup)).http)
@@ -213,3 +218,23 @@ async def test_a_later_event_that_is_offered_first_gets_no_receipt(site, centre,
     await site.send_to(centre.http, admin)
     await site.send_to((await centre.start(backup)).http)
     assert await readings(centre.http) == [1]
+
+
+async def test_the_sites_backup_fills_the_gap_of_which_the_output_has_warned(site, centre):
+    backup = await backed_up_at_4_of_6(site, centre)
+    own = await site.back_up()
+    await keep(site.http, "meter", 1)
+    assert (await site.send_to((await centre.start(backup)).http))["warnings"]
+    await site.start(own)
+    assert (await site.send_to(centre.http))["warnings"] == []
+    assert await readings(centre.http) == [4, 6, 5]
+
+
+async def test_a_replay_that_is_refused_again_does_not_spoil_the_receipt(site, centre):
+    await centre.start(None, {"limits.depth": 4})
+    await site.http.append("door", [[[[[[0]]]]]])
+    backup = await backed_up_at_4_of_6(site, centre)
+    await site.http.call("POST", "/v1/subscriptions/$output:out/parked/replay")
+    await site.measure(7)
+    assert (await site.send_to((await centre.start(backup)).http))["parked"] == 1
+    assert await readings(centre.http) == [4, 5, 6, 7]

@@ -200,12 +200,13 @@ class OutputProgress:
         return 0 if known is None else known.checkpoint
 
     async def first_parked(self, name: str, after: int = 0) -> int | None:
-        """Return the position of the output's first parked event after a position. Raises Unavailable."""
+        """Return the first position after `after` whose event is parked or awaits its replay. Raises Unavailable."""
         context, head = self._context, self._context.memory.state.position
         found = await context.read_applied(
             context.queries.parked_positions, OUTPUT_PREFIX + name, after, 1, head
         )
-        return found[0] if found else None
+        replaying = await context.read_applied(context.queries.replaying, OUTPUT_PREFIX + name, after, 1)
+        return min([*found, *(position for position, _, _ in replaying)], default=None)
 
     async def cut_streams(self, pattern: str | None, after: int, count: int) -> list[str]:
         """Return up to `count` streams that may lack events after a position. Raises Unavailable."""

@@ -160,9 +160,6 @@ class Output:
                 is_confirmed = await _woken_within(feed, CONFIRM_S if keeper else None)
                 continue
             if keeper:
-                if feed.is_replay(rows):
-                    await place.next_round(rows[0][POSITION])
-                    is_confirmed = False
                 keeper.ledger = None if feed.is_replay(rows) else place.saved.ledger
             try:
                 refused, doubt = await self._deliver(target, rows)
@@ -175,6 +172,9 @@ class Output:
                 raise
             self._batch_events, self._failures = min(BATCH_EVENTS, 2 * self._batch_events), 0
             await place.note(keeper.saved if keeper else ())
+            if feed.is_replay(rows) and (accepted := {row[POSITION] for row in rows} - refused.keys()):
+                await place.next_round(min(accepted))
+                is_confirmed = False
             # Replayed events are parked already. Others are parked only if the target has shown that it works.
             works = len(refused) < len(rows) or rows[0][POSITION] < max(self._sent_ahead, default=0)
             if doubt is not None and not works and not feed.is_replay(rows):

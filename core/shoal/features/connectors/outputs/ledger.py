@@ -3,12 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 import msgspec
 from msgspec.structs import replace
 
 from shoal.model.receipts import MAX_ASKED, Progress
+
+_STEM: Final = 8
+"""The names that an output has within one history begin with this many equal digits."""
 
 
 class Entry(NamedTuple):
@@ -37,9 +40,13 @@ class Ledger(msgspec.Struct, frozen=True):
         ahead = {
             name: each.position
             for name, each in receipts.items()
-            if not name.endswith(self.sender) and self.held({name: each}, 0) != each.position
+            if f".{self.sender[:_STEM]}" not in name and self.held({name: each}, 0) != each.position
         }
         return replace(self, ahead=ahead)
+
+    def after_gap(self, random_name: str) -> Ledger:
+        """Take another name, so that the former receipt stays before the gap, which this store's backup may fill."""
+        return replace(self, sender=self.sender[:_STEM] + random_name[_STEM:]) if self.entries else self
 
     def noted(self, receipt_ids: Iterable[str]) -> Ledger:
         """Add the receipts that the target has just saved."""
@@ -49,7 +56,7 @@ class Ledger(msgspec.Struct, frozen=True):
     def next_round(self, reached: int, retried: int | None = None) -> Ledger:
         """End the round at the position that the output has `reached`.
 
-        `retried` is the first parked event that is about to be sent again. Earlier receipts have passed over it.
+        `retried` is the first event that is about to be unparked. Earlier receipts have passed over it.
         """
         entries = []
         for each in self.entries:

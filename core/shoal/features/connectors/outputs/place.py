@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from shoal.features.connectors.connector import ConnectorContext
 from shoal.features.connectors.definitions import OutputDefinition
 from shoal.features.connectors.outputs.changes import Saved
+from shoal.features.connectors.outputs.ledger import Ledger
 from shoal.features.connectors.outputs.target_warnings import TargetWarnings
 from shoal.model.receipts import Progress
 
@@ -64,7 +65,7 @@ class Place:
                 )
         if not self.is_prepared:
             self.warnings.forget(_MAY_LACK)
-            await self._warn_of_removed(self.saved.after)
+            ledger = await self._note_gap(ledger, self.saved.after)
         if self.saved.restart:
             await self._progress.remove(self._name)
         await self._save(replace(self.saved, restart=False, ledger=ledger))
@@ -93,12 +94,12 @@ class Place:
             await self.prepare()
         else:
             await self._progress.move(self._name, held)
-            await self._warn_of_removed(held)
-            await self._save(replace(self.saved, target_id=target_id, since=min(self.saved.since, held)))
+            ledger, since = await self._note_gap(self.saved.ledger, held), min(self.saved.since, held)
+            await self._save(replace(self.saved, target_id=target_id, since=since, ledger=ledger))
         return True
 
     async def next_round(self, retried: int | None) -> None:
-        """Call this before the output goes back. `retried` is the first parked event that it will send again."""
+        """Call this before the output goes back or unparks events. `retried` is the first event that it unparks."""
         if self._definition.is_to_shoal:
             await self._save(replace(self.saved, ledger=self.saved.ledger.next_round(self.reached, retried)))
 
@@ -106,7 +107,8 @@ class Place:
         """Save the warnings and the ids of the target's receipts, if any are new."""
         await self._save(replace(self.saved, ledger=self.saved.ledger.noted(receipt_ids)))
 
-    async def _warn_of_removed(self, after: int) -> None:
+    async def _note_gap(self, ledger: Ledger, after: int) -> Ledger:
+        """Warn if events after this position were removed, and return the ledger with which to continue."""
         if found := await self._progress.cut_streams(
             self._definition.stream_pattern, after, STREAMS_NAMED + 1
         ):
@@ -117,6 +119,7 @@ class Place:
                 f"{_MAY_LACK}{f' after position {after}' if after else ''}, in {streams}. The rest is sent, but no "
                 "snapshots or roll-ups, so totals there may be wrong. An archive or a backup may have the events"
             )
+        return ledger.after_gap(secrets.token_hex(8)) if found else ledger
 
     async def _save(self, saved: Saved) -> None:
         if (saved := replace(saved, warnings=self.warnings.days)) != self.saved:
