@@ -59,7 +59,10 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
         {"type": "string", "pattern": PROGRESS_FORM},
     ),
     RECEIPTS: (
-        "Ids of receipts, separated by commas. A response has those saved or found, as `ID=ROUND:POSITION`.",
+        (
+            "Ids of receipts, separated by commas. A response has those saved or found, as `ID=ROUND:POSITION`. "
+            "A request with `Shoal-Progress` may repeat that value, and is refused if the store is behind it."
+        ),
         {"type": "string"},
     ),
     PULL_ID: (

@@ -17,7 +17,10 @@ from shoal.errors import InvalidRequest
 PROGRESS: Final = "Shoal-Progress"
 """The request header that asks for a receipt: `SENDER=ROUND:POSITION`."""
 RECEIPTS: Final = "Shoal-Receipts"
-"""In a request, the ids of receipts. In a response, those that were found or saved: `ID=ROUND:POSITION,...`."""
+"""In a request, the ids of receipts. In a response, those that were found or saved: `ID=ROUND:POSITION,...`.
+
+A request with `PROGRESS` repeats the last response's value instead, so that a store which is behind it can refuse.
+"""
 DOCUMENTS: Final = "receipts/"
 """The receipts are spread over 256 documents with this prefix, so that a batch rewrites only a few of them."""
 PER_DOCUMENT: Final = 16
@@ -57,9 +60,16 @@ def parse_ids(header: str) -> list[str]:
 
 
 def parse_receipts(header: str) -> dict[str, Progress]:
-    """Return the receipts in a response. One that is malformed counts as missing, which loses no event."""
-    found = (re.fullmatch(f"({_ID}){_VALUE}", each.strip(), re.ASCII) for each in header.split(","))
+    """Return the receipts in a header. One that is malformed counts as missing, which loses no event."""
+    found = (
+        re.fullmatch(f"({_ID}){_VALUE}", each.strip(), re.ASCII) for each in header.split(",")[:MAX_ASKED]
+    )
     return {each[1]: Progress(int(each[2]), int(each[3])) for each in found if each}
+
+
+def is_behind(found: Mapping[str, Progress], given: Mapping[str, Progress]) -> bool:
+    """Return whether a store's receipts are older than those it has given, as after a rollback of its disk."""
+    return any(found.get(name, each) < each for name, each in given.items())
 
 
 def document_of(receipt_id: str) -> str:

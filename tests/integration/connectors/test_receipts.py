@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from random import Random
 
 import pytest
@@ -11,6 +12,7 @@ from shoal.features.connectors.outputs import engine
 from shoal.model.receipts import PROGRESS, RECEIPTS
 from tests.support.fakes.output_target import set_output, until_status
 from tests.support.fixtures import tokens
+from tests.support.fixtures.http_node import running_node
 from tests.support.sites import Board, command, hurry_and_forget, keep, readings
 
 pytestmark = pytest.mark.slow
@@ -168,6 +170,8 @@ async def test_a_token_cannot_move_the_receipt_of_another(centre):
         assert (await post(shop, {PROGRESS: f"{sender}=1:99"})).status == 200
     assert (await post(barn, {RECEIPTS: receipt.split("=")[0]})).headers[RECEIPTS] == receipt
     assert (await post(shop, {PROGRESS: receipt})).status == 400
+    refusal = await post(barn, {PROGRESS: f"{SENDER}=1:60", RECEIPTS: f"{receipt}0"})
+    assert (refusal.status, "rolled back" in refusal.json["detail"]) == (503, True)
 
 
 @pytest.mark.parametrize(("kept", "warns"), [(2, False), (1, True)])
@@ -238,3 +242,16 @@ async def test_a_replay_that_is_refused_again_does_not_spoil_the_receipt(site, c
     await site.measure(7)
     assert (await site.send_to((await centre.start(backup)).http))["parked"] == 1
     assert await readings(centre.http) == [4, 5, 6, 7]
+
+
+async def test_a_centre_whose_files_were_rolled_back_is_refilled(site, centre, tmp_path):
+    await site.send_to(centre.http)
+    await site.measure(1, 2)
+    await centre.aclose()
+    await asyncio.to_thread(shutil.copytree, centre.data_dir, tmp_path / "copy")
+    address = {"listen": centre.http.url.removeprefix("http://")}
+    async with running_node(centre.data_dir, address):
+        await site.measure(3, 4)
+    async with running_node(tmp_path / "copy", address) as node:
+        await site.measure(5)
+        assert await readings(node) == [1, 2, 3, 4, 5]

@@ -171,7 +171,7 @@ class Output:
                 await feed.saved()
                 raise
             self._batch_events, self._failures = min(BATCH_EVENTS, 2 * self._batch_events), 0
-            await place.note(keeper.saved if keeper else ())
+            await place.note(keeper.saved if keeper else {})
             if feed.is_replay(rows) and (accepted := {row[POSITION] for row in rows} - refused.keys()):
                 await place.next_round(min(accepted))
                 is_confirmed = False

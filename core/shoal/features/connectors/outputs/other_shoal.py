@@ -97,7 +97,8 @@ class OtherShoal:
         if denied and len(denied) == len(events):
             raise Suspect(denied[events[0].position], denied)
         try:
-            refused, _, self.saved = await self._post(events, self._claim(events[-1].position))
+            refused, _, saved = await self._post(events, self._claim(events[-1].position))
+            self.saved = saved or self.saved
         except Suspect as error:
             if len(events) == 1 and len(self._denied) < DENIED_STREAMS:
                 self._denied[events[0].stream_id] = str(error)
@@ -115,7 +116,8 @@ class OtherShoal:
     def _claim(self, position: int) -> dict[str, str]:
         if self.ledger is None:
             return {}
-        return {PROGRESS: encode_progress({self.ledger.sender: Progress(self.ledger.round, position)})}
+        claim = {self.ledger.sender: Progress(self.ledger.round, position)}
+        return {PROGRESS: encode_progress(claim), RECEIPTS: encode_progress(self.saved)}
 
     async def _post(
         self, events: Sequence[Event], headers: dict[str, str]

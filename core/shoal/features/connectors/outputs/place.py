@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import logging
 import secrets
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from typing import Final
 
 import msgspec
@@ -15,7 +15,7 @@ from shoal.features.connectors.definitions import OutputDefinition
 from shoal.features.connectors.outputs.changes import Saved
 from shoal.features.connectors.outputs.ledger import Ledger
 from shoal.features.connectors.outputs.target_warnings import TargetWarnings
-from shoal.model.receipts import Progress
+from shoal.model.receipts import Progress, is_behind
 
 STREAMS_NAMED: Final = 3
 _MAY_LACK: Final = "the target may lack events that were removed here"
@@ -36,6 +36,7 @@ class Place:
         initial = Saved(head if definition.start == "now" else 0, head, restart=True)
         self.saved = msgspec.json.decode(context.saved, type=Saved | None) or initial
         self.warnings = TargetWarnings(self.saved.warnings, context.activity, context.clock)
+        self._given: Mapping[str, Progress] = {}
 
     @property
     def is_prepared(self) -> bool:
@@ -80,7 +81,7 @@ class Place:
         if any(ledger.ahead.get(name, 0) < position for name, position in self.saved.ledger.ahead.items()):
             self.warnings.add(_LOST_AT_BOTH_ENDS)
         await self._save(replace(self.saved, ledger=ledger))
-        if target_id in (None, self.saved.target_id):
+        if target_id in (None, self.saved.target_id) and not is_behind(receipts, self._given):
             return False
         held = self.saved.ledger.held(receipts, self.reached)
         if held is None and self.saved.target_id is None:
@@ -96,6 +97,7 @@ class Place:
             await self._progress.move(self._name, held)
             ledger, since = await self._note_gap(self.saved.ledger, held), min(self.saved.since, held)
             await self._save(replace(self.saved, target_id=target_id, since=since, ledger=ledger))
+        self._given = {}
         return True
 
     async def next_round(self, retried: int | None) -> None:
@@ -103,9 +105,10 @@ class Place:
         if self._definition.is_to_shoal:
             await self._save(replace(self.saved, ledger=self.saved.ledger.next_round(self.reached, retried)))
 
-    async def note(self, receipt_ids: Iterable[str]) -> None:
+    async def note(self, receipts: Mapping[str, Progress]) -> None:
         """Save the warnings and the ids of the target's receipts, if any are new."""
-        await self._save(replace(self.saved, ledger=self.saved.ledger.noted(receipt_ids)))
+        self._given = receipts or self._given
+        await self._save(replace(self.saved, ledger=self.saved.ledger.noted(receipts)))
 
     async def _note_gap(self, ledger: Ledger, after: int) -> Ledger:
         """Warn if events after this position were removed, and return the ledger with which to continue."""

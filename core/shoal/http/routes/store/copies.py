@@ -7,7 +7,7 @@ from typing import Final, cast
 from aiohttp import web
 from msgspec import UNSET
 
-from shoal.errors import BodyTooLarge, InvalidRequest
+from shoal.errors import BodyTooLarge, InvalidRequest, Unavailable
 from shoal.http.protocol import bodies
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Call
@@ -21,7 +21,15 @@ from shoal.model.event_copies import CopiedEvent, Copies, Received
 from shoal.model.machine import payload
 from shoal.model.machine.commands import TimedEvent
 from shoal.model.machine.feature_levels import RECEIPTS_KEPT
-from shoal.model.receipts import PROGRESS, RECEIPTS, encode_progress, parse_ids, parse_progress
+from shoal.model.receipts import (
+    PROGRESS,
+    RECEIPTS,
+    encode_progress,
+    is_behind,
+    parse_ids,
+    parse_progress,
+    parse_receipts,
+)
 from shoal.store.common.checks import check_event_count
 from shoal.store.copies import Copy
 from shoal.types import JSON, Limits, NewEvent
@@ -50,12 +58,15 @@ async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
     stored is named in the response, and does not stop the others.
     """
     context, receipt = call.context, None
-    asked = parse_ids(call.header(RECEIPTS) or "")
-    if (header := call.header(PROGRESS)) is not None and call.store.feature_level >= RECEIPTS_KEPT:
+    header, named = call.header(PROGRESS), call.header(RECEIPTS) or ""
+    asked, given = (parse_ids(named), {}) if header is None else ([], parse_receipts(named))
+    if header is not None and call.store.feature_level >= RECEIPTS_KEPT:
         receipt = parse_progress(header, call.access.token_id)
     raw = await context.bodies.read(call.request, call.share, inflate=True)
     copies, invalid = await context.bodies.parse(_validate, raw, context.limits, call.access)
     del raw
+    if is_behind(await call.store.copies.receipts([*given]), given):
+        raise Unavailable("the store's files were rolled back: ask for the receipt, and continue from there")
     refused = invalid | await call.store.copies.append(copies, receipt)
     shown = dict([receipt]) if receipt else await call.store.copies.receipts(asked)
     return call.respond(Received(refused), headers={RECEIPTS: encode_progress(shown)} if shown else None)
