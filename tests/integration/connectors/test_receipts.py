@@ -46,7 +46,7 @@ async def add_token(centre, *grants):
     """Create a token, and wait until the node has read it."""
     token = await tokens.add(centre.data_dir, *grants)
     for headers, is_refused in (({}, True), (tokens.bearer(token), False)):
-        while ((await centre.http.call("GET", "/v1/events", headers=headers)).status == 401) != is_refused:  # noqa: ASYNC110
+        while ((await centre.http.call("GET", "/v1/events", headers=headers)).status == 401) != is_refused:  # noqa: ASYNC110 - polls a server
             await asyncio.sleep(0.02)
     return token
 

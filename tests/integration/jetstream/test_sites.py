@@ -19,7 +19,7 @@ async def retain(node, pattern, count, *streams):
     await command("retention", "set", pattern, "--max-count", str(count), "--yes", "--url", node.url)
     async with asyncio.timeout(TIMEOUT_S):
         for stream in streams:
-            while len(await readings(node, stream)) > count:  # noqa: ASYNC110
+            while len(await readings(node, stream)) > count:  # noqa: ASYNC110 - polls a server
                 await asyncio.sleep(0.02)
 
 
