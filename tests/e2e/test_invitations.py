@@ -136,6 +136,24 @@ async def test_a_node_grows_to_three_and_a_copy_of_the_authority_replaces_it(boa
     assert await boards.members("two") == {"two", "three", "four"}
     assert "ordered" in await boards.run(f"read order-1 {boards.at('four')}")
 
+    # The first board was stolen, so the owner replaces the authority.
+    await asyncio.to_thread(shutil.copytree, boards.root / "copy", boards.root / "stolen")
+    for step in ("begin", "switch", "finish"):
+        await boards.run(f"ca rotate {step} --ca-dir copy")
+        for name in ("two", "three", "four"):
+            if step == "switch":
+                await boards.run(f"ca issue {name} --to {name}/member --ca-dir copy")
+            else:
+                await asyncio.to_thread(
+                    shutil.copy, boards.root / "copy/ca.pem", boards.root / name / "member"
+                )
+    for name in ("two", "three", "four"):  # This is quicker than waiting until they notice the files.
+        await boards.kill(name)
+        await boards.start(name)
+    await boards.run(f"append order-1 paid {{}} {boards.at('four')}")
+    assert "authority" in await boards.run(f"cluster invite five --ca-dir stolen {boards.at('two')}", 2)
+    await boards.join("five", *await boards.invite(f"five --ca-dir copy {boards.at('two')}"))
+
 
 async def test_a_board_with_a_new_card_and_a_running_first_board_are_replaced(boards: Boards) -> None:
     await boards.begin()

@@ -60,7 +60,8 @@ class Guest:
             mkdir -p {self.root}{{,.changes,.work}}; cd '{BUILD}'
             mount -t overlay none {self.root} -o lowerdir=debian,upperdir={self.root}.changes,workdir={self.root}.work
             cd {self.root}
-            echo {name} >etc/hostname; echo '127.0.0.1 localhost\n127.0.1.1 {name}' >etc/hosts; : >etc/resolv.conf
+            echo raspberrypi >etc/hostname; echo '127.0.0.1 localhost\n127.0.1.1 raspberrypi' >etc/hosts
+            : >etc/resolv.conf
             chroot . useradd --create-home --home-dir /pi pi; echo 'pi ALL=(ALL) NOPASSWD: ALL' >etc/sudoers.d/pi
             printf '[global]\\nno-index = true\\nfind-links = /wheels\\n' >etc/pip.conf
             git -C '{ROOT}' ls-files -z | tar -C '{ROOT}' --null -T - -c | tar -C pi -x

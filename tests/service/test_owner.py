@@ -4,6 +4,7 @@ import json
 import re
 import threading
 from contextlib import ExitStack, closing
+from functools import partial
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from itertools import count
 
@@ -184,11 +185,12 @@ def boards():
 
 @pytest.fixture
 def admit(boot, pi, boards):
-    def admitted(inviter, name, command=None):
-        """Install a new board, invite it, and return what `join` has said."""
-        new = boards[name] = boot(name)
-        host(f"cp -a '{pi.root}/opt/shoal' '{new.root}/opt'")  # This is quicker than pip.
-        new.run("\n".join(commands(TUTORIAL, "1.")[0].splitlines()[-2:]))
+    def admitted(inviter, name, command=None, new=None):
+        """Invite a board, by default a newly installed one, and return what both commands have said."""
+        if new is None:
+            new = boards[name] = boot(name)
+            host(f"cp -a '{pi.root}/opt/shoal' '{new.root}/opt'")  # This is quicker than pip.
+            new.run("\n".join(commands(TUTORIAL, "1.")[0].splitlines()[-2:]))
         invite, join = commands(CLUSTER, "From one node to three")[:2]
         inviting, said = inviter.start(command or invite.replace("board-2", name)), ""
         print("y", file=inviting.stdin, flush=True)
@@ -199,12 +201,13 @@ def admit(boot, pi, boards):
         joined = new.run(join.replace("INVITATION", invitation[0]), "y\n")
         said += inviting.communicate()[0]
         assert inviting.returncode == 0, said
-        return joined
+        return said + joined
 
     return admitted
 
 
 def test_one_node_grows_to_three(pi, shoal, admit, boards):
+    pi.run(f"{SENSOR}\nsudo systemctl start ds18b20")
     assert "0 may fail" in admit(pi, "board-2")
     assert "1 may fail" in admit(pi, "board-3")
     boards["board-3"].restart_by("sudo reboot")
@@ -212,18 +215,61 @@ def test_one_node_grows_to_three(pi, shoal, admit, boards):
     until(lambda: all(name in shoal("streams") for name in boards), lambda: "the new agents record nothing")
 
 
-def test_the_first_board_dies_and_is_replaced(pi, token, shoal, admit, boards):
-    second = boards["board-2"]
+def token_of_agent(board):
+    return re.search(r"shoal_\w+", board.run("sudo cat /etc/shoal/agent.env"))[0]
+
+
+def is_refused(token, board):
+    return "revoked" in board.run(f"SHOAL_TOKEN={token} shoal streams || true")
+
+
+def continues(shoal, stream, on):
+    before = shoal(f"read {stream} --backward --count 1", on)
+    until(lambda: shoal(f"read {stream} --backward --count 1", on) != before)
+
+
+def test_all_that_a_removed_board_did_continues_or_is_reported(pi, token, shoal, boards, phone):
+    second, agent = boards["board-2"], token_of_agent(pi)
+    for stream in ("board-raspberrypi", "ds18b20-01"):
+        continues(shoal, stream, second)
+    alarms = commands(TUTORIAL, "4.")[0].replace("https://ntfy.sh", f"http://{HOST}")
+    second.run(alarms.replace("--for 5m", "--for 20s"), f"{token}\n")
     members = json.loads(shoal("cluster status --json"))["cluster"]["members"]
     (first,) = {each["id"] for each in members} - boards.keys()
+
+    said = shoal(f"cluster remove {first}")
+    assert all(each in said for each in (f"(agent on {first})", "(ds18b20)", "backups", "shoal ca rotate")), (
+        said
+    )
+    assert all(is_refused(agent, board) for board in boards.values())
+    assert not pi.succeeds(
+        f"SHOAL_TOKEN={agent} shoal tokens create --role admin --url http://127.0.0.1:4589"
+    )
+    phone.clear()
+    pi.pull_the_plug()
+
+    for name in boards:
+        continues(shoal, f"board-{name}", second)
+    for news in (r"no-readings.*ds18b20-01", r"trouble.*backups"):
+        until(lambda: any(re.search(news, each) for each in phone), lambda: str(phone))  # noqa: B023 - called at once
+    plug_in_the_stick(second)
+    backed_up(partial(shoal, on=second))
+
+
+def test_the_first_board_returns_and_dies_and_is_replaced(pi, token, shoal, admit, boards):
+    second = boards["board-2"]
     host(f"cp -r '{pi.root}/srv/disk/shoal-ca' '{second.root}/pi'")
     second.run(f"sudo chown -R pi shoal-ca; echo {token} >token")  # It stands in for the owner's computer.
+    pi.boot()
+    assert "1 may fail" in admit(second, "board-1", new=pi)
+    until(lambda: "board-board-1" in shoal("streams", second))
+    agent = token_of_agent(pi)
     pi.pull_the_plug()
     shoal("append log the_first_has_died '{}'", second)
-    command = (
-        commands(CLUSTER, "Replace a node")[-1].replace("OLD", first).replace("192.168.1.12", second.address)
-    )
-    assert "1 may fail" in admit(second, "board-4", command)
+    command = commands(CLUSTER, "Replace a node")[1].replace("OLD", "board-1")
+    said = admit(second, "board-4", command.replace("192.168.1.12", second.address))
+    assert all(each in said for each in ("1 may fail", "the tokens of board-1 are revoked")), said
+    assert is_refused(agent, boards["board-4"])
     second.pull_the_plug()
     shoal("append diary on_the_replacement '{}'", boards["board-4"])
     assert len(re.findall(r"\w+_the_\w+", shoal("read diary", boards["board-4"]))) == 3

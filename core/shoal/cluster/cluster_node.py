@@ -113,7 +113,12 @@ class ClusterNode(Others):
             timekeeper=node.clock,
         )
         self.members = Membership(
-            node.driver, node.changes, self.transport, node.random, node.dependencies.clock.monotonic_ms
+            node.driver,
+            node.changes,
+            self.transport,
+            node.random,
+            node.dependencies.clock.monotonic_ms,
+            self._tokens.revoke_those_of_former_members,
         )
         self.stale_members = StaleMemberDetector(node, self.members, self.transport)
         self._bootstrap = BootstrapDriver(node, self.transport, self._begin_group)

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Awaitable, Callable, Iterable, Mapping
 from contextlib import suppress
 from typing import Final
 
@@ -62,7 +62,9 @@ class Membership:
         transport: PeerTransport,
         random: RandomSource,
         now_ms: Callable[[], int],
+        revoke_former_tokens: Callable[[], Awaitable[None]],
     ) -> None:
+        self._revoke_former_tokens = revoke_former_tokens
         self._driver = driver
         self._now_ms = now_ms
         self._transport = transport
@@ -397,6 +399,8 @@ class Membership:
             stays_learner=role == "learner",
         )
         try:
+            # Once the name is a member's again, nothing tells a predecessor's tokens from the new node's.
+            await self._revoke_former_tokens()
             await self._change(lambda before: membership.with_learner(before, learner))
         except Unavailable as error:
             if member is None:

@@ -23,6 +23,7 @@ from shoal.model.machine.shared_tokens import SHARED_SINCE, SharedTokens, fittin
 from shoal.node.node import Node
 from shoal.raft.log import Configuration
 from shoal.security.token_record import TokenRecord, load_record, save_record
+from shoal.security.token_rules import of_former_members, tied_to
 from shoal.security.tokens import Shared, Token, TokenFile
 
 POLL_S: Final = 1.0
@@ -114,6 +115,14 @@ class TokenSync:
         except (TimeoutError, ShoalError) as error:
             raise OutcomeUnknown(f"the change is agreed, but not in force yet. {self._last_error}") from error
 
+    async def revoke_those_of_former_members(self) -> None:
+        """On the leader, revoke the tokens of boards that are not members. Raises ShoalError."""
+        node, members = self._node, {each.node_id for each in self._committed().members}
+        # With JetStream there are no members.
+        if node.leads and members and (ids := of_former_members(node.shared_tokens.tokens, members)):
+            await self._submit(ChangeTokens([], ids))
+            _log.warning("revoked the tokens of boards that are no longer members: %s", ", ".join(ids))
+
     async def _submit_in(self, term: int, command: ChangeTokens) -> None:
         """Commit a command while this node leads in `term`. Another leader may have made other changes."""
         node = self._node
@@ -170,6 +179,7 @@ class TokenSync:
             try:
                 if catch_up and not self.is_current:
                     await self._catch_up()
+                await self.revoke_those_of_former_members()
                 await self._synchronise()
                 self._last_error = ""
             except (ShoalError, TimeoutError) as error:
@@ -242,7 +252,11 @@ class TokenSync:
 
     async def _propose(self, found: Shared, shared: SharedTokens) -> None:
         """Propose the changes made in this node's local token file to the cluster. Raises ShoalError."""
-        made = fitting(shared.tokens, found.made)
+        own, made = self._node.consensus.own.node_id, found.made
+        # A service makes its agent's token before the node has a name, so only this node knows whose it is.
+        if self._committed().members:
+            made = [tied_to(own, token) for token in made]
+        made = fitting(shared.tokens, made)
         if (
             self._committed().feature_level < TOKEN_CREATORS
         ):  # a restore or a new member may have brought creators

@@ -1,8 +1,8 @@
-"""What the HTTP API shows of access tokens, and which of them it may revoke."""
+"""What the HTTP API shows of access tokens, which of them it may revoke, and which belong to a board."""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Final
 
 import msgspec
@@ -10,7 +10,9 @@ import msgspec
 from shoal.errors import InvalidRequest, NotFound
 from shoal.security.tokens import Role, Token
 
-_AGENT_NAMES: Final = ("board agent", "shoal up")
+SERVICE_AGENT: Final = "board agent"
+"""The name of the token of a service's agent, until its node is a member of a cluster."""
+_AGENT_NAMES: Final = (SERVICE_AGENT, "shoal up")
 _AGENT_PREFIXES: Final = ("agent on ", "shoal up, ", "inviting ")
 """Only their names mark the tokens that a service, a card, `shoal up` and an invitation make for themselves."""
 
@@ -84,13 +86,26 @@ def _is_of_agent(token: Token) -> bool:
     return token.name in _AGENT_NAMES or token.name.startswith(_AGENT_PREFIXES)
 
 
+def board_of(token: Token | ShownToken) -> str | None:
+    """Return the node whose agent or program holds this token, if the token says so."""
+    program, _, board = token.name.partition(" on ")
+    # Cards of all releases make theirs without a time, which tells them from a user's "app on my phone".
+    return board if board and program in {"agent", "app"} and not token.created_us else None
+
+
+def tied_to(board: str, token: Token) -> Token:
+    """Mark the token of a service's agent as a card marks its own. Return any other token unchanged."""
+    if token.name != SERVICE_AGENT or token.created_by:
+        return token
+    return msgspec.structs.replace(token, name=f"agent on {board}", created_us=0)
+
+
+def of_former_members(tokens: Sequence[Token], members: Collection[str]) -> list[str]:
+    """Return the ids of the tokens whose boards are not among the `members`."""
+    return [each.id for each in tokens if (board := board_of(each)) and board not in members]
+
+
 def without_those_of_boards(tokens: Sequence[Token]) -> list[Token]:
     """Leave out the tokens that boards made for their agents and programs, whose texts lie on those boards' cards."""
-    # A card makes both of its tokens without a time, which tells its program from a user's "app on my phone".
     programs = {each.name.replace("agent on ", "app on ", 1) for each in tokens if _is_of_agent(each)}
-    return [
-        each
-        for each in tokens
-        if not _is_of_agent(each)
-        and not (each.name.startswith("app on ") and (each.name in programs or not each.created_us))
-    ]
+    return [each for each in tokens if not (_is_of_agent(each) or board_of(each) or each.name in programs)]

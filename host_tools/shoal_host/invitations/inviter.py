@@ -37,6 +37,7 @@ from shoal.security.certificates import fingerprint
 from shoal.security.identity import CA_FILE, NO_CHECK_TIME
 from shoal.security.served_files import ServedFiles
 from shoal.security.tokens import check_sendable, token_id
+from shoal_host.admin import lock_out
 from shoal_host.admin.cluster_client import ClusterClient, View, views
 from shoal_host.admin.data_owner import owner_of
 from shoal_host.admin.diagnosis import best_view
@@ -192,6 +193,7 @@ class _Inviter:
         check_invitation(view, request.name, request.old)
         authority = await asyncio.to_thread(authority_of, request.ca_dir, view["cluster_id"])
         await _with_new_token(self._require_admissible)
+        tokens = await lock_out.tokens_before(self._client) if request.old else []
         seeds = [address for member in view["members"] for address in member["addresses"]]
         self._welcome = Welcome(self._welcome.settings | {"seeds": seeds}, self._welcome.secret)
         secret, _ = await asyncio.to_thread(
@@ -203,6 +205,8 @@ class _Inviter:
             show(write_invitation(Invitation(pinned, secret, request.name, addresses)))
             deadline = time.monotonic() + request.lifetime_s
             await self._admit(deadline)
+            if request.old:
+                await lock_out.report(self._client, request.old, tokens)
             if not await self._is_confirmed(10 * POLL_S):
                 note("`join` has not learnt of this: run it again, or end this command with Ctrl-C")
                 await self._is_confirmed(deadline - time.monotonic())

@@ -26,6 +26,7 @@ from shoal_host.admin.data_owner import owner_of
 from shoal_host.invitations.board import Board, write_settings
 from shoal_host.invitations.text import Invitation
 from shoal_host.local.data_dir import in_use
+from shoal_host.local.service import AGENT_NAME_FILE
 from shoal_host.terminal.exits import CONFLICT, UNAVAILABLE, USAGE, Failure, one_line
 from shoal_host.terminal.output import note
 
@@ -88,6 +89,7 @@ class Joiner:
         except Unreachable as error:
             raise _gone(error, "The node was not changed") from error
         write_settings(draft, welcome.settings, welcome.secret)
+        write_durably(draft / AGENT_NAME_FILE, self._invitation.node_id.encode())
         write_durably(draft / self._receipt.name, b"")
         board.stop()
         with closing(Lock(data_dir)):

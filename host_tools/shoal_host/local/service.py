@@ -24,10 +24,11 @@ import msgspec
 from shoal.__main__ import read_config
 from shoal.base.address import is_loopback, join_address, split_address
 from shoal.base.portable.machine import require_linux
-from shoal.config import Config
+from shoal.config import Config, load
 from shoal.errors import ConfigError
 from shoal.peers.addresses import reachable_urls
 from shoal.security.backup_key import ensure_key, save_key
+from shoal.security.token_rules import SERVICE_AGENT, without_those_of_boards
 from shoal.security.tokens import TokenFile, find, make_token
 from shoal.system.durable import write_durably
 from shoal.system.node_files import MEMBER_DIR
@@ -52,10 +53,11 @@ AGENT: Final = "shoal-agent.service"
 DATA_DIR: Final = Path("/var/lib/shoal")
 SETTINGS: Final = Path("/etc/shoal/shoald.env")
 DEFAULT_LISTEN: Final = "0.0.0.0:4589"
+AGENT_NAME_FILE: Final = "agent-name"
+"""Lies in the member's folder of a board that has joined. Without it, the agent uses the host name."""
 
 _AGENT_SETTINGS: Final = Path("/etc/shoal/agent.env")
 _BACKUP_KEY: Final = Path("/etc/shoal/backup-key")
-_AGENT_LABEL: Final = "board agent"
 _UNIT_DIR: Final = Path("/etc/systemd/system")
 _SHIPPED_UNITS: Final = Path(__file__).with_name("units")
 _HEADER: Final = "# `shoal service install` replaces this file. Make your changes with `systemctl edit`.\n"
@@ -173,7 +175,8 @@ def plan_install(system: System, installation: Installation, listen: str | None)
     steps += _writing(file, settings, 0o600)
     node_unit = with_access(_unit(NODE, installation, config), directories)
     steps += _writing(system.path(_UNIT_DIR / NODE), node_unit, 0o644)
-    steps += _writing(system.path(_UNIT_DIR / AGENT), _unit(AGENT, installation, config), 0o644)
+    agent_unit = _with_name(_unit(AGENT, installation, config), data_dir / MEMBER_DIR / AGENT_NAME_FILE)
+    steps += _writing(system.path(_UNIT_DIR / AGENT), agent_unit, 0o644)
     steps.append(system.command("systemctl", "enable", NODE, AGENT))
     if system.running:
         steps.append(system.command("systemctl", "daemon-reload"))
@@ -319,7 +322,7 @@ def _provide_key(system: System, file: Path, key: str | None = None) -> None:
 def _plan_tokens(system: System, data_dir: Path) -> Plan:
     tokens, agent_file = TokenFile(data_dir), system.path(_AGENT_SETTINGS)
     plan = Plan([], [])
-    of_users = [token for token in tokens.tokens() if token.name != _AGENT_LABEL]
+    of_users = without_those_of_boards(tokens.tokens())
     if any(token.role == "admin" and not token.streams for token in of_users):
         plan.summary.append(
             "An admin token exists already. If you have lost it, create another: "
@@ -342,7 +345,7 @@ def _make_admin_token(tokens: TokenFile) -> None:
 
 def _make_agent_token(tokens: TokenFile, file: Path) -> None:
     # The agent needs the admin role to set a retention policy. Without one, its sensor readings would fill the card.
-    text, token = make_token("admin", name=_AGENT_LABEL, created_us=time.time_ns() // 1000)
+    text, token = make_token("admin", name=SERVICE_AGENT, created_us=time.time_ns() // 1000)
     # Write the token to the agent's file first, and only then register it with the node. In the opposite order, a crash
     # could leave a valid token that nobody has.
     _write(file, _with_variable(_read(file), "SHOAL_TOKEN", text), 0o600)
@@ -368,6 +371,14 @@ def _unit(name: str, installation: Installation, config: Config) -> str:
         .replace("=/opt/shoal/bin/python", f"={quoted(str(installation.python))}")
         .replace("SHOAL_URL=http://127.0.0.1:4589", shlex.join(client).replace("%", "%%"))
     )
+
+
+def _with_name(agent_unit: str, file: Path) -> str:
+    """Return the unit of an agent that records under the name in `file`, if there is one. Raises ConfigError."""
+    if not (name := _read(file).strip()):
+        return agent_unit
+    load({"node_id": name}, {}, None)  # The node's user can write the file, and must not get to write a unit.
+    return agent_unit.replace("shoal_device.agent", f"shoal_device.agent --node {name}")
 
 
 def _scheme(config: Config) -> str:

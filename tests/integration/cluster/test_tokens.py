@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator
 from pathlib import Path
 
 import pytest
@@ -33,7 +33,7 @@ from tests.support.fixtures.cluster import (
     voters,
 )
 from tests.support.fixtures.http_node import running_node
-from tests.support.fixtures.tokens import add, bearer, revoke
+from tests.support.fixtures.tokens import add, bearer, lets_in, place, revoke, until_known
 
 INFO = "/v1/info"
 
@@ -42,15 +42,6 @@ INFO = "/v1/info"
 async def cluster(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[InProcessCluster]:
     async with in_process_cluster(tmp_path, monkeypatch) as made:
         yield made
-
-
-def place(member: Member) -> Path:
-    return member.node.config.data_dir
-
-
-async def lets_in(member: Member, token: str | None) -> bool:
-    headers = {} if token is None else bearer(token)
-    return (await member.http.call("GET", INFO, headers=headers)).status == 200
 
 
 async def join(cluster: InProcessCluster, first: Member, node_id: str, token: str, **more: str) -> Member:
@@ -65,27 +56,6 @@ async def join(cluster: InProcessCluster, first: Member, node_id: str, token: st
             await asyncio.sleep(0.05)
     assert reply.status == 200, reply.body
     return added
-
-
-async def until_known(members: Iterable[Member], token: str, *, known: bool = True) -> None:
-    """Waits until every node stores and accepts the token.
-
-    If `known` is false, waits instead until every node has deleted the token and refuses it.
-    """
-
-    def agree() -> bool:
-        held = [find(TokenFile(place(member)).tokens(), token) is not None for member in members]
-        return all(each is known for each in held)
-
-    members = list(members)
-    async with asyncio.timeout(PATIENCE_S):
-        while not await asyncio.to_thread(agree):  # noqa: ASYNC110 - polls a file
-            await asyncio.sleep(0.01)
-        for member in members:
-            # Also wait until a request without a token is refused. Until a node has read its first token, it accepts
-            # every request.
-            while await lets_in(member, token) is not known or await lets_in(member, None):  # noqa: ASYNC110 - polls
-                await asyncio.sleep(0.05)
 
 
 async def record_of(member: Member) -> TokenRecord:

@@ -432,3 +432,14 @@ def test_a_backup_key_is_refused_where_it_would_be_of_no_use(root: Path, calls: 
     result = run("service", "install", "--root", str(root))
     assert result.exit_code == 2
     assert "backup_key_file" in result.stderr
+
+
+def test_only_a_board_that_has_joined_records_under_the_name_of_its_member(root: Path, calls: Path) -> None:
+    put(root / DATA / "member/settings.json", '{"discovery.methods": ["static"]}')
+    succeed(root, "install")
+    assert "shoal_device.agent\n" in (root / UNITS / AGENT).read_text()
+    put(root / DATA / "member" / service.AGENT_NAME_FILE, "barn")
+    succeed(root, "install")
+    put(root / DATA / "member" / service.AGENT_NAME_FILE, "x\nUser=root")
+    assert run("service", "install", "--root", str(root)).exit_code == 2
+    assert "shoal_device.agent --node barn\n" in (root / UNITS / AGENT).read_text()

@@ -15,6 +15,7 @@ import click
 
 from shoal.errors import ConfigError, InvalidRequest, NotFound, Unavailable
 from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal_host.admin import lock_out
 from shoal_host.admin.cluster_client import (
     RETRY_DELAY_S,
     ClusterClient,
@@ -171,6 +172,7 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
             else "it votes when it has caught up"
         )
         print_result(view, f"{board} was added; {votes}", as_json=as_json)
+        note(f"if {board} runs as a service, give its agent a token: run `sudo shoal service install` there")
         return
     from shoal_host.admin.adopt import adopt as copy_events
 
@@ -207,11 +209,12 @@ def remove(node: str, *, target: Target, as_json: bool) -> None:
     """Remove a member, even one that is permanently lost.
 
     If the member is the leader, it transfers the leadership first. The command is refused if too few of the remaining
-    voters run to store events.
+    voters run to store events. The tokens of the board's agent and program are revoked.
 
     Stop the node after removing it. Until then it keeps serving local reads of its data, even to tokens that you revoke
     later. To add the node again, invite it, or move its data directory aside, start the node and add it.
     """
+    tokens = with_cluster(target, lock_out.tokens_before)
     view = _change(target, "leave", {"node_id": node}, lambda view: node not in _names(view))
     print_result(view, f"{node} is no longer a member", as_json=as_json)
     note(
@@ -219,6 +222,7 @@ def remove(node: str, *, target: Target, as_json: bool) -> None:
         "and keeps accepting tokens that you revoke from now on"
     )
     note(f"if {node} made the backups, set them up on another member, and check with `shoal status`")
+    with_cluster(target, lambda client: lock_out.report(client, node, tokens))
 
 
 @cluster.command(epilog=examples("shoal cluster promote board-4"))

@@ -196,7 +196,7 @@ def list_(data_dir: Path, *, target: Target | None, as_json: bool) -> None:
                 token.role,
                 token.name,
                 " ".join(token.streams) or "all",
-                local_time(token.created_us)[:19],
+                local_time(token.created_us)[:19] if token.created_us else "",
                 token.created_by or "",
             )
             for token in found

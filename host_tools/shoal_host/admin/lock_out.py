@@ -1,0 +1,99 @@
+"""Checks that the cluster has revoked the tokens of a removed board, and tells the owner what is left to do."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Iterator, Sequence
+from typing import Final
+
+import msgspec
+
+from shoal.client.http_messages import HttpRequest
+from shoal.errors import Forbidden, NotFound, ShoalError, Unavailable
+from shoal.http.protocol.auth import FRESH_S
+from shoal.security.token_rules import SERVICE_AGENT, ShownToken, board_of
+from shoal_host.admin.cluster_client import ClusterClient, decode_response
+from shoal_host.terminal.exits import one_line
+from shoal_host.terminal.output import note
+
+ATTEMPTS: Final = 20
+_PATH: Final = "/v1/tokens"
+
+
+async def tokens_before(client: ClusterClient) -> list[ShownToken]:
+    """Return the tokens to pass to `report` after the removal. Raises ShoalError."""
+    try:
+        return _decode(await client.send_to_leader(HttpRequest("GET", _PATH)))
+    except Forbidden:  # The cluster has no tokens, or it will refuse the removal too.
+        return []
+    except NotFound:
+        note(
+            "this release revokes no tokens of removed boards: see `shoal tokens list --data-dir` on a member"
+        )
+        return []
+
+
+async def report(client: ClusterClient, board: str, before: Sequence[ShownToken]) -> None:
+    """Wait until the running members refuse the tokens of `board`, and print the advice."""
+    own = [each for each in before if board_of(each) == board]
+    try:
+        left = await _tokens_after(client, board, own) if before else []
+    except ShoalError as error:
+        note(one_line(f"the tokens of {board} could not be checked ({error}): see `shoal tokens list`"))
+        left = list(before)
+    for line in advice(board, own, left):
+        note(one_line(line))
+
+
+async def _tokens_after(client: ClusterClient, board: str, own: Sequence[ShownToken]) -> list[ShownToken]:
+    urls = [
+        each.url
+        for each in await client.query_members()
+        if each.view and each.view["node_id"] != board and each.view["leader"]
+    ]
+    if not urls:
+        raise Unavailable("no other member responds")
+    for _ in range(ATTEMPTS):
+        left = [token for url in urls for token in _decode((await client.get(url, _PATH)).body)]
+        await asyncio.sleep(FRESH_S)  # after that, no node's cache has a revoked token
+        if set(own).isdisjoint(left):
+            break
+    return list({each.id: each for each in left}.values())
+
+
+def advice(board: str, own: Sequence[ShownToken], left: Sequence[ShownToken]) -> Iterator[str]:
+    """Say what became of the board's `own` tokens, and which of those that are `left` it may also hold."""
+    if revoked := [each for each in own if each not in left]:
+        yield f"the tokens of {board} are revoked: {_listed(revoked)}"
+    if valid := [each for each in own if each in left]:
+        yield f"these tokens of {board} may still be valid, so run `shoal tokens revoke ID`: {_listed(valid)}"
+    agents = [] if own else [each for each in left if each.name == SERVICE_AGENT]
+    if agents:
+        yield (
+            f"{board} may hold one of these admin tokens, which an earlier release did not tie to a board: "
+            f"{_listed(agents)}. Revoke each with `shoal tokens revoke ID`, and then run "
+            "`sudo shoal service install` on the other boards, which gives their agents new ones"
+        )
+    creators = {each.id for each in (*own, *agents)}
+    if made := [each for each in left if each.created_by in creators]:
+        yield f"these tokens were created with an agent's token, so revoke any that is not yours: {_listed(made)}"
+    if programs := [each for each in left if _may_be_of_program(each, board)]:
+        yield f"if you gave one of these tokens to a program on {board}, revoke it too: {_listed(programs)}"
+    yield f"if somebody else has the former card of {board}, it holds all events until now, and these secrets:"
+    yield "- the passwords and URLs of inputs, outputs and alarms: change them, and set those again"
+    yield "- the keys of microcontrollers: `shoal mp revoke`, and then `shoal mp provision`"
+    yield "- its HTTPS key, and on the first board the cluster's authority: `shoal ca rotate begin`"
+    yield "- the backup key, the discovery secret and Wi-Fi: see 'A stolen board' in docs/operate/security.md"
+
+
+def _may_be_of_program(token: ShownToken, board: str) -> bool:
+    is_made_on_a_board = token.created_by is None and token.role != "admin"
+    return board_of(token) is None and (is_made_on_a_board or board in token.name.split())
+
+
+def _listed(tokens: Sequence[ShownToken]) -> str:
+    return ", ".join(f"{each.id} ({each.name or each.role})" for each in tokens)
+
+
+def _decode(body: bytes) -> list[ShownToken]:
+    return msgspec.convert(decode_response(body, "tokens")["tokens"], list[ShownToken])
