@@ -80,7 +80,7 @@ spec:
                 matchLabels: {app.kubernetes.io/name: shoal}
       containers:
         - name: shoald
-          image: shoal:0.5.0
+          image: shoal:0.6.0
           ports:
             - name: http
               containerPort: 4589
