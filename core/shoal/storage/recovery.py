@@ -141,7 +141,7 @@ class Opened(msgspec.Struct):
 
 
 def recover(config: Config, dependencies: Dependencies, layout: DataLayout, reserve: Reserve) -> Opened:
-    """Open a node's data directory. Raises DiskFull, and any error that `open_storage` raises.
+    """Open a node's data directory. Raises DataDirLocked, DiskFull, and any error that `open_storage` raises.
 
     If the disk is full, delete the preallocated `reserve` file to free space, and try again.
     """
@@ -174,6 +174,11 @@ def recover(config: Config, dependencies: Dependencies, layout: DataLayout, rese
     except JournalCorrupt as error:
         advice = salvage_advice(config.data_dir)
         raise JournalCorrupt(f"{error.detail}, or salvage it. {advice}", **error.facts) from error
+    except apsw.BusyError as error:
+        raise DataDirLocked(
+            f"a database of {config.data_dir} cannot be locked: close any program that has it open. "
+            "If it is on a network share, choose a --data-dir on a local disk"
+        ) from error
     except Exception as error:
         if not is_disk_full(error):
             raise

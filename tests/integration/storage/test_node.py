@@ -6,8 +6,9 @@ import asyncio
 import subprocess
 import sys
 import threading
-from contextlib import suppress
+from contextlib import closing, suppress
 
+import apsw
 import pytest
 from msgspec import structs
 
@@ -423,6 +424,22 @@ async def test_opening_a_store_twice_in_one_process_is_refused(tmp_path):
                 pass
     async with shoal.open("main", data_dir=tmp_path):
         pass
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("pattern", ["catalog.db", "main-*.db"])
+async def test_a_database_that_cannot_be_locked_is_refused_with_advice_and_kept(tmp_path, pattern):
+    async with shoal.open("main", data_dir=tmp_path) as store:
+        await store.streams.append("s", NO_STREAM, events(1))
+    (database,) = (tmp_path / "db" / "g1").glob(pattern)
+    with closing(apsw.Connection(str(database))) as other:
+        other.execute("PRAGMA locking_mode=EXCLUSIVE; BEGIN EXCLUSIVE").fetchall()
+        with pytest.raises(DataDirLocked, match=r"close any program.*network share"):
+            async with shoal.open("main", data_dir=tmp_path):
+                pass
+    async with shoal.open("main", data_dir=tmp_path) as store:
+        assert len(await store.streams.read("s")) == 1
+    assert not list(tmp_path.rglob("quarantine-*"))
 
 
 @pytest.mark.parametrize("nothing", ["", "  ", None])
