@@ -74,7 +74,7 @@ class Boards:
 
     async def start(self, name: str) -> None:
         self.nodes[name] = await self.spawn(
-            f"shoald --data-dir {name} --listen {self.listen[name]} --peer-listen 127.0.0.1:{free_port()}"
+            f"shoald --data-dir {name} --listen {self.listen[name]} --peer-listen {self.listen[f'peers of {name}']}"
         )
         await until(self.nodes[name].stdout, "ready")
 
@@ -155,6 +155,32 @@ async def test_a_node_grows_to_three_and_a_copy_of_the_authority_replaces_it(boa
     await boards.join("five", *await boards.invite(f"five --ca-dir copy {boards.at('two')}"))
 
 
+async def test_a_new_authority_is_refused_until_the_members_have_it_as_in_the_manual(boards: Boards) -> None:
+    manual = await asyncio.to_thread(
+        (Path(__file__).parents[2] / "docs/operate/cluster.md").read_text, "utf-8"
+    )
+    init, issue = (
+        line.removeprefix("sudo shoal ") for line in manual.splitlines() if "sudo shoal ca " in line
+    )
+    await boards.begin()
+    assert "trouble problem" in await boards.join(
+        "two", *await boards.invite("two --data-dir one", first=True)
+    )
+    await asyncio.to_thread(shutil.rmtree, boards.root / "one/shoal-ca")
+    await boards.run(init.replace("/var/lib/shoal", "two"))
+    options = f"three --replace one --data-dir two {boards.at('two')}"
+    assert "A lost authority" in await boards.run(f"cluster invite {options}", 2)
+    assert not await asyncio.to_thread((boards.root / "two/shoal-ca/settings.json").exists)
+    await boards.run(f"alarm set trouble problem --notify http://127.0.0.1:{free_port()} {boards.at('two')}")
+    await asyncio.to_thread(shutil.copytree, boards.root / "two/shoal-ca", boards.root / "one/shoal-ca")
+    for name in ("one", "two"):
+        await boards.run(issue.replace("/var/lib/shoal", name))
+        await boards.kill(name)
+        await boards.start(name)
+    assert "alarm" not in await boards.join("three", *await boards.invite(options))
+    assert "ordered" in await boards.run(f"read order-1 {boards.at('three')}")
+
+
 async def test_a_board_with_a_new_card_and_a_running_first_board_are_replaced(boards: Boards) -> None:
     await boards.begin()
     await boards.join("two", *await boards.invite("two --data-dir one", first=True))
@@ -219,10 +245,14 @@ async def test_the_first_node_keeps_its_certificate_and_a_joiner_keeps_its_event
     boards.first["SHOAL_TLS_DIR"], boards.scheme = "tls", "https"
     await boards.begin("--ca-file shoal-ca/ca.pem")
     inviter, line = await boards.invite("two --data-dir one", first=True)
+    await until(inviter.stderr, "one/shoal-ca/clients.pem")
     assert "nothing was changed" in await boards.run("cluster join --data-dir two", 2, line)
     await boards.join("two", inviter, line)
     assert "ordered" in await boards.run(f"read order-1 {boards.at('one')} --ca-file shoal-ca/ca.pem")
     assert "ordered" in await boards.run(f"read order-1 {boards.at('two')} --ca-file one/shoal-ca/ca.pem")
+    both = f"{boards.at('one')} --ca-file one/shoal-ca/clients.pem"
+    (finding,) = json.loads(await boards.run(f"cluster status --json {both}"))["findings"]
+    assert "shoal cluster invite" in finding["do"]
     boards.token = former
     await boards.run(f"read order-1 {boards.at('two')} --ca-file one/shoal-ca/ca.pem", 6)
     boards.scheme, aside = "http", f"two/before-join-{read_invitation(line).id}"

@@ -245,9 +245,12 @@ async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(t
             assert "certificate" not in status
             assert time.monotonic() < deadline, status
             status = await output_of("bash", "-c", f"{step('status')}\ntrue", cwd=tmp_path)
+        client = (
+            step("client").replace("http:", "https:").replace("=token", "=token, ca_file='shoal-ca/ca.pem'")
+        )
         assert_printed(
             TITLED["client"].expected_output,
-            await output_of(sys.executable, "-c", step("client"), cwd=tmp_path),
+            await output_of(sys.executable, "-c", client, cwd=tmp_path),
         )
 
 

@@ -9,9 +9,14 @@ def fitting(plain: str, *, card: str | None = None, service: str | None = None) 
     """Return the text for a shoal card or a systemd service if this process is one, and otherwise `plain`."""
     if os.environ.get("SHOAL_AGENT_SOCKET"):
         return card or plain
-    # Terminals inherit INVOCATION_ID, so it proves nothing. Podman passes the socket into its containers.
-    is_service = os.environ.get("NOTIFY_SOCKET") and "container" not in os.environ
-    return service if service and is_service else plain
+    return service if service and is_service() else plain
+
+
+def is_service() -> bool:
+    """Return whether systemd runs this process."""
+    # Terminals inherit INVOCATION_ID, so it proves nothing. Podman passes the socket into its containers,
+    # and a card has one of its own.
+    return bool(os.environ.get("NOTIFY_SOCKET")) and not {"container", "SHOAL_AGENT_SOCKET"} & {*os.environ}
 
 
 def how_to_salvage(data_dir: object = "DIR") -> str:

@@ -10,7 +10,7 @@ from collections import defaultdict
 from typing import Any, Final
 
 from shoal import telemetry
-from shoal.base.installation import fitting
+from shoal.base.installation import fitting, is_service
 from shoal.cluster.bootstrap_driver import BootstrapDriver
 from shoal.cluster.catch_up import CatchUp
 from shoal.cluster.identity_conflicts import DuplicateIdentities
@@ -25,6 +25,7 @@ from shoal.peers.transport import PeerTransport
 from shoal.raft.history import history_id
 from shoal.raft.log import Member
 from shoal.raft.membership import is_retired, voters
+from shoal.system.node_files import MEMBER_DIR
 
 LAG_MS_MAX: Final = 5_000
 """A node whose replication lag exceeds this refuses requests until it has caught up."""
@@ -390,7 +391,7 @@ class ClusterMonitor:
         - `status`: a description of what is wrong with this node, or "".
         """
         core, info, obstacle = self._driver.core, self._node.info(), self.why_unavailable()
-        voting = voters(core.configuration)
+        config, voting = self._node.config, voters(core.configuration)
         reachable = sum(map(self._transport.responds, voting))
         size = core.configuration.quorum if voting else 0
         keys = ("node_id", "role", "term", "commit_index", "applied_index", "disk_full", "cluster_id")
@@ -412,7 +413,9 @@ class ClusterMonitor:
             "joining": core.leader is not None and not core.configuration.members,
             "removed": self.removed,
             "conflict": self._conflict(),
-            "plain_http": self._node.config.plain_http,
+            "plain_http": config.plain_http,
+            "authorities": self._transport.identity.authorities,
+            "invites": is_service() or config.tls_dir == config.data_dir / MEMBER_DIR,
             "status": self._node.journal_only.status or ("" if obstacle is None else obstacle.detail),
         }
 

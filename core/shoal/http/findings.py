@@ -19,6 +19,8 @@ from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Context
 from shoal.observe.board_findings import of_board
 from shoal.observe.cluster_findings import KINDS, of_own_view
+from shoal.outbound.locality import in_cluster
+from shoal.security.certificate_summary import of_advertised
 from shoal.store.local import LocalStore
 
 _Source = Callable[[], Awaitable[Sequence[Finding]]]
@@ -34,6 +36,7 @@ async def collect(context: Context, access: Access, board: Health | None = None)
         ("board", partial(_of_board, context, board)),
         ("tokens", partial(_of_tokens, context)),
         ("cluster", partial(_of_cluster, context)),
+        ("certificate", partial(_of_certificate, context)),
         *(("stores", partial(_of_store, store, access)) for store in node.stores.values() if node.leads),
         *((f"feature {type(each).__name__}", partial(each.findings, access)) for each in context.reporters),
     ]
@@ -41,7 +44,7 @@ async def collect(context: Context, access: Access, board: Health | None = None)
     node_id = node.info()["node_id"]
     return [
         each if _is_shared(each) else replace(each, data=each.data | {"node": node_id})
-        for each in chain(*found)
+        for each in (chain(*found) if context.config.mode == "single" else map(in_cluster, chain(*found)))
     ]
 
 
@@ -76,6 +79,15 @@ async def _of_tokens(context: Context) -> list[Finding]:
 
 async def _of_cluster(context: Context) -> list[Finding]:
     return [*of_own_view(context.cluster.view()), *context.log_findings()]
+
+
+async def _of_certificate(context: Context) -> list[Finding]:
+    served = context.diagnostics.certificates.get("https")
+    if served is None or context.config.mode == "single":
+        return []
+    view = context.cluster.view()
+    url = next((each["url"] for each in view["members"] if each["id"] == view["node_id"]), "")
+    return await asyncio.to_thread(of_advertised, url, served()) if url.startswith("https:") else []
 
 
 async def _of_store(store: LocalStore, access: Access) -> list[Finding]:

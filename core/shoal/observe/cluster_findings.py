@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterator, Mapping
 from typing import Any
 
 from shoal.base.findings import Finding
@@ -109,16 +109,19 @@ def of_quorum(view: View, responding: Container[str] = ()) -> Iterator[Finding]:
     elif quorum["margin"] == 0 and len(voting) > 1:
         what = "no node may fail now: after one more failure, nothing can be written"
         cause = next((f"member-down {m['id']}" for m in voting if is_down(m)), None)
-        yield Finding("no-margin", "warning", what, _how_to_gain_a_voter(view["members"])).due_to(cause)
+        yield Finding("no-margin", "warning", what, _how_to_gain_a_voter(view)).due_to(cause)
 
 
-def _how_to_gain_a_voter(members: Sequence[dict[str, Any]]) -> str:
+def _how_to_gain_a_voter(view: View) -> str:
+    members = view["members"]
     if not all(m["alive"] for m in members if m["role"] != "learner"):
         return "bring back the node that is down"
     if learner := next((m["id"] for m in members if m["role"] == "learner" and m["alive"]), None):
         return (
             f"wait until {learner} has caught up and votes, or promote it if it was added with --role learner"
         )
+    if view.get("invites"):
+        return "add a node: run `sudo shoal cluster invite NAME` on the board that has shoal-ca"
     return "add a node: shoal cluster add NODE, with --role witness if it should never lead"
 
 

@@ -49,6 +49,7 @@ NEXT_CA_KEY_FILE: Final = "next-ca-key.pem"
 HTTPS_CA_FILE: Final = "https-ca.pem"
 HTTPS_CA_KEY_FILE: Final = "https-ca-key.pem"
 NEXT_HTTPS_CA_KEY_FILE: Final = "next-https-ca-key.pem"
+IF_LOST: Final = 'If every copy is lost, follow "A lost authority" in docs/operate/cluster.md'
 
 Step = Literal["begin", "switch", "finish"]
 
@@ -122,7 +123,8 @@ def load_authority(directory: Path) -> Authorities:
         https = https_authority(ca_pem, https_key.read_bytes()) if signs_https else None
     except FileNotFoundError as error:
         advice = (
-            f"{directory} has no signing key: run `shoal ca init`, or pass an existing authority's directory"
+            f"{directory} has no signing key: pass the directory of your authority, which `shoal cluster invite` "
+            f"keeps in the first board's data directory. {IF_LOST}. Only for a new cluster, run `shoal ca init`"
         )
         raise ConfigError("--ca-dir", advice) from error
     except (OSError, ValueError) as error:

@@ -1,10 +1,14 @@
-"""Summarises a certificate for display."""
+"""Summarises a certificate for display, and compares it with the address that a member advertises."""
 
 from __future__ import annotations
 
 from typing import Literal
+from urllib.parse import urlsplit
 
 import msgspec
+
+from shoal.base.findings import Finding
+from shoal.base.installation import fitting
 
 Use = Literal["https", "cluster"]
 
@@ -44,3 +48,23 @@ def summarize(use: Use, pem: bytes) -> CertificateSummary:
         not_after=certificate.not_valid_after_utc.strftime("%Y-%m-%dT%H:%M:%SZ"),
         sha256=certificate.fingerprint(hashes.SHA256()).hex(),
     )
+
+
+def of_advertised(url: str, pem: bytes) -> list[Finding]:
+    """Report a member whose certificate does not cover the URL that it gives to clients. Blocks."""
+    try:
+        summary = summarize("https", pem)
+    except ValueError:  # OpenSSL serves encodings that `cryptography` refuses, which `/v1/board` logs
+        return []
+    host = urlsplit(url).hostname or ""
+    names = summary.names or [each[3:] for each in summary.subject.split(",") if each.startswith("CN=")]
+    if {host, f"*.{host.partition('.')[2]}"} & {name.lower() for name in names}:
+        return []
+    what = f"clients cannot fail over to {url}, because its certificate covers only {', '.join(names)}"
+    renew = f"Renew it with its own authority, as in `shoal ca issue NAME --host {host} --to TLS_DIR`"
+    remedy = fitting(
+        f"{renew}, or start the node with --advertise HOST:PORT for a covered host",
+        service=f"{renew}, or set SHOAL_ADVERTISE=HOST:PORT in /etc/shoal/shoald.env and restart the service",
+        card="Run `shoal provision` on its card again",
+    )
+    return [Finding("certificate-host", "warning", what, remedy)]

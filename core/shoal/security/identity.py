@@ -21,6 +21,7 @@ from shoal.security.certificates import (
     CertificateError,
     check_issued,
     cluster_of,
+    fingerprint,
     hosts_of,
     key_hash_of,
     make_key,
@@ -59,6 +60,11 @@ class TlsIdentity:
     dial: ssl.SSLContext
     http: ssl.SSLContext
     accept: ssl.SSLContext
+
+    @property
+    def authorities(self) -> list[str]:
+        """The fingerprints of the authorities whose nodes this node accepts."""
+        return [fingerprint(root).hex() for root in roots(self.ca_pem)]
 
 
 def identity_files(directory: Path) -> tuple[Path, ...]:

@@ -178,7 +178,8 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
     for member in filter(cluster_findings.is_down, view["members"]):
         name = member["id"]
         if name not in responding:
-            gone = f"; if it is permanently lost: shoal cluster remove {name}" if view["leader"] else ""
+            verb = "invite NEW --replace" if view.get("invites") else "remove"
+            gone = f"; if it is permanently lost: shoal cluster {verb} {name}" if view["leader"] else ""
             if on_jetstream(view):
                 gone = "; a node that was thrown away leaves the list by itself"
             yield Finding(
@@ -220,6 +221,10 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
 def _remedy(error: ShoalError | None) -> str:
     if isinstance(error, Unauthorized | Forbidden):
         return "pass a token with --token-file; a new token takes a moment to reach all nodes"
+    if error is not None and "certificate" in error.facts:
+        return (
+            "renew that certificate, or trust its authority: after invitations, shoal-ca/clients.pem has all"
+        )
     return "check that shoald is running there and that this machine can reach it"
 
 

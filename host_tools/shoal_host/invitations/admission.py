@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
 from typing import Any, Literal, NamedTuple
 
+from shoal.base.findings import command, label
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound, Unavailable
 from shoal.observe.cluster_findings import is_down, of_progress
+from shoal.outbound.locality import ADVICE, local_parts
 from shoal_host.admin.cluster_client import View
 
 
@@ -44,6 +47,15 @@ def check_invitation(view: View, name: str, old: str | None) -> None:
         raise AlreadyExists(
             f"{name} is a member that is down: start it, choose another name, or pass --replace {name}"
         )
+
+
+def local_urls(store: str, noun: str, listed: dict[str, Any]) -> Iterator[str]:
+    """Warn of each URL that belongs to one board, in an input, output or alarm as listed without its secrets."""
+    name = listed["name"]
+    for url in filter(None, (listed.get("url"), *listed.get("notify", ()), listed.get("heartbeat"))):
+        for key in local_parts(url):
+            how = f": see {command(store, noun, 'set', name, '--help')}" if key == "address" else ""
+            yield f"warning: {label(store, noun, name)} uses {url}. {ADVICE[key]}{how}"
 
 
 def next_step(view: View, name: str, key_hash: str, old: str | None, *, added: bool) -> Next:

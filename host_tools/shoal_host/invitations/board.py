@@ -15,10 +15,11 @@ from shoal.__main__ import read_config
 from shoal.base.portable.machine import require_posix
 from shoal.config import Config
 from shoal.errors import InvalidRequest
+from shoal.security.served_files import ServedFiles
 from shoal.server.member_settings import SECRET_FILE, SETTINGS_FILE
 from shoal.system.durable import write_durably
 from shoal_host.local.data_dir import in_use, refuse_cluster
-from shoal_host.local.service import AGENT, NODE, System, installed_config, plan_install, system_at
+from shoal_host.local.service import AGENT, DATA_DIR, NODE, System, installed_config, plan_install, system_at
 from shoal_host.local.service_python import this_installation
 from shoal_host.terminal.exits import USAGE, Failure
 from shoal_host.terminal.output import note
@@ -36,6 +37,14 @@ class Board:
         if self.system is None:
             return read_config({"data_dir": str(self.data_dir)}, os.environ)
         return installed_config(self.system)
+
+    def served_certificate(self) -> Path | None:
+        """Return the file with the node's HTTPS certificate, if its settings name one."""
+        config = self.config()
+        if not (config.http.tls_cert and config.http.tls_key):
+            return None
+        served = ServedFiles(config.http.tls_cert, config.http.tls_key, config.tls_dir).choose()[0]
+        return DATA_DIR / served if self.system else served
 
     def stop(self) -> None:
         """Stop the service, if there is one."""

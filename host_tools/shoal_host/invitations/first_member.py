@@ -17,6 +17,7 @@ from shoal.errors import ConfigError, ShoalError
 from shoal.salvage.directory import DamagedDirectory
 from shoal.salvage.sources import open_source
 from shoal.security.authority import (
+    IF_LOST,
     Authorities,
     add_https_authority,
     create_authority,
@@ -46,14 +47,14 @@ def authority_of(ca_dir: Path, cluster_id: str | None = None) -> Authorities:
         raise ConfigError(
             "--ca-dir",
             f"{ca_dir} does not have the key of the cluster's authority: run this command on the first board, "
-            "or pass your copy of its directory shoal-ca",
+            f"or pass your copy of its directory shoal-ca. {IF_LOST}",
         )
     found = load_authority(ca_dir)
     if cluster_id not in {None, found.cluster_id}:
         raise ConfigError(
             "--ca-dir",
             f"{ca_dir} is the authority of cluster {found.cluster_id!r}, but the node belongs to {cluster_id!r}: "
-            "pass another directory",
+            f"pass another directory. {IF_LOST}",
         )
     return found
 

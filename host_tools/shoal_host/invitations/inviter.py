@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Any, Final, TypeVar
 
 import msgspec
 
@@ -35,21 +35,21 @@ from shoal.model.machine.shared_tokens import SHARED_SINCE
 from shoal.peers.addresses import reachable_addresses
 from shoal.security.certificates import fingerprint
 from shoal.security.identity import CA_FILE, NO_CHECK_TIME
-from shoal.security.served_files import ServedFiles
 from shoal.security.tokens import check_sendable, token_id
 from shoal_host.admin import lock_out
-from shoal_host.admin.cluster_client import ClusterClient, View, views
+from shoal_host.admin.cluster_client import ClusterClient, View, decode_response, views
 from shoal_host.admin.data_owner import owner_of
 from shoal_host.admin.diagnosis import best_view
 from shoal_host.admin.enrolment_server import enrolling
 from shoal_host.arguments.options import Target
-from shoal_host.invitations.admission import check_invitation, member_of, next_step
+from shoal_host.invitations.admission import check_invitation, local_urls, member_of, next_step
 from shoal_host.invitations.board import Board
 from shoal_host.invitations.first_member import authority_of, common_settings
 from shoal_host.invitations.text import Invitation, write_invitation
+from shoal_host.invitations.trust import name_clients_file, require_own_authority, trusted_by_clients
 from shoal_host.local.own_token import OwnToken
-from shoal_host.local.service import DATA_DIR, DEFAULT_LISTEN
-from shoal_host.terminal.exits import UNAVAILABLE, Failure
+from shoal_host.local.service import DEFAULT_LISTEN
+from shoal_host.terminal.exits import UNAVAILABLE, Failure, one_line
 from shoal_host.terminal.output import note
 from shoal_host.terminal.signals import run_until_signalled
 
@@ -57,6 +57,10 @@ POLL_S: Final = 0.5
 START_S: Final = 300
 """How long the owner has to start the first node."""
 ELECTION_S: Final = 10
+_NO_ALARM: Final = (
+    ". No alarm reports a member's problems yet, so set one: "
+    "`shoal alarm set trouble problem --warnings --for 5m --notify URL`"
+)
 
 T = TypeVar("T")
 
@@ -79,20 +83,14 @@ def invite(request: Request, target: Target, show: Callable[[str], None]) -> Non
     If `target` has no URL or no token, those of the board are used.
     """
     authority_of(request.ca_dir)
-    settings, secret = common_settings(request.board, request.ca_dir)
     own_id = request.board and owner_of(request.board.data_dir).node_id
     with _access(request, target) as (admin, tls), tempfile.TemporaryDirectory(prefix="shoal-") as place:
-        if admin.token:
-            settings["listen"] = DEFAULT_LISTEN
-        if admin.urls[0].startswith("https:"):
-            settings["http.tls"] = "cluster"
-            note(f"to reach {request.name} too, clients must also trust {request.ca_dir / CA_FILE}")
 
         async def serve() -> None:
             exchange = HttpExchange(admin.token, tls)
             try:
                 client, tokens = ClusterClient(admin, exchange), JoinTokens(Path(place))
-                view = await _Inviter(request, client, tokens, Welcome(settings, secret)).run(show)
+                view = await _Inviter(request, client, tokens, admin).run(show)
                 if admin.token and admin.token != target.token and request.old == own_id:
                     await _revoke_elsewhere(admin, view, exchange)
             finally:
@@ -115,21 +113,18 @@ async def _revoke_elsewhere(admin: Target, view: View, exchange: HttpExchange) -
 def _access(request: Request, target: Target) -> Iterator[tuple[Target, ssl.SSLContext]]:
     """Yield how to reach the cluster as an admin. On a board, a token is created for as long as it is needed."""
     check_sendable(target.token or "")
-    tls = tls_context_for(request.ca_dir / CA_FILE)
-    if target.ca_file is not None:
-        tls = tls_context_for(target.ca_file)
-        tls.load_verify_locations(request.ca_dir / CA_FILE)
-    elif target.urls:
+    tls = tls_context_for(target.ca_file or request.ca_dir / CA_FILE)
+    tls.load_verify_locations(cadata=trusted_by_clients(request.ca_dir, ()))
+    if target.urls and target.ca_file is None:
         tls.load_default_certs()
     if (board := request.board) is None:
         yield target, tls
         return
     if not target.urls:
         config, scheme = board.config(), "http"
-        if config.http.tls_cert and config.http.tls_key:
+        if served := board.served_certificate():
             # The node's own certificate may come from anywhere and have any name, so trust exactly that one.
-            served = ServedFiles(config.http.tls_cert, config.http.tls_key, config.tls_dir).choose()[0]
-            pem = (DATA_DIR / served if board.system else served).read_text("ascii", "ignore")
+            pem = served.read_text("ascii", "ignore")
             leaf = pem[pem.find(ssl.PEM_HEADER) :].partition(ssl.PEM_FOOTER)[0] + ssl.PEM_FOOTER
             tls = tls_context_for(request.ca_dir / CA_FILE)
             tls.load_verify_locations(cadata=leaf)
@@ -158,11 +153,13 @@ async def _with_new_token(call: Callable[[], Awaitable[T]]) -> T:
 class _Inviter:
     """Implements `shoal.cluster.enrolment.signer.Inviter`."""
 
-    def __init__(self, request: Request, client: ClusterClient, tokens: JoinTokens, welcome: Welcome) -> None:
+    def __init__(self, request: Request, client: ClusterClient, tokens: JoinTokens, admin: Target) -> None:
         self.tokens = tokens
         self._request = request
         self._client = client
-        self._welcome = welcome
+        self._admin = admin
+        self._welcome = Welcome({}, b"")
+        self._advice = ""
         self._view: View = {}
         self._key_hash = ""
         self._added = False
@@ -192,10 +189,14 @@ class _Inviter:
         view = self._view = await self._first_view()
         check_invitation(view, request.name, request.old)
         authority = await asyncio.to_thread(authority_of, request.ca_dir, view["cluster_id"])
+        await require_own_authority(view, authority, request.ca_dir)
         await _with_new_token(self._require_admissible)
         tokens = await lock_out.tokens_before(self._client) if request.old else []
-        seeds = [address for member in view["members"] for address in member["addresses"]]
-        self._welcome = Welcome(self._welcome.settings | {"seeds": seeds}, self._welcome.secret)
+        await self._prepare_welcome()
+        try:
+            await self._review_stores()
+        except ShoalError as error:  # this must not prevent the replacement of a failing board
+            note(one_line(f"check inputs, outputs and alarms for loopback addresses yourself: {error}"))
         secret, _ = await asyncio.to_thread(
             self.tokens.add, request.name, lifetime_s=LIFETIME_S_MAX, created_us=time.time_ns() // 1000
         )
@@ -211,6 +212,38 @@ class _Inviter:
                 note("`join` has not learnt of this: run it again, or end this command with Ctrl-C")
                 await self._is_confirmed(deadline - time.monotonic())
         return self._view
+
+    async def _prepare_welcome(self) -> None:
+        ca_dir = self._request.ca_dir
+        settings, secret = await asyncio.to_thread(common_settings, self._request.board, ca_dir)
+        settings["seeds"] = [address for member in self._view["members"] for address in member["addresses"]]
+        if self._admin.token:
+            settings["listen"] = DEFAULT_LISTEN
+        if self._admin.urls[0].startswith("https:"):
+            settings["http.tls"] = "cluster"
+            await name_clients_file(self._view, ca_dir, await asyncio.to_thread(self._trusted))
+        self._welcome = Welcome(settings, secret)
+
+    def _trusted(self) -> str:
+        """Add what verifies the first board, which keeps the certificate that it had as a single node. Blocks."""
+        board, others = self._request.board, [self._admin.ca_file] if self._admin.ca_file else []
+        if board and (served := board.served_certificate()):
+            others.append(beside if (beside := served.with_name(CA_FILE)).exists() else served)
+        return trusted_by_clients(self._request.ca_dir, others)
+
+    async def _review_stores(self) -> None:
+        """Name what would break under another leader, and find out whether an alarm would report it."""
+        has_alarm = False
+        for store in await self._listed("/v1/info", "stores"):
+            for noun in ("input", "output", "alarm"):
+                for each in await self._listed(f"/v1/stores/{store}/{noun}s", f"{noun}s"):
+                    has_alarm |= "problem" in each
+                    for warning in local_urls(store, noun, each):
+                        note(one_line(warning))
+        self._advice = "" if has_alarm else _NO_ALARM
+
+    async def _listed(self, path: str, field: str) -> list[Any]:
+        return [*decode_response(await self._client.send_to_leader(HttpRequest("GET", path)), field)[field]]
 
     async def _is_confirmed(self, timeout_s: float) -> bool:
         with suppress(TimeoutError):
@@ -270,7 +303,7 @@ class _Inviter:
         name, old, client = self._request.name, self._request.old, self._client
         view = self._view = await self._look()
         action, text = next_step(view, name, self._key_hash, old, added=self._added)
-        self._report(text, votes=action == "finish")
+        self._report(text + self._advice if action == "finish" else text, votes=action == "finish")
         if action == "add":
             self._added = True
             await client.change("join", {"node_id": name}, lambda now: bool(member_of(now, name)))

@@ -18,6 +18,8 @@ from shoal.errors import NoLeader
 from shoal.http.board_health import Space, read_health
 from shoal.http.routes.admin import operations
 from shoal.http.single_node import SingleNode
+from shoal.model.machine.feature_levels import LevelStatus
+from shoal.node.feature_level import FeatureLevel
 from shoal.node.node import Node
 from shoal_host.group import SECTIONS, main
 from tests.integration.cli.test_cluster import shoal
@@ -332,3 +334,11 @@ async def test_plain_http_is_a_note(node, monkeypatch):
     await node.call("PUT", "/v1/mp/devices/barn", {"key": "00" * 32})
     for command in (["status"], ["cluster", "status"], ["doctor"]):
         assert "needs a cable" in (await shoal(*command, "--json", "--url", node.url)).stdout
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("waits_for", "start"), [([], "once you"), (["n2 is old"], "upgrade and start")])
+async def test_an_upgrade_that_is_not_confirmed_is_a_note(node, monkeypatch, waits_for, start):
+    monkeypatch.setattr(FeatureLevel, "status", lambda _: LevelStatus(5, 6, [], waits_for))
+    notes = (await report(node.url))["notes"]
+    assert [each["do"].startswith(start) for each in notes if each["kind"] == "upgrade-unconfirmed"] == [True]

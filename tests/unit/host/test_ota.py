@@ -5,6 +5,9 @@ Complete updates are tested in tests/firmware/test_rollout.py.
 
 from __future__ import annotations
 
+import asyncio
+from types import SimpleNamespace
+
 import pytest
 
 from shoal import ANY_VERSION, NO_STREAM, NewEvent
@@ -13,6 +16,7 @@ from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import Firmware, UpdateStatus
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
+from shoal_host.commands.firmware import ota
 from shoal_host.ota.plan import STREAM, Plan, Restart, claim, interrupt, read_plan, write_plan
 from shoal_host.ota.single import usual_store_url
 from shoal_host.ota.survey import problem_of
@@ -72,3 +76,25 @@ def test_the_store_is_expected_at_the_host_of_the_repair_port() -> None:
 def test_wrong_arguments_are_refused_before_a_board_is_contacted(arguments, advice) -> None:
     result = run("ota", *arguments)
     assert (result.exit_code, advice in result.output) == (2, True)
+
+
+@pytest.mark.parametrize(("confirmed", "is_offered"), [(5, True), (6, False)])
+async def test_the_status_offers_only_a_version_that_can_read_the_data(
+    tmp_path, monkeypatch, confirmed, is_offered
+) -> None:
+    update = UpdateStatus("idle", Firmware("2", 6), None, Firmware("1", 5), ())
+    system = await asyncio.to_thread(lambda: publish(board_paths(tmp_path)))
+
+    class FakeCluster:
+        async def query_members(self):
+            return [SimpleNamespace(url="barn", view=None)]
+
+        async def get(self, *_):
+            return SimpleNamespace(body=b'{"confirmed": %d}' % confirmed)
+
+        async def device_status(self, _url):
+            return DeviceStatus(system, "3.11", None, update)
+
+    monkeypatch.setattr(ota, "device_status", FakeCluster.device_status)
+    states, _ = await ota._query_members(FakeCluster())
+    assert ("can go back" in ota._describe_update("barn", states["barn"].update)) == is_offered

@@ -16,6 +16,7 @@ _BY_CAUSE: Final = {
     "backup-failed": "backups work again",
     "backup-secrets": "the secrets are backed up again",
     "backup-stopped": "backups are no longer overdue",
+    "certificate-host": "the certificate covers the advertised address again",
     "clock": "the clock is right again",
     "connector-failing": _SOLVED,
     "damage": "the damaged data has been repaired",

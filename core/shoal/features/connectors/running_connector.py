@@ -145,7 +145,7 @@ class RunningConnector:
             await self.status(RECOUNT_WAIT_S)
         status = asdict(self.activity.status(self._counts))
         status["warnings"] = [*self._counts.warnings, *warnings_about(self.definition)]
-        return [*of_connector(context.store.name, kind, context.name, status)]
+        return [*of_connector(context.store.name, kind, context.name, self.definition.url, status)]
 
     async def view(self) -> Input | Output:
         """Return the connector's definition and status for API responses, with the URL's secrets hidden."""

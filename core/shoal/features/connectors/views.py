@@ -10,6 +10,7 @@ import msgspec
 from shoal.base.findings import Finding, Level, command, label
 from shoal.base.text import counted
 from shoal.features.connectors.definitions import InputDefinition, OutputDefinition
+from shoal.outbound.locality import about_url
 
 
 class Refusal(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -99,7 +100,7 @@ class OutputList(msgspec.Struct, frozen=True):
     outputs: list[Output]
 
 
-def of_connector(store: str, noun: str, name: str, status: Mapping[str, Any]) -> Iterator[Finding]:
+def of_connector(store: str, noun: str, name: str, url: str, status: Mapping[str, Any]) -> Iterator[Finding]:
     """Rate the `status` that the API lists for an "input" or an "output". Its subscription reports parked events."""
 
     def finding(kind: str, level: Level, what: str, remedy: str) -> Finding:
@@ -110,7 +111,7 @@ def of_connector(store: str, noun: str, name: str, status: Mapping[str, Any]) ->
     reasons = f"see the reasons with {command(store, noun, 'list')}"
     if status["state"] == "failing":
         what, test = f"is failing: {status['last_error']}".rstrip("."), command(store, noun, "test", name)
-        yield finding("connector-failing", "warning", what, f"Check it with {test}")
+        yield about_url(finding("connector-failing", "warning", what, f"Check it with {test}"), url)
     # This total never falls, so as a warning it would hide every later one from a script.
     if lost := status.get("lost"):
         unit = "message" if noun == "input" else "event"

@@ -14,6 +14,7 @@ from shoal.features.alarms.views import of_alarm
 from shoal.features.connectors.views import of_connector
 from shoal.observe import cluster_findings
 from shoal.observe.released_texts import IN_PROBLEMS, in_health, in_plan, misses_values
+from shoal.outbound.locality import in_cluster
 from shoal_host.admin.cluster_client import reported_views
 from shoal_host.admin.diagnosis import accepts_writes, best_view, by_severity, diagnose
 from shoal_host.commands.cluster.status_survey import Answer, Survey
@@ -44,12 +45,22 @@ def find_problems(survey: Survey) -> list[Finding]:
     skew = [
         Finding("clock-skew", "warning", each.what, each.do) for each in survey.clock if each.result != "ok"
     ]
-    found = [*of_cluster, *unencrypted, *_of_nodes(survey, reported, of_cluster), *skew]
+    found = [*of_cluster, *unencrypted, *_of_nodes(survey, reported, of_cluster), *skew, *_of_upgrade(survey)]
     found += _of_store(survey, [each for findings in reported.values() for each in findings])
     # Otherwise the cluster's error, or a node that is still joining, explains why requests fail.
     if accepts_writes(of_cluster) and best_view(reported_views(survey.responses))["members"]:
         found += _failures(survey)
     return by_severity({str(each): each for each in found}.values())
+
+
+def _of_upgrade(survey: Survey) -> Iterator[Finding]:
+    level = survey.parts["level"]
+    if isinstance(level, dict) and level["confirmed"] < level["latest"]:
+        what = f"an upgrade waits to be confirmed, so the features of level {level['latest']} are off"
+        remedy = "once you will not go back, make a backup and run `shoal cluster confirm`"
+        if level["waits_for"]:
+            remedy = f"upgrade and start every node first ({named(level['waits_for'])}); {remedy}"
+        yield Finding("upgrade-unconfirmed", "info", what, remedy)
 
 
 def find_unchecked(survey: Survey) -> list[dict[str, str]]:
@@ -151,6 +162,7 @@ def _of_store(survey: Survey, reported: Sequence[Finding]) -> Iterator[Finding]:
     leader = survey.health.get(best_view(reported_views(survey.responses))["leader"])
     if not (isinstance(leader, dict) and "findings" in leader):
         more = one_per_cause([*more, *_in_lists(survey)])
+        more = [*map(in_cluster, more)] if len(survey.asked["members"]) > 1 else more
     said = {key for each in current for key in (each.what, each.cause)}
     for each in more:
         if said.isdisjoint((each.what, each.cause)):
@@ -163,7 +175,7 @@ def _in_lists(survey: Survey) -> Iterator[Finding]:
     store = survey.store
     for noun in ("input", "output"):
         for each in listed(survey, f"{noun}s") or ():
-            yield from of_connector(store, noun, each["name"], each["status"])
+            yield from of_connector(store, noun, each["name"], each["url"], each["status"])
             if parked := each["status"].get("parked"):
                 yield parked_events(store, noun, each["name"], parked)
     for each in listed(survey, "alarms") or ():

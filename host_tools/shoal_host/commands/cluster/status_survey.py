@@ -36,7 +36,7 @@ _PLANS_S: Final = 3.0
 class Survey:
     """What the nodes have answered. `asked` is the node at `url`, and `health` is by node id.
 
-    `parts` has the keys "access", "info", "counts", "retention" and those of `_OF_LEADER`.
+    `parts` has the keys "access", "info", "level", "counts", "retention" and those of `_OF_LEADER`.
     """
 
     store: str
@@ -98,6 +98,7 @@ class _StoreQuestions:
         questions = {
             "access": _ask(self.client, self.url, "/v1/access", "role"),
             "info": _ask(self.client, self.url, "/v1/info", "stores"),
+            "level": self._level(),
             "counts": self._counts(),
             **{field: self._list(field) for field in _OF_LEADER},
         }
@@ -106,6 +107,11 @@ class _StoreQuestions:
 
     async def _get(self, path: str, field: str) -> Answer:
         return await _ask(self.client, self.url, f"/v1/stores/{quote(self.store, safe='')}/{path}", field)
+
+    async def _level(self) -> Answer:
+        if not self.has_leader:
+            return NoLeader("there is no leader")
+        return await _ask(self.client, self.url, "/v1/cluster/level", "confirmed")
 
     async def _list(self, field: str) -> Answer:
         if not self.has_leader:

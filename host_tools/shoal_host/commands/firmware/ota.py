@@ -5,17 +5,20 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, Final
 
 import click
+from msgspec import structs
 
+from shoal.base import timeouts
 from shoal.client.members import is_node_url
 from shoal.errors import NotFound, ShoalError
 from shoal.firmware.device import DeviceStatus
 from shoal.firmware.update import UpdateStatus
-from shoal_host.admin.cluster_client import ClusterClient, with_cluster
+from shoal_host.admin.cluster_client import ClusterClient, decode_response, with_cluster
 from shoal_host.admin.device_client import DeviceClient, with_device
 from shoal_host.arguments.options import NAME, Target, target_options, with_store
 from shoal_host.ota.board import update_of
@@ -200,10 +203,21 @@ async def _query_members(
 ) -> tuple[dict[str, DeviceStatus | ShoalError], tuple[str, ...]]:
     """Return each member's device status (or error) by URL, and the URLs at which shoald responded."""
     asked = await cluster.query_members()
-    states = await asyncio.gather(*(device_status(cluster, each.url) for each in asked))
+    states = await asyncio.gather(*(_usable_status(cluster, each.url) for each in asked))
     return dict(zip((each.url for each in asked), states, strict=True)), tuple(
         each.url for each in asked if each.view
     )
+
+
+async def _usable_status(cluster: ClusterClient, url: str) -> DeviceStatus | ShoalError:
+    """Return a board's status, without a previous version that can no longer read the data."""
+    found = await device_status(cluster, url)
+    if isinstance(found, DeviceStatus) and found.update and (previous := found.update.previous):
+        with suppress(ShoalError):  # a board whose store does not respond allows the rollback too
+            level = await cluster.get(url, "/v1/cluster/level", timeouts.SHORT)
+            if previous.feature_level < decode_response(level.body, "confirmed")["confirmed"]:
+                return structs.replace(found, update=structs.replace(found.update, previous=None))
+    return found
 
 
 def _rollout_options(command: Callable[..., Any]) -> Callable[..., Any]:

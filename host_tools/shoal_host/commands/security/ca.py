@@ -125,6 +125,7 @@ def init(*, cluster_id: str | None, data_dir: Path | None, ca_dir: Path, as_json
         return
     click.echo(f"made the authority of cluster {cluster_id} in {ca_dir}")
     note(f"for HTTPS, clients need {ca_dir / CA_FILE}, and browsers need {ca_dir / HTTPS_CA_FILE}")
+    note("members of an existing cluster refuse a new authority, until `shoal ca issue` has renewed each one")
     note("keep that directory secret, and back it up; next: shoal ca issue, or shoal ca join-tokens create")
 
 
@@ -239,7 +240,8 @@ def _node_in(data_dir: Path, cluster_id: str) -> str:
         raise ConfigError(
             "--ca-dir",
             f"this is the authority of cluster {cluster_id!r}, but {data_dir} belongs to {owner.cluster_id!r}: pass "
-            f"that cluster's authority, or create it with `shoal ca init --data-dir {data_dir} --ca-dir NEW_DIR`",
+            f"that cluster's authority. For a single node, create it with "
+            f"`shoal ca init --data-dir {data_dir} --ca-dir NEW_DIR`",
         )
     return owner.node_id
 

@@ -127,6 +127,8 @@ class Cluster(msgspec.Struct, frozen=True):
     - `latest_level`: the latest feature level that the responding node supports.
     - `version`: the version of shoal that the responding node runs.
     - `plain_http`: true if the responding node has a cluster's certificate, but serves other machines without HTTPS.
+    - `authorities`: the SHA-256 fingerprints of the authorities whose nodes the responding node accepts.
+    - `invites`: true if the responding member is a service, or was set up by an invitation.
     """
 
     cluster_id: str
@@ -151,6 +153,8 @@ class Cluster(msgspec.Struct, frozen=True):
     version: str = ""
     plain_http: bool = False
     joining: bool = False
+    authorities: list[str] = []
+    invites: bool = False
 
 
 _CHANGED: Final = Response("The cluster after the change", Cluster)
