@@ -208,6 +208,7 @@ def admit(boot, pi, boards):
 
 def test_one_node_grows_to_three(pi, shoal, admit, boards):
     pi.run(f"{SENSOR}\nsudo systemctl start ds18b20")
+    pi.run("echo SHOAL_BACKUP_EVERY=5 | sudo tee -a /etc/shoal/shoald.env")  # so that they are soon missed
     assert "0 may fail" in admit(pi, "board-2")
     assert "1 may fail" in admit(pi, "board-3")
     boards["board-3"].restart_by("sudo reboot")
@@ -253,6 +254,7 @@ def test_all_that_a_removed_board_did_continues_or_is_reported(pi, token, shoal,
     for news in (r"no-readings.*ds18b20-01", r"trouble.*backups"):
         until(lambda: any(re.search(news, each) for each in phone), lambda: str(phone))  # noqa: B023 - called at once
     plug_in_the_stick(second)
+    assert sum("backups" in each and "[firing]" in each for each in phone) == 1, phone
     backed_up(partial(shoal, on=second))
 
 

@@ -46,7 +46,8 @@ export function boardView(_parameters, signal) {
 			get("v1/cluster/time"),
 			hasGlobalRole("read") && get("v1/board"),
 		]);
-		const firmware = board?.firmware && hasGlobalRole("admin") && (await get("v1/device").then(firmwareCard, problem));
+		const asCard = (device) => firmwareCard(device, info.node.feature_level);
+		const firmware = board?.firmware && hasGlobalRole("admin") && (await get("v1/device").then(asCard, problem));
 		return [
 			stack(
 				health.findings
@@ -165,7 +166,7 @@ function certificateCards(certificates) {
 	});
 }
 
-function firmwareCard({ system, update }) {
+function firmwareCard({ system, update }, featureLevel) {
 	const pending = {
 		installing: `is being written (${update?.percent} %)`,
 		installed: "starts at the next reboot",
@@ -186,7 +187,7 @@ function firmwareCard({ system, update }) {
 		facts({
 			Running: [text(system.release.version), ` in slot ${system.slot}`],
 			Update: update?.pending && [text(update.pending.version), ` ${pending[update.phase]}`],
-			"Can go back to": update?.previous && text(update.previous.version),
+			"Can go back to": update?.previous?.feature_level >= featureLevel ? text(update.previous.version) : undefined,
 		}),
 		update?.failures.map(failure).reverse(),
 	);
