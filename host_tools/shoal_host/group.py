@@ -163,7 +163,10 @@ class Shoal(click.Group):
     def resolve_command(
         self, ctx: click.Context, args: list[str]
     ) -> tuple[str | None, click.Command | None, list[str]]:
-        name, command, rest = super().resolve_command(ctx, args)
+        try:
+            name, command, rest = super().resolve_command(ctx, args)
+        except click.NoSuchCommand as error:  # Click suggests only commands that are imported already
+            raise click.NoSuchCommand(error.command_name, possibilities=COMMANDS, ctx=ctx) from None
         if name in _WRITE_USERS_FILES:
             ctx.with_resource(allowing_shares())
         return name, command, rest

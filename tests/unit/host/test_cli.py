@@ -246,6 +246,9 @@ def test_nothing_on_standard_input_is_nothing_to_append() -> None:
         (("up", "--listen", "nowhere"), None, "HOST:PORT"),
         (("up", "--listen", "127.0.0.1:0"), None, "from 1 to 65535"),
         (("nothing",), None, "No such command"),
+        (("staus",), None, "'status'"),
+        (("cluster", "invit"), None, "'invite'"),
+        (("mp", "depoly"), None, "'deploy'"),
     ],
 )
 def test_bad_usage_exits_with_2_and_explains_the_correction(
