@@ -58,7 +58,10 @@ class Appends:
             encoded = wire.framed_append(write, reuse_ids, skip_known=skip_known)
             if encoded is None or len(encoded) > APPEND_BYTES:
                 return await self._resume(_request(write, reuse_ids, skip_known=skip_known), began_ms, None)
-            if not (channel := self._channel(now_ms)).accepts or span_history() not in {"", channel.history}:
+            channel = self._channel(now_ms)
+            if transport.members.objection(channel.node):
+                channel.close()
+            if not channel.accepts or span_history() not in {"", channel.history}:
                 return await self._resume(
                     _request(write, reuse_ids, skip_known=skip_known), began_ms, channel.node
                 )

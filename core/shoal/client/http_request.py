@@ -236,6 +236,8 @@ class HttpExchange:
         """
         import aiohttp
 
+        from shoal.system.aiohttp_private import paired_session
+
         responses: list[aiohttp.ClientResponse] = []
 
         async def upgrade(
@@ -247,10 +249,9 @@ class HttpExchange:
             return response
 
         # `ws_connect` takes these settings only from its session.
-        session = aiohttp.ClientSession(
+        session = paired_session(
             connector=self._open().connector,
             connector_owner=False,
-            cookie_jar=aiohttp.DummyCookieJar(),
             timeout=aiohttp.ClientTimeout(total=timeout_ms / 1000, sock_connect=connect_ms / 1000),
             middlewares=(upgrade,),
         )
@@ -284,14 +285,14 @@ class HttpExchange:
         if self._session is None:
             import aiohttp
 
+            from shoal.system.aiohttp_private import paired_session
             from shoal.system.resolver import Resolver
 
-            self._session = aiohttp.ClientSession(
+            self._session = paired_session(
                 # No connection limit, because live reads and long polls could occupy every connection indefinitely.
                 connector=aiohttp.TCPConnector(
                     limit=0, resolver=Resolver(), socket_factory=self._make_socket
                 ),
-                cookie_jar=aiohttp.DummyCookieJar(),
                 read_bufsize=2**18,
                 trace_configs=[self._connection_trace()],
             )

@@ -1,21 +1,27 @@
-"""Discovers the other nodes of the cluster by requesting the member list periodically while the client is in use."""
+"""Finds out which addresses belong to the client's cluster, and discovers the other members while it is in use."""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable, Sequence
+from copy import copy
+from typing import cast
 from urllib.parse import urlsplit
 
 import msgspec
 
 from shoal.base.address import is_loopback
-from shoal.client.node_selection import Endpoint, NodePool
-from shoal.errors import NotFound, ShoalError
+from shoal.base.futures import cancel_and_wait
+from shoal.client import wire
+from shoal.client.node_selection import Endpoint, Identity, NodePool, choose_cluster
+from shoal.errors import NotFound, ShoalError, ShuttingDown, Timeout, Unauthorized, Unreachable
 
 REFRESH_MS = 30_000
 """The interval between two requests for the member list."""
 MIN_REFRESH_MS = 1_000
 """The minimum time between two requests for the member list, even when node failures trigger early requests."""
+SURVEY_S = 2.0
+"""How long the choice of a cluster waits for silent addresses, if the others leave it open."""
 
 
 class _Member(msgspec.Struct):
@@ -29,9 +35,18 @@ class _Cluster(msgspec.Struct):
     """The part of `GET /v1/cluster` that a client needs."""
 
     members: list[_Member]
+    cluster_id: str = ""
     node_id: str = ""
     leader: str | None = None
     removed: bool = False
+
+
+def identity_in(answer: _Cluster | ShoalError) -> Identity | None:
+    """Return what the result of `GET /v1/cluster` says about the node, or None if it is a temporary error."""
+    if isinstance(answer, _Cluster):
+        return Identity(answer.cluster_id, members=len(answer.members))
+    cluster_id = str(answer.facts.get("cluster_id", ""))
+    return None if answer.retryable else Identity(cluster_id, not isinstance(answer, Unauthorized))
 
 
 class MemberDiscovery:
@@ -55,6 +70,75 @@ class MemberDiscovery:
         self._due_ms = self._allowed_ms = now_ms()
         self._refreshing: asyncio.Task[None] | None = None
         self._closed = False
+        self._asking: dict[Endpoint, asyncio.Task[_Cluster | ShoalError]] = {}
+        self._chosen: Identity | None = None
+        self.known_id: str | None = None
+        """The first cluster that was chosen. Another one is used only while no address has this one."""
+
+    def objection(self, node: Endpoint) -> str:
+        """Return why `node` must not be used, as far as that is known."""
+        return node.identity.objection(self._chosen) if node.identity and self._chosen else ""
+
+    async def admit(self, node: Endpoint, timeout_ms: int, *, again: bool = False) -> None:
+        """Raise Unavailable if `node` is of another cluster or refuses the token, and another address is better."""
+        if len(self._nodes) == 1:
+            return
+        if (own := node.identity) is None or again:
+            await self._wait([asking := self._ask(node)], timeout_ms / 1000)
+            if not asking.done():
+                raise Timeout(f"{node.url} did not respond within {timeout_ms} ms", url=node.url)
+            if (own := identity_in(asking.result())) is None:
+                error = cast("ShoalError", asking.result())
+                raise copy(error) from error.__cause__  # each call sets the outcome of its own error
+        chosen = self._chosen
+        if chosen is None or not own.accepts or own.objection(chosen):
+            chosen = await self._choose(node, own, min(SURVEY_S, timeout_ms / 2000))
+        if why := own.objection(chosen):
+            raise Unreachable(f"{node.url} {why}", url=node.url)
+
+    async def _choose(self, node: Endpoint, own: Identity, limit_s: float) -> Identity:
+        """Ask the addresses other than `node`, until further responses could not change the choice."""
+        asked = {each: self._ask(each) for each in self._nodes if each is not node}
+        now_s = asyncio.get_running_loop().time
+        until_s = now_s() + limit_s
+        while True:
+            heard = {each: identity_in(task.result()) for each, task in asked.items() if task.done()}
+            heard[node] = own
+            found = [it for each in self._nodes if (it := heard.get(each))] or [own]
+            best = choose_cluster(found, self.known_id)
+            has_majority = 2 * found.count(best) > len(self._nodes)
+            is_known = best.cluster_id == self.known_id
+            is_sure = (best.accepts or has_majority) if is_known else (has_majority and not self.known_id)
+            waiting = [task for task in asked.values() if not task.done()]
+            if is_sure or not waiting or now_s() >= until_s:
+                break
+            await self._wait(waiting, until_s - now_s())
+        if best.accepts and not (self.known_id and asked):
+            self.known_id = best.cluster_id or None
+        if self.known_id not in {None, best.cluster_id} and len(found) < len(self._nodes):
+            self._due_ms = self._allowed_ms  # the known cluster may return at a silent address
+        self._chosen = best
+        return best
+
+    async def _wait(self, asked: Sequence[asyncio.Task[_Cluster | ShoalError]], limit_s: float) -> None:
+        await asyncio.wait(asked, timeout=limit_s, return_when=asyncio.FIRST_COMPLETED)
+        if self._closed:
+            raise ShuttingDown("this connection is closed; open a new one with shoal.connect")
+
+    def _ask(self, node: Endpoint) -> asyncio.Task[_Cluster | ShoalError]:
+        """Ask `node` for its cluster, in one request for all concurrent callers."""
+        self._asking = {each: task for each, task in self._asking.items() if not task.done()}
+        if node not in self._asking:
+            self._asking[node] = asyncio.create_task(self._identify(node), name="members")
+        return self._asking[node]
+
+    async def _identify(self, node: Endpoint) -> _Cluster | ShoalError:
+        try:
+            answer: _Cluster | ShoalError = wire.decode(await self._fetch(node), _Cluster)
+        except ShoalError as error:
+            answer = error
+        node.identity = identity_in(answer)
+        return answer
 
     def refresh_soon(self) -> None:
         """Refresh the member list as soon as `MIN_REFRESH_MS` allows. Called when a node has failed."""
@@ -82,23 +166,24 @@ class MemberDiscovery:
         """Cancel the member list request that is in flight, and stop refreshing."""
         self._closed = True
         if self._refreshing is not None:
-            self._refreshing.cancel()
-            await asyncio.wait([self._refreshing])
+            await cancel_and_wait(self._refreshing, *self._asking.values())
 
     async def _refresh(self) -> None:
         """Ask the nodes in turn for the member list. Stop at NotFound, which means that there is no cluster."""
+        limit_s = SURVEY_S if len(self._nodes) > 1 else None
         for node in self._nodes.by_availability(self._now_ms()):
-            try:
-                if self._take(node, await self._fetch(node)):
-                    return
-            except NotFound:
-                return
-            except (ShoalError, msgspec.MsgspecError, UnicodeDecodeError):
+            await asyncio.wait([asking := self._ask(node)], timeout=limit_s)
+            if not asking.done() or (own := node.identity) is None:
                 continue
+            differs = own.cluster_id != (self.known_id or "") or self.objection(node)
+            if differs and own.objection(await self._choose(node, own, SURVEY_S)):
+                continue
+            answer = asking.result()
+            if isinstance(answer, NotFound) or (isinstance(answer, _Cluster) and self._take(node, answer)):
+                return
 
-    def _take(self, node: Endpoint, body: bytes) -> bool:
+    def _take(self, node: Endpoint, cluster: _Cluster) -> bool:
         """Apply the member list from `node`. Return False, and ignore the list, if `node` has left the cluster."""
-        cluster = msgspec.json.decode(body, type=_Cluster)
         self._nodes.responded(node)
         node.node_id = cluster.node_id or node.node_id
         if cluster.removed or all(member.id != node.node_id for member in cluster.members):

@@ -3,19 +3,43 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Mapping, Sequence
+from typing import NamedTuple
 
 from shoal.base.backoff import backoff
+
+
+class Identity(NamedTuple):
+    """A node's cluster, which is "" if the node does not name it, and whether the node accepts the client's token."""
+
+    cluster_id: str
+    accepts: bool = True
+    members: int = 0
+
+    def objection(self, chosen: Identity) -> str:
+        """Return why a client that has `chosen` must not use this node, or "" if it may."""
+        if chosen.accepts and not self.accepts:
+            return "refuses the token that other nodes accept"
+        return "" if self.cluster_id == chosen.cluster_id else "belongs to another cluster"
+
+
+def choose_cluster(found: Sequence[Identity], known_id: str | None) -> Identity:
+    """Prefer the known cluster, then the one at most addresses, one that accepts the token, and the largest."""
+    ids = [each.cluster_id for each in found]
+    return max(
+        found, key=lambda it: (it.cluster_id == known_id, ids.count(it.cluster_id), it.accepts, it.members)
+    )
 
 
 class Endpoint:
     """A node's URL, id and backoff state. `given` is true if the URL was passed to `connect`, not discovered."""
 
-    __slots__ = ("avoid_until_ms", "failures", "given", "node_id", "url")
+    __slots__ = ("avoid_until_ms", "failures", "given", "identity", "node_id", "url")
 
     def __init__(self, url: str, *, given: bool = True, node_id: str | None = None) -> None:
         self.url = url
         self.given = given
         self.node_id = node_id
+        self.identity: Identity | None = None
         self.failures = 0
         self.avoid_until_ms = 0
 
@@ -87,6 +111,7 @@ class NodePool:
     def failed(self, node: Endpoint, now_ms: int) -> None:
         """Record a failure of `node`, and avoid the node for a time that grows with each consecutive failure."""
         node.failures += 1
+        node.identity = None  # another node may come up at this address
         self._avoid(node, now_ms + int(backoff(node.failures, self._backoff_ms, self._max_backoff_ms)))
 
     def without_leader(self, node: Endpoint, now_ms: int, leader_id: str | None = None) -> None:

@@ -57,6 +57,8 @@ def _problem(body: bytes) -> dict[str, Any]:
 def _without_problem(status: int, body: bytes) -> ShoalError:
     text = body[:200].decode(errors="replace")
     detail = f"the server returned {status} without a problem document: {text!r}; is this URL a shoal node?"
+    if status == 401 and not body:  # the response to HEAD
+        detail = "the server returned 401: the token is missing, is not known there, or was revoked"
     if status in _GATEWAY_STATUSES:
         return Unavailable(detail, outcome="unknown")
     outcome: Outcome = "unknown" if status >= 500 else "not-applied"

@@ -23,7 +23,18 @@ from shoal.client.liveness import LivenessCheck
 from shoal.client.members import MemberDiscovery, all_tls
 from shoal.client.node_selection import Endpoint, NodePool
 from shoal.client.retry import Effect, RetryPolicy, awaits_election, final_error, may_repeat
-from shoal.errors import InvalidRequest, OtherHistory, ShoalError, ShuttingDown, Timeout, TooBusy, Unreachable
+from shoal.errors import (
+    Forbidden,
+    InvalidRequest,
+    NotFound,
+    OtherHistory,
+    ShoalError,
+    ShuttingDown,
+    Timeout,
+    TooBusy,
+    Unauthorized,
+    Unreachable,
+)
 from shoal.model import append_frames
 from shoal.model.capabilities import CHECK_HASHES
 from shoal.store.common.checks import check_history
@@ -127,6 +138,7 @@ class HttpTransport:
         child = HttpTransport(self._urls, self._path, self._exchange.for_child(), self.options)
         child.seen_position, child.history = self.seen_position, self.history
         child.latest_history, child.appended = self.latest_history, self.appended
+        child.members.known_id = self.members.known_id
         return child
 
     async def close(self) -> None:
@@ -215,9 +227,17 @@ class HttpTransport:
         """Begin to open an append channel to `node`, which refuses it if the current span is outdated."""
         options, exchange, history = self.options, self._exchange, span_history()
         path = self._path + append_frames.PATH
-        socket = exchange.websocket(node.url, path, options.call_ms(), self._connect_ms(), history)
+
+        @asynccontextmanager
+        async def socket() -> AsyncIterator[Any]:
+            await self.members.admit(node, options.call_ms(), again=True)
+            async with exchange.websocket(
+                node.url, path, options.call_ms(), self._connect_ms(), history
+            ) as made:
+                yield made
+
         return Channel(
-            socket, exchange.start, self.nodes, node, options.clock.monotonic_ms, history, on_trial=on_trial
+            socket(), exchange.start, self.nodes, node, options.clock.monotonic_ms, history, on_trial=on_trial
         )
 
     async def send_once(self, node: Endpoint, request: Request, timeout_ms: int) -> Response:
@@ -282,6 +302,7 @@ class HttpTransport:
         options = self.options
         self.require_home()
         self.members.refresh_if_due()
+        await self.members.admit(node, options.heartbeat_timeout_ms, again=True)
         async with self._exchange.stream(
             node.url,
             HttpRequest("GET", f"{self._path}{path}", params, history=history),
@@ -310,7 +331,7 @@ class HttpTransport:
         return True
 
     async def _cluster(self, node: Endpoint) -> bytes:
-        limit_ms = self.options.attempt_ms + self._connect_ms()
+        limit_ms = self.options.call_ms()
         reply = await self._exchange.send(
             node.url, HttpRequest("GET", "/v1/cluster"), limit_ms, self._connect_ms()
         )
@@ -320,7 +341,7 @@ class HttpTransport:
         self, outgoing: HttpRequest, node: Endpoint, timeout_ms: int, sending: SendState
     ) -> Response:
         try:
-            reply = await self._exchange.send(node.url, outgoing, timeout_ms, self._connect_ms(), sending)
+            reply = await self._send_in_cluster(outgoing, node, timeout_ms, sending)
         except _NODE_FAILURES:
             raise
         except ShoalError:
@@ -328,6 +349,27 @@ class HttpTransport:
             raise
         self._record_response(node, reply.headers, of_store=outgoing.path.startswith(self._path))
         return reply
+
+    async def _send_in_cluster(
+        self, outgoing: HttpRequest, node: Endpoint, timeout_ms: int, sending: SendState
+    ) -> Response:
+        """Send a request, unless `node` turns out not to belong to the client's cluster."""
+        now_ms, send = self.options.clock.monotonic_ms, partial(self._exchange.send, node.url)
+        if not self.has_several_nodes:
+            return await send(outgoing, timeout_ms, self._connect_ms(), sending)
+        until_ms = now_ms() + timeout_ms
+        await self.members.admit(node, timeout_ms, again=not self.latest_history)
+        is_refused = node.identity is not None and not node.identity.accepts
+        # If another node has taken the address since it was admitted, the history makes that node refuse.
+        guarded = outgoing._replace(history=outgoing.history or self.latest_history)
+        try:
+            return await send(guarded, max(1, until_ms - now_ms()), self._connect_ms(), sending)
+        except (Unauthorized, Forbidden, OtherHistory, NotFound) as error:
+            if not is_refused and (not isinstance(error, NotFound) or "store" in error.facts):
+                await self.members.admit(node, max(1, until_ms - now_ms()), again=True)
+            if outgoing.history or not isinstance(error, OtherHistory):
+                raise
+        return await send(outgoing, max(1, until_ms - now_ms()), self._connect_ms(), sending)
 
     def _record_response(self, node: Endpoint, headers: Mapping[str, str], *, of_store: bool) -> None:
         self.record_history(headers.get(HISTORY, "") if of_store else "")

@@ -22,6 +22,7 @@ from shoal.firmware.device import DeviceStatus
 from shoal.firmware.layout import Slot
 from shoal.firmware.release import Release
 from shoal.firmware.status import SystemStatus
+from shoal.http.protocol.context import echoed
 from shoal_host.admin import cluster_client
 from shoal_host.arguments.options import Target
 from shoal_host.local.children import poll
@@ -258,7 +259,7 @@ async def test_a_poll_that_outlasts_the_limit_is_not_the_last(monkeypatch):
 @pytest.mark.slow
 async def test_a_backup_may_pause_for_longer_than_it_may_take_to_begin(monkeypatch):
     async def pausing(request):
-        await (response := web.StreamResponse()).prepare(request)
+        await (response := web.StreamResponse(headers=echoed(request.headers))).prepare(request)
         await asyncio.sleep(1.2)
         await response.write(b"tables")
         return response

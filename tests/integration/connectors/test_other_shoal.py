@@ -248,12 +248,14 @@ async def test_tls_and_tokens_are_checked_and_each_mistake_has_a_remedy(server, 
     ],
 )
 async def test_only_a_response_about_the_batch_refuses_it_and_a_web_page_is_not_a_delivery(status, outcome):
+    script = [("200 OK\r\nShoal-History: h", '{"refused":{}}'), (f"{status} X", "<html>")]
+
     async def proxy(reader, writer):
-        for head, body in (("200 OK\r\nShoal-History: h", '{"refused":{}}'), (f"{status} X", "<html>")):
-            request = (await reader.readuntil(b"\r\n\r\n")).lower()
-            sent = await reader.readexactly(int(request.split(b"content-length: ")[1].split()[0]))
-            assert gzip.decompress(sent).startswith(b'{"events"')
-            writer.write(f"HTTP/1.1 {head}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
+        head, body = script.pop(0)
+        request = (await reader.readuntil(b"\r\n\r\n")).lower()
+        sent = await reader.readexactly(int(request.split(b"content-length: ")[1].split()[0]))
+        assert gzip.decompress(sent).startswith(b'{"events"')
+        writer.write(f"HTTP/1.1 {head}\r\nContent-Length: {len(body)}\r\n\r\n{body}".encode())
         await writer.drain()
 
     async with tcp_server(proxy) as port:

@@ -379,3 +379,33 @@ async def test_an_idempotency_key_is_refused_rather_than_ignored(server: HttpNod
     reply = await server.append("keyed", 1, headers={"Idempotency-Key": "session/1"})
     assert (reply.status, reply.code, reply.json["pointer"]) == (400, "invalid-request", "Idempotency-Key")
     assert (await server.call("GET", "/v1/streams/keyed")).status == 404
+
+
+@pytest.mark.parametrize("media", ["application/json", "application/x-www-form-urlencoded", "text/plain"])
+async def test_a_plain_reading_gets_an_error_with_a_body_that_works(server: HttpNode, media: str) -> None:
+    for body in (
+        b'{"temperature": 21.5}',
+        b"21.5",
+        b"[21.5]",
+        b'[{"c": 1}]',
+        b"c=21.5",
+        b"",
+        EVENT,
+        {"data": 1, "event_type": "t"},
+    ):
+        refusal = await server.call("POST", "/v1/streams/s", body, headers={"Content-Type": media})
+        assert refusal.status == (400 if media == "application/json" else 415)
+        shown = refusal.json["detail"].partition("as application/json, such as ")[2]
+        assert (await server.call("POST", "/v1/streams/s", shown.encode())).status == 201
+
+
+@pytest.mark.parametrize(("sent", "echo"), [("a1", "a1"), ("a b", None), ("a" * 65, None)])
+async def test_responses_repeat_a_plain_request_id(server: HttpNode, sent: str, echo: str | None) -> None:
+    for request in (
+        ("POST", "/v1/streams/s", [EVENT]),
+        ("POST", "/v1/streams/s", 1),
+        ("GET", "/v1/streams/s"),
+        ("GET", "/v1/none"),
+    ):
+        reply = await server.call(*request, headers={"Shoal-Request-Id": sent})
+        assert reply.headers.get("Shoal-Request-Id") == echo

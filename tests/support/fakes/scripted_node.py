@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, Self
 
 from aiohttp import web
 
+from shoal.http.protocol.context import echoed
 from shoal.testing.clock import FakeClock
 
 
@@ -61,6 +62,11 @@ class ScriptedNode:
         await self._stack.aclose()
 
     async def _handle(self, request: web.BaseRequest) -> web.StreamResponse:
+        response = await self._respond(request)
+        response.headers.update(echoed(request.headers))
+        return response
+
+    async def _respond(self, request: web.BaseRequest) -> web.StreamResponse:
         body = await request.read()
         if request.path == "/v1/cluster":
             self.asked_for_members += 1
@@ -113,7 +119,7 @@ def event_stream(*parts: bytes, hang: bool = False, status: int = 200, **headers
     """Send the parts as server-sent events, and then end the response. With `hang`, keep it open."""
 
     async def step(request: web.BaseRequest) -> web.StreamResponse:
-        more = {name.replace("_", "-"): value for name, value in headers.items()}
+        more = {name.replace("_", "-"): value for name, value in headers.items()} | echoed(request.headers)
         response = web.StreamResponse(status=status, headers={"Content-Type": "text/event-stream", **more})
         await response.prepare(request)
         for part in parts:

@@ -17,7 +17,7 @@ import pytest
 from shoal.client import RetryPolicy
 from shoal.client.http_messages import HttpRequest
 from shoal.client.http_request import HttpExchange
-from shoal.errors import OutcomeUnknown, ShuttingDown, TooBusy
+from shoal.errors import BodyTooLarge, OutcomeUnknown, ShuttingDown, TooBusy
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.clients import Clients
@@ -25,6 +25,8 @@ from tests.support.waiting import until
 
 CLOSE = b""
 """A marker in a scripted response that makes the fake server close the connection."""
+ECHO = b"Shoal-Request-Id: \0\r\n"
+"""The fake server replaces the zero byte with the id of the request."""
 ONCE = RetryPolicy(attempts=1)
 
 
@@ -33,11 +35,19 @@ def document(version: int, padding: int = 0) -> bytes:
 
 
 def response(body: bytes, headers: bytes = b"", status: bytes = b"201 Created") -> bytes:
-    return b"HTTP/1.1 %b\r\n%bContent-Length: %d\r\n\r\n%b" % (status, headers, len(body), body)
+    return b"HTTP/1.1 %b\r\n%bContent-Length: %d\r\n\r\n%b" % (status, ECHO + headers, len(body), body)
 
 
 def stored(version: int) -> bytes:
     return response(document(version), b"Shoal-Node: a\r\nShoal-Role: leader\r\n")
+
+
+def id_of(request: bytes) -> bytes:
+    return re.findall(rb"Shoal-Request-Id: (\w+)", request)[0]
+
+
+def answering(request: bytes, part: bytes) -> bytes:
+    return part.replace(b"\0", id_of(request), 1)
 
 
 class RawNode:
@@ -58,14 +68,14 @@ class RawNode:
             head = first + await reader.readuntil(b"\r\n\r\n")
             length = re.search(rb"Content-Length: (\d+)", head)
             if length is None:
-                writer.write(response(b"", b"Connection: close\r\n", b"404 Not Found"))
+                writer.write(answering(head, response(b"", b"Connection: close\r\n", b"404 Not Found")))
                 return
             self.requests.append(head + await reader.readexactly(int(length[1])))
             self.writers.append(writer)
             for part in self.script.pop(0):
                 if part == CLOSE:
                     return
-                writer.write(part)
+                writer.write(answering(head, part))
                 await asyncio.sleep(0)
 
 
@@ -88,7 +98,7 @@ async def append(store) -> int:
     return (await store.streams.append("s", ANY_VERSION, [NewEvent("happened", {})])).version
 
 
-CHUNKED = b"HTTP/1.1 201 Created\r\nTransfer-Encoding: chunked\r\n\r\n"
+CHUNKED = b"HTTP/1.1 201 Created\r\n%bTransfer-Encoding: chunked\r\n\r\n" % ECHO
 ODD = {
     "byte by byte": ([bytes([byte]) for byte in stored(1)], True),
     "interim": ([b"HTTP/1.1 100 Continue\r\n\r\n", b"HTTP/1.1 103 Early Hints\r\n\r\n" + stored(1)], True),
@@ -97,8 +107,8 @@ ODD = {
     "compressed": ([response(gzip.compress(document(1, 2**21)), b"Content-Encoding: gzip\r\n")], True),
     "announces the close": ([response(document(1), b"Connection: close\r\n")], False),
     "HTTP/1.0": ([stored(1).replace(b"1.1", b"1.0")], False),
-    "ends with the connection": ([b"HTTP/1.1 201 Created\r\n\r\n", document(1), CLOSE], False),
-    "two responses": ([stored(1) + stored(7)], False),
+    "ends with the connection": ([b"HTTP/1.1 201 Created\r\n%b\r\n" % ECHO, document(1), CLOSE], False),
+    "two responses": ([stored(1) + stored(7).replace(ECHO, b"")], False),
 }
 
 
@@ -136,7 +146,8 @@ async def test_an_append_is_repeated_with_the_same_ids_if_the_connection_was_sta
     async with raw_node([stored(0)], [CLOSE], [stored(1)]) as node:
         store = clients.connect(node.url)
         assert [await append(store), await append(store)] == [0, 1]
-        assert node.requests[1] == node.requests[2]
+        first, second = (each.replace(id_of(each), b"") for each in node.requests[1:])
+        assert first == second
 
 
 async def test_an_error_response_counts_as_an_attempt_and_keeps_the_connection(clients):
@@ -153,10 +164,49 @@ async def test_a_proxys_timeout_on_an_idle_connection_fails_no_append_and_shifts
     async with raw_node([stored(0)], [stored(1)], [stored(2)], [stored(3)]) as node:
         store = clients.connect(node.url)
         await append(store)
-        node.writers[0].write(response(b"", b"Connection: close\r\n", b"408 Request Timeout"))
+        node.writers[0].write(
+            response(b"", b"Connection: close\r\n", b"408 Request Timeout").replace(ECHO, b"")
+        )
         await append(store)
         assert await append(store) == len(node.requests) - 1
         assert node.writers[-1] is not node.writers[0]
+
+
+@pytest.mark.parametrize("is_late", [False, True])
+@pytest.mark.parametrize("kind", ["duplicate", "without an id", "a refusal", "surplus bytes"])
+async def test_a_stray_response_does_not_answer_the_next_request(clients, kind, is_late):
+    async with raw_node([stored(0)], []) as node:
+        store = clients.connect(node.url, retry=ONCE)
+        await append(store)
+        stray = {
+            "duplicate": answering(node.requests[0], stored(0)),
+            "without an id": stored(0).replace(ECHO, b""),
+            "a refusal": response(b"", status=b"403 Forbidden").replace(ECHO, b""),
+            "surplus bytes": document(0),
+        }[kind]
+        if is_late:
+            node.script[0] = [stray, stored(1)]
+        else:
+            node.script[0] = [CLOSE]
+            node.writers[0].write(stray)
+        with pytest.raises(OutcomeUnknown):
+            await append(store)
+        await until(node.writers[0].is_closing)
+
+
+@pytest.mark.parametrize("padding", [0, 2**21])
+async def test_a_connection_on_which_ids_are_not_repeated_carries_one_request(clients, padding):
+    async with raw_node(*([response(document(n, padding)).replace(ECHO, b"")] for n in range(3))) as node:
+        store = clients.connect(node.url, retry=ONCE)
+        assert [await append(store) for _ in range(3)] == [0, 1, 2]
+        assert len(set(node.writers)) == 3
+
+
+async def test_a_proxy_may_refuse_a_large_body_on_a_used_connection(clients):
+    async with raw_node([stored(0)], [response(b"", status=b"413 Large").replace(ECHO, b"")]) as node:
+        await append(store := clients.connect(node.url, retry=ONCE))
+        with pytest.raises(BodyTooLarge):
+            await append(store)
 
 
 @pytest.mark.parametrize("parts", [[], [stored(1)[:-3]]])
@@ -192,7 +242,7 @@ async def test_a_slow_first_attempt_can_still_succeed_after_another_node_was_tri
         await until(lambda: len(slow.requests) == 2)
         body = slow.requests[1].partition(b"\r\n\r\n")[2]
         await until(lambda: any(request.endswith(body) for request in other.requests))
-        slow.writers[1].write(stored(1))
+        slow.writers[1].write(answering(slow.requests[1], stored(1)))
         assert (await call, len(slow.requests)) == (1, 2)
         await until(other.writers[-1].is_closing)
 

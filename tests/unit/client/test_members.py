@@ -134,7 +134,7 @@ async def test_the_next_node_is_queried_after_an_error_or_a_malformed_response(b
     discovery = Discovery("http://a", "http://b")
     discovery.responses = {"http://a": bad, "http://b": view(A, B, C, node_id="B")}
     assert await discovery.learn() == {"http://a", "http://b", "http://c"}
-    assert discovery.requests == ["http://a", "http://b"]
+    assert discovery.requests == ["http://a", "http://b", "http://a"]  # the last one is to choose a cluster
 
 
 @pytest.mark.parametrize("stale", [view(A, B, removed=True), view(), view(B, member("X", "http://x"))])

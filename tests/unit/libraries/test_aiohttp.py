@@ -62,6 +62,8 @@ async def test_aiohttp_has_each_attribute_that_shoal_relies_on() -> None:
         (web.RequestHandler.handle_error, "self request status exc message"),
         (web.BaseRequest.__init__, "self message payload protocol payload_writer task loop"),
         (aiohttp.BaseConnector._create_connection, "self req"),
+        (aiohttp.ClientRequest.send, "self conn"),
+        (aiohttp.ClientResponse.start, "self connection"),
         (StreamWriter.write, "self chunk drain"),
     ],
 )

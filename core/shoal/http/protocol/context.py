@@ -37,6 +37,7 @@ from shoal.security.certificate_summary import CertificateSummary, Use, summariz
 from shoal.security.tokens import TokenFile
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.local import LocalStore
+from shoal.system.aiohttp_private import REQUEST_ID
 from shoal.types import JSON, Limits, Moment
 
 T = TypeVar("T")
@@ -54,6 +55,12 @@ DEFAULT_PAGE: Final = 100
 """How many items a page has if the request has no `limit`."""
 _CATCHING_UP: Final = 3
 _encode_json: Final = msgspec.json.Encoder(decimal_format="number").encode
+
+
+def echoed(headers: Mapping[str, str]) -> dict[str, str]:
+    """Return the header that repeats the id in a request's `headers`, if that id needs no escaping."""
+    sent = headers.get(REQUEST_ID, "")
+    return {REQUEST_ID: sent} if len(sent) <= 64 and sent.isascii() and sent.isalnum() else {}
 
 
 class Verified(Protocol):
@@ -479,13 +486,14 @@ class Call:
         return self.request.method == "HEAD"
 
     def complete(self, response: web.StreamResponse) -> None:
-        """Add any missing `Shoal-History`, `Vary` and CORS headers.
+        """Add any missing `Shoal-Request-Id`, `Shoal-History`, `Vary` and CORS headers.
 
         Does nothing if the response has already started.
         """
         if response.prepared:
             return
         headers, route = response.headers, self.route
+        headers.update(echoed(self.request.headers))
         if route.names_store and HISTORY not in headers and self.store_name in self.context.node.stores:
             headers[HISTORY] = self.store.history
         if route.varies and "Accept" not in headers.getall(hdrs.VARY, ()):

@@ -25,6 +25,7 @@ from shoal.features.connectors.outputs.influxdb_points import (
 from shoal.features.connectors.outputs.influxdb_replies import Reply, read_reply
 from shoal.features.connectors.outputs.target import Outage, Refused, url_options
 from shoal.outbound.attempt import RESPONSE_BYTES, verifying_context
+from shoal.system.aiohttp_private import paired_session
 from shoal.types import Event
 
 _FORMS: Final = (
@@ -79,12 +80,7 @@ class Influxdb:
     async def connect(self) -> str:
         """Check the credentials and the database name by sending an empty write. Return the database's URL."""
         tls = await asyncio.to_thread(verifying_context) if self._url.scheme == "https" else True
-        # A real cookie jar would log the text of a malformed cookie.
-        self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=tls),
-            headers=self._headers,
-            cookie_jar=aiohttp.DummyCookieJar(),
-        )
+        self._session = paired_session(connector=aiohttp.TCPConnector(ssl=tls), headers=self._headers)
         reply = await self._write(())
         if reply.status == HTTPStatus.BAD_REQUEST:
             # InfluxDB 2 and 3 refuse an empty write once they have accepted the credentials. A server that expects TLS

@@ -23,6 +23,7 @@ from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Su
 from shoal.model.event_copies import Received, encode_copies
 from shoal.model.receipts import PROGRESS, RECEIPTS, Progress, encode_progress, parse_receipts
 from shoal.outbound.attempt import verifying_context
+from shoal.system.aiohttp_private import paired_session
 from shoal.system.tls import client_context
 from shoal.types import JSON, Event
 
@@ -67,11 +68,8 @@ class OtherShoal:
     async def connect(self) -> str:
         """Send an empty batch, and return the target store's history id, which changes when a backup is restored."""
         tls = await asyncio.to_thread(self._tls) if self._url.startswith("https:") else True
-        self._session = aiohttp.ClientSession(
-            connector=aiohttp.TCPConnector(ssl=tls),
-            auto_decompress=False,
-            timeout=aiohttp.ClientTimeout(),
-            cookie_jar=aiohttp.DummyCookieJar(),  # A real jar would log the text of a malformed cookie.
+        self._session = paired_session(
+            connector=aiohttp.TCPConnector(ssl=tls), auto_decompress=False, timeout=aiohttp.ClientTimeout()
         )
         _, history, self.found = await self._post([], {RECEIPTS: ",".join(self._origin.receipt_ids)})
         if history == self._origin.history:

@@ -60,6 +60,9 @@ _ARRAY_DEPTH: Final = 2
 The form `{"events": [...]}` adds one level. The body of a multi-stream append adds three.
 """
 
+_RIGHT_BODY: Final = (
+    f'Send a list of events as {JSON}, such as [{{"event_type": "reading", "data": {{"temperature": 21.5}}}}]'
+)
 _CONFLICTS: Final = (WrongExpectedVersion, EventIdReused, EventDeleted, StreamTombstoned, BodyTooLarge)
 
 _Payload = Annotated[Raw, Meta(description="Any JSON value. Send either this or `data_base64`.")]
@@ -199,7 +202,13 @@ async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
 
 
 async def append_json(
-    context: Context, store: LocalStore, stream_id: str, query: AppendQuery, path: str, raw: bytes
+    context: Context,
+    store: LocalStore,
+    stream_id: str,
+    query: AppendQuery,
+    path: str,
+    echo: dict[str, str],
+    raw: bytes,
 ) -> bytes:
     """A fast version of `append` for a small JSON body, which returns the encoded HTTP response.
 
@@ -208,7 +217,7 @@ async def append_json(
     events, body = _events(raw, JSON, context.limits, context.ids)
     status, headers, result = await _submit(store, stream_id, query, events, body, None, path)
     context.requests[status] += 1
-    return direct_response.encode(status, headers, _encode(result))
+    return direct_response.encode(status, headers | echo, _encode(result))
 
 
 def _submit(
@@ -290,7 +299,12 @@ def _events(
     raw: bytes, content_type: str | None, limits: Limits, ids: EventIds
 ) -> tuple[list[ProposedEvent], SentEvents[Any]]:
     """Decode and validate an append's body. Return its events, and its options without the events as sent."""
-    sent, pointer = _read_events(raw, content_type, limits)
+    try:
+        sent, pointer = _read_events(raw, content_type, limits)
+    except InvalidRequest as error:
+        if b"event_type" in raw and (b'"events"' in raw or not raw.lstrip().startswith(b"{")):
+            raise  # the sender knows the form of the body
+        raise type(error)(f"{error.detail}. {_RIGHT_BODY}", **error.facts) from error
     events = propose_all(sent.events, limits, ids, pointer)
     sent.events.clear()  # they refer to `raw`, which could otherwise not be freed
     return events, sent
