@@ -16,7 +16,8 @@ from shoal.base import timeouts
 from shoal.base.futures import cancel_and_wait
 from shoal.client.http_messages import HttpRequest, Response
 from shoal.client.http_request import HttpExchange
-from shoal.client.members import all_tls, is_node_url, is_usable_url
+from shoal.client.members import all_tls, identity_in, is_node_url, is_usable_url
+from shoal.client.node_selection import Identity, choose_cluster
 from shoal.errors import ConfigError, InternalError, NoLeader, NotFound, ShoalError, Unavailable, Unreachable
 from shoal_host.admin.device_client import DeviceClient, open_exchange
 from shoal_host.arguments.options import Target
@@ -39,6 +40,13 @@ class NodeResponse:
     view: View | None = None
     error: ShoalError | None = None
 
+    @property
+    def identity(self) -> Identity | None:
+        """The node's cluster, or None if the node has not responded."""
+        if self.view is not None:
+            return Identity(self.view.get("cluster_id", ""), members=len(self.view["members"]))
+        return identity_in(self.error) if self.error else None
+
 
 class ClusterClient:
     """Sends administrative requests to the nodes whose URLs the user has given."""
@@ -48,6 +56,7 @@ class ClusterClient:
         self._exchange = exchange
         self._tls = all_tls(self.urls)
         self._turns: dict[str, asyncio.Lock] = {}
+        self._known_id: str | None = None
 
     def device(self, url: str) -> DeviceClient:
         """Return a client for the agent that runs on the board at `url`."""
@@ -91,7 +100,7 @@ class ClusterClient:
         """Stream the response of the first available node in chunks. Raises the last node's ShoalError."""
         outgoing, headers = HttpRequest("GET", path, params), {"Accept": "*/*"}
         async with AsyncExitStack() as stack:
-            waiting = [(url, self._first_limits()) for url in self.urls]
+            waiting = [(url, self._first_limits()) for url in await self.own_urls()]
             while True:
                 url, limits = waiting.pop(0)
                 stream = self._exchange.stream(
@@ -108,16 +117,46 @@ class ClusterClient:
             self._turns.setdefault(url, asyncio.Lock())
             yield response.content.iter_any()
 
-    async def query_members(self) -> list[NodeResponse]:
+    async def own_urls(self) -> list[str]:
+        """Return the given URLs without those of other clusters. Those that respond come first."""
+        if len(self.urls) == 1:
+            return list(self.urls)
+        responses = await asyncio.gather(*(self._query(url, self._exchange.short) for url in self.urls))
+        foreign = self._foreign(responses)
+        return [it.url for it in sorted(responses, key=lambda it: not it.identity) if it.url not in foreign]
+
+    def _foreign(self, responses: Sequence[NodeResponse]) -> dict[str, NodeResponse]:
+        """Choose the cluster, and return an error in place of each response from outside it, by URL."""
+        if not (found := {each.url: each.identity for each in responses if each.identity}):
+            return {}
+        chosen = choose_cluster([*found.values()], self._known_id)
+        if chosen.accepts:
+            self._known_id = self._known_id or chosen.cluster_id or None
+        return {
+            url: NodeResponse(url, error=Unreachable(f"{url} {why}", url=url))
+            for url, identity in found.items()
+            if (why := identity.objection(chosen))
+        }
+
+    async def query_members(self, *, of_any_cluster: bool = False) -> list[NodeResponse]:
         """Query the given nodes, and then all other members that they report.
 
         A node that is catching up reports outdated members, so the members that those report are queried too.
+        Without `of_any_cluster`, a node of another cluster counts as unreachable.
         """
-        given = await self._query_all(self.urls, self._first_limits(), [])
+
+        async def query(
+            urls: Sequence[str], limits: timeouts.Limits, *earlier: NodeResponse
+        ) -> list[NodeResponse]:
+            responses = await self._query_all(urls, limits, earlier)
+            foreign = {} if of_any_cluster else self._foreign([*earlier, *responses])
+            return [foreign.get(each.url, each) if each.view else each for each in responses]
+
+        given = await query(self.urls, self._first_limits())
         found: list[NodeResponse] = []
         for _ in range(QUERY_ROUNDS):
             earlier = [*given, *found]
-            found += await self._query_all(self._unqueried(earlier), self._exchange.short, earlier)
+            found += await query(self._unqueried(earlier), self._exchange.short, *earlier)
         leaders = [view for view in reported_views([*given, *found]) if view["role"] == "leader"]
         current = {member["url"].rstrip("/") for view in leaders for member in view["members"]}
         # A former member is not expected to respond.
@@ -232,7 +271,7 @@ class ClusterClient:
         A request that is not `repeatable` is never sent again after an unknown outcome. A second leadership transfer,
         for example, would undo the first.
         """
-        urls = list(self.urls)
+        urls = await self.own_urls()
         last: ShoalError | None = None
         unknown = False
         unreached = 0  # how many attempts in a row got no connection
@@ -337,10 +376,10 @@ def reported_views(responses: Sequence[NodeResponse]) -> list[View]:
 
 
 def views(responses: Sequence[NodeResponse]) -> list[View]:
-    """Like `reported_views`, but raise the first error if no node responded."""
+    """Like `reported_views`, but raise an error if there are none. A refusal says more than silence."""
     found = reported_views(responses)
     if not found:
-        raise next(each.error for each in responses if each.error is not None)
+        raise min((each.error for each in responses if each.error), key=lambda error: error.retryable)
     return found
 
 

@@ -42,7 +42,7 @@ TAKE_OVER_S: Final = 3 * REQUEST_S
 async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bool, watch_s: float) -> Plan:
     """Begin or resume a rollout, and return the finished plan. Raises ShoalError if the rollout does not finish."""
     async with open_cluster(target) as cluster:
-        asked = await cluster.query_members()
+        asked = await cluster.query_members(of_any_cluster=True)
     views(asked)  # raises if no board responds
     # Use the URLs of all members from here on, so that the cluster stays reachable while any one board restarts.
     target = replace(target, urls=tuple(each.url for each in asked))

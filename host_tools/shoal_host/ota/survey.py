@@ -39,7 +39,7 @@ async def device_status(cluster: ClusterClient, url: str) -> DeviceStatus | Shoa
 
 async def survey(cluster: ClusterClient) -> Survey:
     """Query the current state of all members. Raises Unavailable if no leader responds."""
-    asked = await cluster.query_members()
+    asked = await cluster.query_members(of_any_cluster=True)
     own = {view["node_id"]: view for view in views(asked)}
     if len({view["cluster_id"] for view in own.values()}) > 1:
         raise Failure("these boards are not one cluster: pass only the boards of a single cluster with --url")

@@ -191,7 +191,7 @@ async def _set_time(client: ClusterClient) -> View:
 
 async def _query_first_node(client: ClusterClient, *, set_time: bool) -> View:
     """Get the time from the first reachable node, or set it there, and return the response. Raises ShoalError."""
-    for url in client.urls:
+    for url in (urls := await client.own_urls()):
         body: dict[str, Any] = {"time": datetime.now(UTC).isoformat()}
         try:
             return await (client.post(url, "time", body) if set_time else client.time(url))
@@ -201,7 +201,7 @@ async def _query_first_node(client: ClusterClient, *, set_time: bool) -> View:
                 "which cannot share its time with other nodes: update it"
             ) from error
         except Unreachable:
-            if url == client.urls[-1]:
+            if url == urls[-1]:
                 raise
     raise AssertionError("the client must have at least one URL")
 

@@ -88,7 +88,7 @@ async def _run_checks(config: str | None, target: Target) -> list[Check]:
     if settings is not None and settings.mode == "jetstream":
         rows += await _nats(settings)
     async with open_cluster(target) as client:
-        responses = await client.query_members()
+        responses = await client.query_members(of_any_cluster=True)
         for given in responses[: len(client.urls)]:
             is_silent = timeouts.is_late(given.error)
             rows += (

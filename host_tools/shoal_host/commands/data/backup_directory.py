@@ -38,7 +38,7 @@ MOST_REMEMBERED: Final = 100
 
 async def reported_damage(client: ClusterClient) -> str:
     """Return the damage that a node reports, if any."""
-    for url in client.urls:
+    for url in await client.own_urls():
         try:
             health = decode_response((await client.get(url, "/v1/health")).body, "level", url)
         except ShoalError:
@@ -93,7 +93,7 @@ class HttpSource:
 
     async def report(self, **report: int | None) -> None:
         """Tell every node how the backup goes, so that none misses it when another has served it."""
-        for url in self._client.urls:
+        for url in await self._client.own_urls():
             with suppress(NotFound, Unavailable):  # the backup is made, and a node that misses it says so
                 await self._client.report_backup(url, report)
 

@@ -137,7 +137,7 @@ def _refuse(names: tuple[str, ...], why: str) -> None:
 
 
 def _test_boards(target: Target, seconds: float, *, yes: bool, as_json: bool) -> None:
-    from shoal_host.admin.cluster_client import ClusterClient, with_cluster
+    from shoal_host.admin.cluster_client import with_cluster
     from shoal_host.admin.device_client import open_exchange
     from shoal_host.plug_test.nodes import HttpNodes, choose_nodes
     from shoal_host.plug_test.report import describe
@@ -145,7 +145,9 @@ def _test_boards(target: Target, seconds: float, *, yes: bool, as_json: bool) ->
 
     if not (yes or sys.stdin.isatty()):
         raise click.UsageError("there is no terminal to ask on: make a backup, and then pass --yes")
-    urls = choose_nodes(len(target.urls), with_cluster(target, ClusterClient.query_members))
+    urls = choose_nodes(
+        len(target.urls), with_cluster(target, lambda it: it.query_members(of_any_cluster=True))
+    )
     stream = f"lab-{secrets.token_hex(4)}"
     _log(f"This test appends to the new stream {stream} on {', '.join(urls)}, while you cut the power.")
     _log(f"A bad card can lose all its data, so back up first: shoal backup FILE --url {target.urls[0]}")
