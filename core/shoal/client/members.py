@@ -136,6 +136,7 @@ class MemberDiscovery:
         try:
             answer: _Cluster | ShoalError = wire.decode(await self._fetch(node), _Cluster)
         except ShoalError as error:
+            error.outcome = "not-applied"  # the calls that wait for this answer have not been sent
             answer = error
         node.identity = identity_in(answer)
         return answer

@@ -227,17 +227,18 @@ class HttpTransport:
         """Begin to open an append channel to `node`, which refuses it if the current span is outdated."""
         options, exchange, history = self.options, self._exchange, span_history()
         path = self._path + append_frames.PATH
+        opening = exchange.websocket(node.url, path, options.call_ms(), self._connect_ms(), history)
 
         @asynccontextmanager
-        async def socket() -> AsyncIterator[Any]:
-            await self.members.admit(node, options.call_ms(), again=True)
-            async with exchange.websocket(
-                node.url, path, options.call_ms(), self._connect_ms(), history
-            ) as made:
-                yield made
+        async def admitted(members: MemberDiscovery) -> AsyncIterator[Any]:
+            await members.admit(node, options.call_ms(), again=True)
+            del members  # an open channel must not keep a dropped client alive
+            async with opening as opened:
+                yield opened
 
+        socket = admitted(self.members)
         return Channel(
-            socket(), exchange.start, self.nodes, node, options.clock.monotonic_ms, history, on_trial=on_trial
+            socket, exchange.start, self.nodes, node, options.clock.monotonic_ms, history, on_trial=on_trial
         )
 
     async def send_once(self, node: Endpoint, request: Request, timeout_ms: int) -> Response:

@@ -475,3 +475,17 @@ async def test_the_certificate_is_verified_with_the_given_tls_context(clients, t
         with pytest.raises(Unreachable, match="certificate"):
             await other.streams.append("s", NO_STREAM, [EVENT])
         assert len(node.seen) == 1
+
+
+async def test_a_write_is_not_applied_if_no_address_names_its_cluster(clients):
+    async with ScriptedNode(STORED) as one, ScriptedNode(STORED) as two:
+        one.cluster = two.cluster = json_response("Bad Gateway", 502)
+        with pytest.raises(ShoalError) as caught:
+            await clients.connect(one, two).streams.append("s", NO_STREAM, [EVENT])
+    assert (caught.value.outcome, one.seen, two.seen) == ("not-applied", [], [])
+
+
+async def test_an_address_with_a_foreign_certificate_is_passed_over(clients, tmp_path):
+    async with ScriptedNode(STORED, tls=certificate(tmp_path)[0]) as foreign, ScriptedNode(STORED) as own:
+        assert await clients.connect(foreign, own).streams.append("s", NO_STREAM, [EVENT]) == 0
+    assert not foreign.seen
