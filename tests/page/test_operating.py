@@ -18,6 +18,7 @@ from playwright.sync_api import expect
 from shoal import ANY_VERSION, NewEvent, __version__
 from shoal.base.findings import Finding
 from shoal.firmware.update import Firmware, UpdateFailure
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal_device.updates.record import UpdateRecord
 from shoal_host.local.cluster_layout import Place
 from tests.support.fixtures.page import card, check_view, confirm, fill, follow, press
@@ -185,6 +186,21 @@ def test_the_board_shows_its_state_and_why_an_update_fell_back(board_after_a_fal
     expect(card(page, "Software")).to_contain_text(f"shoal {__version__}")
     expect(card(page, "Log")).to_contain_text("ready")
     check_view(page, "board")
+
+
+def test_only_a_version_that_can_read_the_data_is_offered_as_a_way_back(board_after_a_fall_back, page):
+    previous = {"version": "1", "feature_level": LATEST_LEVEL}
+
+    def updated(route):
+        device = route.fetch().json()
+        route.fulfill(json=device | {"update": device["update"] | {"previous": previous}})
+
+    page.route("**/v1/device", updated)
+    page.goto(f"{board_after_a_fall_back.url}/#/board")
+    expect(card(page, "Firmware")).to_contain_text("Can go back to")
+    previous["feature_level"] -= 1
+    expect(card(page, "Firmware")).not_to_contain_text("Can go back to")
+    page.unroute_all(behavior="ignoreErrors")
 
 
 def test_a_disk_that_fills_up_is_shown_above_every_view(page, visit):

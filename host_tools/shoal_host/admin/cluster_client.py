@@ -299,9 +299,11 @@ class ClusterClient:
 
     async def corrections(self, store: str) -> list[dict[str, Any]]:
         """The corrections of a store's event times. Raises ShoalError."""
-        body = await self.send_to_leader(HttpRequest("GET", _corrections(store)))
-        found: list[dict[str, Any]] = decode_response(body, "corrections")["corrections"]
-        return found
+        return await self.listed(_corrections(store), "corrections")
+
+    async def listed(self, path: str, field: str) -> list[Any]:
+        """Return the list in one field of the response to a GET, through any node. Raises ShoalError."""
+        return [*decode_response(await self.send_to_leader(HttpRequest("GET", path)), field)[field]]
 
     async def correct(self, store: str, correction: dict[str, Any]) -> dict[str, Any]:
         """Correct the timestamps of a range of events. Raises ShoalError.

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator, Sequence
+from itertools import chain
 from typing import Final
 
 import msgspec
 
-from shoal.client.http_messages import HttpRequest
 from shoal.errors import Forbidden, NotFound, ShoalError, Unavailable
 from shoal.http.protocol.auth import FRESH_S
 from shoal.security.token_rules import SERVICE_AGENT, ShownToken, board_of
@@ -23,7 +23,7 @@ _PATH: Final = "/v1/tokens"
 async def tokens_before(client: ClusterClient) -> list[ShownToken]:
     """Return the tokens to pass to `report` after the removal. Raises ShoalError."""
     try:
-        return _decode(await client.send_to_leader(HttpRequest("GET", _PATH)))
+        return msgspec.convert(await client.listed(_PATH, "tokens"), list[ShownToken])
     except Forbidden:  # The cluster has no tokens, or it will refuse the removal too.
         return []
     except NotFound:
@@ -54,7 +54,8 @@ async def _tokens_after(client: ClusterClient, board: str, own: Sequence[ShownTo
     if not urls:
         raise Unavailable("no other member responds")
     for _ in range(ATTEMPTS):
-        left = [token for url in urls for token in _decode((await client.get(url, _PATH)).body)]
+        lists = [decode_response((await client.get(url, _PATH)).body, "tokens")["tokens"] for url in urls]
+        left = msgspec.convert([*chain(*lists)], list[ShownToken])
         await asyncio.sleep(FRESH_S)  # after that, no node's cache has a revoked token
         if set(own).isdisjoint(left):
             break
@@ -93,7 +94,3 @@ def _may_be_of_program(token: ShownToken, board: str) -> bool:
 
 def _listed(tokens: Sequence[ShownToken]) -> str:
     return ", ".join(f"{each.id} ({each.name or each.role})" for each in tokens)
-
-
-def _decode(body: bytes) -> list[ShownToken]:
-    return msgspec.convert(decode_response(body, "tokens")["tokens"], list[ShownToken])

@@ -13,7 +13,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass, replace
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Final, TypeVar
 
 import msgspec
 
@@ -37,7 +37,7 @@ from shoal.security.certificates import fingerprint
 from shoal.security.identity import CA_FILE, NO_CHECK_TIME
 from shoal.security.tokens import check_sendable, token_id
 from shoal_host.admin import lock_out
-from shoal_host.admin.cluster_client import ClusterClient, View, decode_response, views
+from shoal_host.admin.cluster_client import ClusterClient, View, views
 from shoal_host.admin.data_owner import owner_of
 from shoal_host.admin.diagnosis import best_view
 from shoal_host.admin.enrolment_server import enrolling
@@ -234,16 +234,13 @@ class _Inviter:
     async def _review_stores(self) -> None:
         """Name what would break under another leader, and find out whether an alarm would report it."""
         has_alarm = False
-        for store in await self._listed("/v1/info", "stores"):
+        for store in await self._client.listed("/v1/info", "stores"):
             for noun in ("input", "output", "alarm"):
-                for each in await self._listed(f"/v1/stores/{store}/{noun}s", f"{noun}s"):
+                for each in await self._client.listed(f"/v1/stores/{store}/{noun}s", f"{noun}s"):
                     has_alarm |= "problem" in each
                     for warning in local_urls(store, noun, each):
                         note(one_line(warning))
         self._advice = "" if has_alarm else _NO_ALARM
-
-    async def _listed(self, path: str, field: str) -> list[Any]:
-        return [*decode_response(await self._client.send_to_leader(HttpRequest("GET", path)), field)[field]]
 
     async def _is_confirmed(self, timeout_s: float) -> bool:
         with suppress(TimeoutError):

@@ -123,7 +123,7 @@ READS = [
     *(call("subscriptions.all_stats"), call("retention.get", "policy")),
     *(call(f"{part}.list") for part in ("subscriptions", "retention", "alarms", "connectors")),
     *(call(method, "e1") for method in METHODS if method.startswith("causation")),
-    *(call("host.feature_level"), call("host.corrections")),
+    *(call("host.feature_level"), call("host.listed")),
 ]
 TESTED_ELSEWHERE = {"host.change", "host._send", "host.send", "host._revoke_elsewhere"}
 """A change of the members is sent once and then looked up, which takes a cluster (tests/integration/cli).
@@ -228,7 +228,7 @@ class Trial:
         args = {
             "correct": (name, CORRECTION),
             "take_back": (name, "c"),
-            "corrections": (name,),
+            "listed": (f"/v1/stores/{name}/corrections", "corrections"),
             "confirm": (LATEST_LEVEL,),
         }
         async with cluster_client.open_cluster(target) as client:
@@ -245,7 +245,7 @@ class Trial:
             await self.make(call("snapshots.list", "s")),
             await self.make(call("subscriptions.parked", "sub")),
             [(each.in_flight, each.waiting, each.lag) for each in await self.store.subscriptions.all_stats()],
-            await self.make(call("host.corrections")),
+            await self.make(call("host.listed")),
         ]
         if method.startswith(("alarms", "connectors")):
             found.append(await self.make(call(f"{method.partition('.')[0]}.list")))
