@@ -77,8 +77,14 @@ class Outcomes(_Message, frozen=True):
     outcomes: list[Outcome]
 
 
+class PairedOutcomes(Outcomes, frozen=True):
+    """Also has the CRC-32 of the frame. Releases up to 0.5 neither send nor accept that field."""
+
+    checksum: int | None = None
+
+
 encode: Final = msgspec.msgpack.Encoder().encode
 decode_frame: Final = msgspec.msgpack.Decoder(
     Annotated[list[SentAppend], msgspec.Meta(min_length=1, max_length=FRAME_APPENDS)]
 ).decode
-decode_outcomes: Final = msgspec.msgpack.Decoder(Outcomes).decode
+decode_outcomes: Final = msgspec.msgpack.Decoder(PairedOutcomes).decode

@@ -333,3 +333,23 @@ async def test_each_append_is_traced_even_if_its_client_leaves(tmp_path, held):
         finally:
             telemetry.detach("channel")
     assert seen == [telemetry.STREAM_WRITE_START] * 2 + [telemetry.STREAM_WRITE_STOP] * 2
+
+
+@pytest.mark.parametrize("sender", [aiohttp.ClientWebSocketResponse, aiohttp.web.WebSocketResponse])
+async def test_a_frame_that_arrives_twice_acknowledges_no_other_append(tmp_path, monkeypatch, sender):
+    send, sent = sender.send_bytes, []
+
+    def repeating_the_first(socket, data):
+        sent.append(data)
+        return send(socket, sent[0])
+
+    monkeypatch.setattr(sender, "send_bytes", repeating_the_first)
+    async with running_node(tmp_path) as node, shoal.connect(node.url, **PATIENT) as store:
+        versions = [await store.streams.append("s", ANY_VERSION, [NewEvent("t", n)]) for n in range(2)]
+    assert (versions, len(sent)) == ([0, 1], 2)
+
+
+async def test_a_released_client_gets_only_the_fields_that_it_knows(tmp_path):
+    async with running_node(tmp_path) as node, channel(node) as socket:
+        await socket.send_bytes(frame(event()))
+        assert len(msgspec.msgpack.decode(await socket.receive_bytes())) == 4
