@@ -133,7 +133,7 @@ class ClusterClient:
         if chosen.accepts:
             self._known_id = self._known_id or chosen.cluster_id or None
         return {
-            url: NodeResponse(url, error=Unreachable(f"{url} {why}", url=url))
+            url: NodeResponse(url, error=Unreachable(f"{url} {why}", url=url, cluster_id=identity.cluster_id))
             for url, identity in found.items()
             if (why := identity.objection(chosen))
         }

@@ -175,20 +175,20 @@ def _nats(view: View) -> Iterator[Finding]:
 
 def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
     responding = {each["node_id"]: each for each in reported_views(responses)}
+    clusters = {each.url: each.error.facts.get("cluster_id") for each in responses if each.error}
     for member in filter(cluster_findings.is_down, view["members"]):
-        name = member["id"]
+        name, url = member["id"], member["url"].rstrip("/")
         if name not in responding:
             verb = "invite NEW --replace" if view.get("invites") else "remove"
             gone = f"; if it is permanently lost: shoal cluster {verb} {name}" if view["leader"] else ""
             if on_jetstream(view):
                 gone = "; a node that was thrown away leaves the list by itself"
-            yield Finding(
-                "member-down",
-                "warning",
-                f"{name} is down: neither {view['node_id']} nor this machine can reach it",
-                f"check that the board has power and that shoald is running{gone}",
-                name,
-            )
+            why = f"neither {view['node_id']} nor this machine can reach it"
+            check = "that the board has power and that shoald is running"
+            if clusters.get(url) not in {None, view["cluster_id"]}:
+                why = f"a node that is not of this cluster responds at its address {url}"
+                check = "whether the board has a new card, or another board has its address"
+            yield Finding("member-down", "warning", f"{name} is down: {why}", f"check {check}{gone}", name)
         elif not _was_wiped(view, name):
             status = responding[name]["status"]
             where = " ".join(member["addresses"]) or "its peer address"

@@ -261,3 +261,12 @@ def test_only_a_member_is_expected_to_run(name: str, is_member: bool) -> None:
     assert url in finding.what
     assert ("running there" in finding.what + finding.remedy) is is_member
     assert ("out of SHOAL_URL" in finding.remedy) is not is_member
+
+
+@pytest.mark.parametrize("cluster_id", ["reef", "other"])
+def test_a_node_of_another_cluster_at_the_address_of_a_member_is_named(cluster_id: str) -> None:
+    members = [member("n1", "leader"), member("n2"), member("n3", alive=False)]
+    refusal = NodeResponse("http://n3:4589", error=Unauthorized("no", cluster_id=cluster_id))
+    (found,) = diagnose([*responses(view(members=members)), refusal])
+    assert found.kind == "member-down"
+    assert ("responds at its address http://n3:4589" in found.what) == (cluster_id == "other")
