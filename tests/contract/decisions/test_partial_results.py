@@ -29,6 +29,15 @@ async def test_a_query_warns_only_if_its_defaults_leave_out_a_match(store):
     assert len((await store.streams.query(BANK)).events) == len(page.events)
 
 
+async def test_a_query_with_its_defaults_returns_all_of_a_hundred_matches_however_short_the_pages_are(store):
+    await fill(store, 150)
+    await store.streams.delete("a")
+    await fill(store, 100)
+    page = await store.streams.query(BANK)
+    assert [each.position for each in page.events] == [*range(151, 251)]
+    assert page.next == page.head
+
+
 async def test_only_a_read_of_the_whole_history_warns_of_a_removal(store):
     await fill(store, 5)
     await store.streams.scavenge("a", keep_versions=2, require_snapshot=False)

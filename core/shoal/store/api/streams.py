@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping, Sequence
 from typing import Any, Literal, Protocol, Self
 
+from msgspec.structs import replace
+
 from shoal.base.caller_warnings import warn_caller
 from shoal.errors import BeginningRemoved, RemovedEventsWarning, TruncatedReadWarning
 from shoal.model.reads.query import batch, query_filter, tags_filter, types_filter
@@ -252,15 +254,20 @@ class Streams(Protocol):
             page = await self.read_events(
                 selection, without_mark(after), without_mark(count), consistency=consistency, history=history
             )
-            may_be_cut = after is FROM_THE_START and count is DEFAULT_COUNT and page.next < page.head
-            more = may_be_cut and await self._read_selected(selection, page.next, 1, "forward", consistency)
-        if more and more[0].position <= page.head:
-            warn_caller(
-                TruncatedReadWarning(
-                    f"no count was given, so the query was truncated to {len(page.events)} events: pass count=None "
-                    "to read all, or begin with after=0 and continue with after=page.next"
-                )
+            if not (after is FROM_THE_START and count is DEFAULT_COUNT and page.next < page.head):
+                return page
+            # A page can be short, for example while the rows of a deleted stream still wait for their removal.
+            room = DEFAULT_COUNT - len(page.events)
+            later = await self._read_selected(selection, page.next, room + 1, "forward", consistency)
+        more = [each for each in later if each.position <= page.head]
+        if len(more) <= room:
+            return replace(page, events=[*page.events, *more], next=page.head) if more else page
+        warn_caller(
+            TruncatedReadWarning(
+                f"no count was given, so the query was truncated to {len(page.events)} events: pass count=None "
+                "to read all, or begin with after=0 and continue with after=page.next"
             )
+        )
         return page
 
     async def read_events(
