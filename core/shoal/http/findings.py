@@ -19,7 +19,7 @@ from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Context
 from shoal.observe.board_findings import of_board
 from shoal.observe.cluster_findings import KINDS, of_own_view
-from shoal.outbound.locality import in_cluster
+from shoal.observe.locality import in_cluster
 from shoal.security.certificate_summary import of_advertised
 from shoal.store.local import LocalStore
 

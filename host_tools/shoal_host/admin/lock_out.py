@@ -16,7 +16,8 @@ from shoal_host.admin.cluster_client import ClusterClient, decode_response
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note
 
-ATTEMPTS: Final = 20
+ATTEMPTS: Final = 40
+"""Enough for the election that follows the removal of the leader."""
 _PATH: Final = "/v1/tokens"
 
 
@@ -49,10 +50,15 @@ async def _tokens_after(client: ClusterClient, board: str, own: Sequence[ShownTo
     urls = [
         each.url
         for each in await client.query_members()
-        if each.view and each.view["node_id"] != board and each.view["leader"]
+        if each.view
+        and each.view["node_id"] != board
+        and each.view["members"]
+        and not each.view.get("removed")
     ]
     if not urls:
         raise Unavailable("no other member responds")
+    if own:
+        note(one_line(f"waiting until the members refuse the tokens of {board}"))
     for _ in range(ATTEMPTS):
         lists = [decode_response((await client.get(url, _PATH)).body, "tokens")["tokens"] for url in urls]
         left = msgspec.convert([*chain(*lists)], list[ShownToken])

@@ -8,7 +8,7 @@ from typing import Any, Literal, NamedTuple
 from shoal.base.findings import command, label
 from shoal.errors import AlreadyExists, InvalidRequest, NotFound, Unavailable
 from shoal.observe.cluster_findings import is_down, of_progress
-from shoal.outbound.locality import ADVICE, local_parts
+from shoal.observe.locality import ADVICE, local_parts
 from shoal_host.admin.cluster_client import View
 
 

@@ -6,7 +6,7 @@ import pytest
 
 from shoal.base.installation import is_service
 from shoal.features.alarms.views import of_alarm
-from shoal.outbound.locality import in_cluster, local_parts
+from shoal.observe.locality import in_cluster, local_parts
 from shoal.security.authority import create_authority, issue_node, rotate
 from shoal.security.certificate_summary import of_advertised
 from shoal_host.invitations.trust import CLIENTS_FILE, trusted_by_clients

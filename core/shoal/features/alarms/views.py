@@ -12,7 +12,7 @@ import msgspec
 from shoal.base.findings import Finding, Level, command, label
 from shoal.features.alarms.rules import AlarmCondition, AlarmRule, ProblemCondition, at_level_2, describe
 from shoal.features.alarms.state import Notice, PastIncident, Status
-from shoal.outbound.locality import about_url
+from shoal.observe.locality import about_url
 from shoal.outbound.marked_ids import marked_id
 from shoal.outbound.views import TargetResult
 from shoal.types import timestamp
@@ -143,7 +143,7 @@ def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> It
         for error in re.split(r"; (?=the heartbeat |[\w+]+://)", alarm["delivery_error"]):
             target = error.partition(": ")[0]
             found = finding("alarm-undelivered", "warning", f"cannot notify {error}", remedy, target)
-            urls = (*alarm["notify"], alarm.get("heartbeat"))
+            urls = (*alarm.get("notify", ()), alarm.get("heartbeat"))
             if (url := target.removeprefix("the heartbeat ")) in urls:
                 found = about_url(found, url)
             yield found.due_to(found.cause)  # other alarms may have the same target

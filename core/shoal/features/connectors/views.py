@@ -10,7 +10,7 @@ import msgspec
 from shoal.base.findings import Finding, Level, command, label
 from shoal.base.text import counted
 from shoal.features.connectors.definitions import InputDefinition, OutputDefinition
-from shoal.outbound.locality import about_url
+from shoal.observe.locality import about_url
 
 
 class Refusal(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -296,7 +296,7 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
     done = with_cluster(target, lambda client: client.post(client.urls[0], "recover", body))
     text = (
         f"{node_id} continues alone from log entry {view['last_index']}; move the data directories of the other nodes "
-        "aside, then add them"
+        "aside, then add them. The tokens of their agents and programs end with their membership"
     )
     print_result(done, text, as_json=as_json)
 

@@ -13,8 +13,8 @@ from shoal.errors import Forbidden, NotFound, ShoalError
 from shoal.features.alarms.views import of_alarm
 from shoal.features.connectors.views import of_connector
 from shoal.observe import cluster_findings
+from shoal.observe.locality import in_cluster
 from shoal.observe.released_texts import IN_PROBLEMS, in_health, in_plan, misses_values
-from shoal.outbound.locality import in_cluster
 from shoal_host.admin.cluster_client import reported_views
 from shoal_host.admin.diagnosis import accepts_writes, best_view, by_severity, diagnose
 from shoal_host.commands.cluster.status_survey import Answer, Survey
