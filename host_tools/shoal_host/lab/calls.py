@@ -49,11 +49,12 @@ def placed_event(event: dict[str, Any]) -> HistoryEvent:
 
 @dataclass(frozen=True, slots=True)
 class Caller:
-    """The context of a lab client: its name, the nodes that it may call, and the recorder of its operations."""
+    """The context of a lab client: its name, the nodes and the store that it calls, and its recorder."""
 
     name: str
     rng: random.Random
     nodes: Sequence[LabNode]
+    store: str
     recorder: Recorder
     session: aiohttp.ClientSession
 
@@ -68,6 +69,7 @@ class Call:
     def __init__(self, caller: Caller, kind: Kind, **fields: Any) -> None:
         self._session = caller.session
         self._node = caller.rng.choice(caller.nodes)
+        self._url = f"{self._node.url}/v1/stores/{caller.store}"
         self._node_id = self._node.node_id
         self._recorder = caller.recorder
         self._fields = fields | {"kind": kind, "client": caller.name}
@@ -76,7 +78,7 @@ class Call:
         self.responded = True
 
     async def send(self, method: str, path: str, body: Any = None) -> dict[str, Any]:
-        """Send the request and return the response body.
+        """Send the request to `path` below the store, and return the response body.
 
         Any ShoalError except StreamNotFound is recorded as the operation's outcome before it is raised.
         """
@@ -117,7 +119,7 @@ class Call:
     async def _send(self, method: str, path: str, body: Any) -> dict[str, Any]:
         try:
             async with self._session.request(
-                method, self._node.url + path, json=body, headers=self._node.headers
+                method, self._url + path, json=body, headers=self._node.headers
             ) as response:
                 raw = await response.read()
                 if response.status >= 400:

@@ -7,6 +7,7 @@ import os
 import re
 import shutil
 import signal
+import time
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final, Self
@@ -14,7 +15,7 @@ from typing import Any, Final, Self
 import aiohttp
 
 from shoal.client.problems import error_of
-from shoal.errors import Unavailable
+from shoal.errors import ShoalError, Unavailable
 from shoal.security.tokens import TokenFile
 from shoal.testing.faulty_files import DiskFaults, FaultFile
 from shoal_host.lab.network import Network
@@ -277,6 +278,17 @@ class LabCluster:
         await new.set_disk_faults(DiskFaults())
         await new.start()
         return new
+
+    async def prepare(self, method: str, path: str, body: Any = None) -> None:
+        """Repeat a request until it succeeds, as a busy machine can cause an election. Raises Unavailable."""
+        deadline_s = time.monotonic() + START_S
+        while True:
+            try:
+                return await self.nodes[0].send(method, path, body)
+            except ShoalError as error:
+                if time.monotonic() >= deadline_s:
+                    raise Unavailable(f"the stores of the run could not be prepared: {error}") from error
+            await asyncio.sleep(0.25)
 
     async def _is_ready(self) -> bool:
         infos = await self.infos()

@@ -1,4 +1,4 @@
-"""The lab's consumers. They share one subscription, and leave some events unacknowledged to test redelivery."""
+"""Consumers that record each request. They share a subscription, and omit some acks to test redelivery."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from shoal.errors import ShoalError, Unavailable
 from shoal.testing.history import DRAIN
 from shoal_host.lab.calls import Call, Caller, placed_event
 
-_PATH: Final = "/v1/subscriptions/lab"
+_PATH: Final = "/subscriptions/lab"
 _DEFINITION: Final = {
     "type": "all",
     "start_from": "beginning",

@@ -7,6 +7,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
 
+from shoal.config import DEFAULT_STORE
 from shoal.errors import Unavailable
 from shoal.testing.history import HistoryEvent
 from shoal_host.lab.calls import placed_event
@@ -18,17 +19,20 @@ _PAGE: Final = 1_000
 _POLL_S: Final = 0.2
 
 
-async def read_final(nodes: Sequence[LabNode]) -> tuple[list[HistoryEvent], list[str]]:
+async def read_final(
+    nodes: Sequence[LabNode], name: str = DEFAULT_STORE
+) -> tuple[list[HistoryEvent], list[str]]:
     """Return the first node's events, and a message for each node whose events differ. Raises Unavailable."""
-    found = await _converge(nodes)
-    stores = await asyncio.gather(*(_events(node) for node in nodes))
+    path = f"/v1/stores/{name}/events?consistency=local"
+    found = await _converge(nodes, path)
+    stores = await asyncio.gather(*(_events(node, path) for node in nodes))
     for node, store in zip(nodes[1:], stores[1:], strict=True):
         if store != stores[0]:
             found.append(_difference(nodes[0], stores[0], node, store))
     return stores[0], found
 
 
-async def _converge(nodes: Sequence[LabNode]) -> list[str]:
+async def _converge(nodes: Sequence[LabNode], path: str) -> list[str]:
     """Wait until all nodes report the same head position, and return [].
 
     On a timeout, return a list with one message that describes the difference.
@@ -37,7 +41,7 @@ async def _converge(nodes: Sequence[LabNode]) -> list[str]:
     try:
         async with asyncio.timeout(CONVERGE_S):
             while True:
-                heads = [await _head(node) for node in nodes]
+                heads = [await _head(node, path) for node in nodes]
                 if None not in heads and len(set(heads)) == 1:
                     return []
                 await asyncio.sleep(_POLL_S)
@@ -46,16 +50,16 @@ async def _converge(nodes: Sequence[LabNode]) -> list[str]:
         return [f"{CONVERGE_S:g} s after all faults were healed, the nodes' heads still differ: {summary}"]
 
 
-async def _head(node: LabNode) -> int | None:
-    page = await node.get_json("/v1/events?limit=1&consistency=local")
+async def _head(node: LabNode, path: str) -> int | None:
+    page = await node.get_json(f"{path}&limit=1")
     return None if page is None else page["head"]
 
 
-async def _events(node: LabNode) -> list[HistoryEvent]:
+async def _events(node: LabNode, path: str) -> list[HistoryEvent]:
     events: list[HistoryEvent] = []
     after = 0
     while True:
-        page = await _page(node, f"/v1/events?after={after}&limit={_PAGE}&consistency=local")
+        page = await _page(node, f"{path}&after={after}&limit={_PAGE}")
         events += map(placed_event, page["events"])
         if page["next"] >= page["head"]:
             return events

@@ -21,12 +21,28 @@ class Injector:
         self._replacer = replacer
         self._log = log
         self._stalls = 0
+        self.last = ""
+        """The latest fault and its place."""
         self._active: list[tuple[Fault, int]] = []
         self._faulty_servers: list[NatsServer] = []
+
+    async def pause_leader(self, seconds: float) -> None:
+        """Pause the leader for `seconds`, and then let it run for as long."""
+        node = self._cluster.nodes[await self._leader_or_free_node(set())]
+        self._announce(f"pause ({seconds:g} s) at {node.node_id}")
+        node.pause()
+        await asyncio.sleep(seconds)
+        node.resume()
+        await asyncio.sleep(seconds)
+
+    def _announce(self, fault: str) -> None:
+        self.last = fault
+        self._log(fault)
 
     async def begin(self, faults: tuple[Fault, ...]) -> list[str]:
         """Inject the faults, and return the ids of the affected nodes and servers. Raises Unavailable."""
         if faults[0].kind == "replace":
+            self.last = str(faults[0])
             return await self._replacer.run(faults[0])
         taken = {fault.target for fault in faults if fault.kind not in NATS_KINDS}
         for fault in faults:
@@ -73,7 +89,7 @@ class Injector:
             servers = [leader or nats.servers[0]]
         else:
             servers = [nats.servers[fault.target % len(nats.servers)]]
-        self._log(f"{fault} at {' '.join(server.name for server in servers)}")
+        self._announce(f"{fault} at {' '.join(server.name for server in servers)}")
         self._faulty_servers += servers
         for server in servers:
             if fault.kind == "nats-pause":
@@ -89,10 +105,12 @@ class Injector:
 
     async def _begin(self, fault: Fault, target: int) -> None:
         node = self._cluster.nodes[target]
-        self._log(f"{fault} at {node.node_id}")
+        self._announce(f"{fault} at {node.node_id}")
         match fault.kind:
             case "kill":
                 await node.kill()
+            case "restart":
+                await node.stop()
             case "wipe":
                 await node.wipe()
             case "pause":

@@ -15,13 +15,15 @@ from shoal.testing.history import HistoryEvent, Operation
 
 
 class RunRecord(msgspec.Struct, frozen=True, tag_field="line", tag="run"):
-    """The parameters of the run."""
+    """The parameters of the run. `consumers` are the kinds of the guide's consumers, and `programs` the user's own."""
 
     seed: int
     nodes: int
     seconds: float
     faults: tuple[str, ...]
     network: str
+    consumers: tuple[str, ...] = ()
+    programs: tuple[str, ...] = ()
 
 
 class OperationRecord(msgspec.Struct, frozen=True, tag_field="line", tag="operation"):

@@ -52,23 +52,10 @@ class Replacer:
 
         The events go into a store of their own, which shares the log but is not part of the checked history.
         """
-        await self._store("PUT", _PAST_STORE)
+        await self._cluster.prepare("PUT", _PAST_STORE)
         for _ in range(_PAST_BYTES // _PAST_EVENT_BYTES):
             event = {"event_type": "lab_aged", "data": {"text": secrets.token_hex(_PAST_EVENT_BYTES // 2)}}
-            await self._store("POST", f"{_PAST_STORE}/streams/past", [event])
-
-    async def _store(self, method: str, path: str, body: Any = None) -> None:
-        """Repeat a request until it succeeds, because a busy machine can cause an election at any time."""
-        deadline_s = time.monotonic() + STEP_S
-        while True:
-            try:
-                return await self._by_age[0].send(method, path, body)
-            except ShoalError as error:
-                if time.monotonic() >= deadline_s:
-                    raise Unavailable(
-                        f"the events that precede the run could not be stored: {error}"
-                    ) from error
-            await asyncio.sleep(_POLL_S)
+            await self._cluster.prepare("POST", f"{_PAST_STORE}/streams/past", [event])
 
     async def run(self, fault: Fault) -> list[str]:
         """Replace the oldest node, and return the names of the replaced nodes. Raises Unavailable.

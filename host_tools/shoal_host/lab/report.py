@@ -49,7 +49,12 @@ class FaultRow(msgspec.Struct, frozen=True):
 
 
 class Report(msgspec.Struct, frozen=True):
-    """The statistics of a run. If `violations` is empty, no problem was found."""
+    """The statistics of a run. If `violations` is empty, no problem was found.
+
+    - `seconds` is the planned time, and `ran_ms` the time for which the clients really ran.
+    - `longest_outage_ms` is the longest time without an acknowledged append, and `longest_outage_at` its fault.
+    - `is_complete` is false if the run could not continue, so that its history was not checked.
+    """
 
     seed: int
     nodes: int
@@ -64,6 +69,12 @@ class Report(msgspec.Struct, frozen=True):
     elections: int | None = None
     history: str = ""
     replacements: tuple[ReplacementRecord, ...] = ()
+    consumers: tuple[str, ...] = ()
+    programs: tuple[str, ...] = ()
+    ran_ms: int = 0
+    longest_outage_ms: int = 0
+    longest_outage_at: str = ""
+    is_complete: bool = True
 
 
 def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: str = "") -> Report:
@@ -71,9 +82,12 @@ def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: st
     parameters = next((line for line in lines if isinstance(line, RunRecord)), RunRecord(0, 0, 0, (), ""))
     operations = [line.operation for line in lines if isinstance(line, OperationRecord)]
     final = [line.event for line in lines if isinstance(line, FinalEventRecord)]
-    rows = fault_rows(operations, [line for line in lines if isinstance(line, FaultRecord)], parameters)
+    faults = [line for line in lines if isinstance(line, FaultRecord)]
+    rows = fault_rows(operations, faults, parameters)
     found = [line.what for line in lines if isinstance(line, ViolationRecord)]
-    if not any(isinstance(line, ViolationRecord) and line.fatal for line in lines):
+    outage_us, outage_at = _longest_outage(_acks_us(operations), faults)
+    is_complete = not any(isinstance(line, ViolationRecord) and line.fatal for line in lines)
+    if is_complete:
         found += [*untested_faults(rows, parameters.nodes), *check(History(operations, final))]
     return Report(
         seed=parameters.seed,
@@ -89,14 +103,32 @@ def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: st
         elections=elections,
         history=history,
         replacements=tuple(line for line in lines if isinstance(line, ReplacementRecord)),
+        consumers=parameters.consumers,
+        programs=parameters.programs,
+        ran_ms=(faults[-1].over_us - faults[0].begin_us) // 1_000 if faults else 0,
+        longest_outage_ms=outage_us // 1_000,
+        longest_outage_at=outage_at,
+        is_complete=is_complete,
     )
+
+
+def _acks_us(operations: Sequence[Operation]) -> list[int]:
+    return sorted(operation.completed_us or 0 for operation in operations if _acked(operation))
+
+
+def _longest_outage(acks_us: Sequence[int], faults: Sequence[FaultRecord]) -> tuple[int, str]:
+    """Return the longest time without an acknowledgement, and the fault in which it began, if there was one."""
+    if not faults:
+        return 0, ""
+    worst = max(faults, key=lambda record: _longest_gap_us(acks_us, record))
+    return _longest_gap_us(acks_us, worst), worst.node and f"{worst.fault} at {worst.node}"
 
 
 def fault_rows(
     operations: Sequence[Operation], faults: Sequence[FaultRecord], parameters: RunRecord
 ) -> list[FaultRow]:
     """Return one row for each planned kind of fault, and one row for the period before the first fault."""
-    acks_us = sorted(operation.completed_us or 0 for operation in operations if _acked(operation))
+    acks_us = _acks_us(operations)
     begun_us = sorted(operation.invoked_us for operation in operations)
     rows = []
     for kind in (NONE, *parameters.faults):
@@ -160,6 +192,34 @@ def _acked(operation: Operation) -> bool:
 def _outcome(operation: Operation) -> str:
     what = operation.kind.replace("_", " ")
     return f"{what}: {operation.outcome}" + (f", {operation.error}" if operation.error else "")
+
+
+def verdict(report: Report) -> list[str]:
+    """Return the sentences with which the report begins: the result, what was checked, and the longest outage."""
+    count = len(report.violations)
+    result = f"Failed: {_counted(count, 'violation')}" if count else "Passed: no violations"
+    faults = _counted(sum(row.times for row in report.faults if row.fault != NONE), "fault")
+    checked = [
+        f"that {report.acked:,} acknowledged appends are stored exactly once, and that all nodes agree",
+        "that reads are consistent, and that a subscription delivers every event",
+    ]
+    if report.consumers:
+        checked.append(f"that consumers ({', '.join(report.consumers)}) neither end nor miss an event")
+    checked += [f"that `{command}` does not end with an error" for command in report.programs]
+    during = f", during {report.longest_outage_at}" if report.longest_outage_at else ""
+    return [
+        f"{result} in {report.ran_ms / 1_000:.0f} s, with {faults} on {_counted(report.nodes, 'node')}.",
+        *(
+            ["The lab checked:", *(f"- {each}" for each in checked)]
+            if report.is_complete
+            else ["The run could not continue, so its events were not checked."]
+        ),
+        f"The longest outage was {report.longest_outage_ms / 1_000:.1f} s without an acknowledged append{during}.",
+    ]
+
+
+def _counted(count: int, noun: str) -> str:
+    return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 
 def describe_replacements(report: Report) -> str:

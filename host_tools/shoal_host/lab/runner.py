@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import secrets
 import time
 from collections.abc import Callable, Sequence
-from contextlib import suppress
+from contextlib import AsyncExitStack, suppress
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 from typing import Final, Literal
 
@@ -17,8 +19,10 @@ from shoal.security.identity import issue
 from shoal_host.lab import namespaces
 from shoal_host.lab.cluster import LabCluster
 from shoal_host.lab.final import read_final
+from shoal_host.lab.guide_consumers import KINDS, GuideConsumers
 from shoal_host.lab.injector import Injector
 from shoal_host.lab.network import Network, Proxies
+from shoal_host.lab.programs import environ_for, running_program
 from shoal_host.lab.recorder import FaultRecord, FinalEventRecord, Recorder, RunRecord, ViolationRecord
 from shoal_host.lab.replacement import Replacer, watch_removals
 from shoal_host.lab.report import Report, evaluate
@@ -29,6 +33,8 @@ from shoal_host.local.nats_servers import NatsServers
 
 HISTORY: Final = "history.ndjson"
 CONSUMERS: Final = 2
+STORE: Final = "lab"
+"""The store of the checked history. It leaves the store `main` to the user's programs."""
 _HTTP_PORT: Final = 4589
 _PEER_PORT: Final = 4590
 
@@ -49,6 +55,8 @@ class Plan:
     kinds_requested: bool = False
     """Whether the user chose `kinds` explicitly. If so, no kind of fault may be skipped."""
     jetstream: bool = False
+    programs: tuple[str, ...] = ()
+    """Shell commands that run while the faults are injected."""
 
 
 async def run(plan: Plan, log: Callable[[str], None]) -> Report:
@@ -63,7 +71,9 @@ async def run(plan: Plan, log: Callable[[str], None]) -> Report:
     network, places = await _assign_addresses(plan, nats, authority)
     path = plan.data_dir / HISTORY
     with Recorder(path) as recorder:
-        recorder.add(RunRecord(plan.seed, plan.nodes, plan.seconds, plan.kinds, network.name))
+        recorder.add(
+            RunRecord(plan.seed, plan.nodes, plan.seconds, plan.kinds, network.name, KINDS, plan.programs)
+        )
 
         def died(what: str) -> None:
             log(what)
@@ -76,11 +86,12 @@ async def run(plan: Plan, log: Callable[[str], None]) -> Report:
             elections = None
             watching = asyncio.create_task(watch_removals(cluster.nodes, recorder))
             try:
-                await _run_episodes(cluster, authority, plan, episodes, recorder, log=log)
-                elections = await cluster.term() - first_term
-                log("killing and restarting all nodes, then comparing their events")
-                await _restart_all(cluster)
-                await _record_final_state(cluster, plan, recorder)
+                steps = _Run(plan, cluster, authority, recorder, log)
+                await steps.prepare()
+                async with steps.consumers.running(plan.data_dir / "consumers.log"):
+                    await steps.inject(episodes)
+                    elections = await cluster.term() - first_term
+                    await steps.finish()
             except Unavailable as error:  # a node that fails to recover is reported as a violation
                 recorder.add(ViolationRecord(f"the run could not continue: {error}", fatal=True))
             finally:
@@ -91,60 +102,118 @@ async def run(plan: Plan, log: Callable[[str], None]) -> Report:
     return evaluate(recorder.lines, elections=elections, history=str(path))
 
 
-async def _run_episodes(
-    cluster: LabCluster,
-    authority: Authority | None,
-    plan: Plan,
-    episodes: Sequence[Episode],
-    recorder: Recorder,
-    *,
-    log: Callable[[str], None],
-) -> None:
-    """Inject each episode's faults in turn while clients run. An episode lasts its full time even if it starts late."""
+class _Run:
+    """The steps of a run whose nodes are ready. Each raises Unavailable if the run cannot continue."""
 
-    def log_with_time(what: str) -> None:
-        log(f"{recorder.now_us() / 1e6:6.1f} s  {what}")
+    def __init__(
+        self,
+        plan: Plan,
+        cluster: LabCluster,
+        authority: Authority | None,
+        recorder: Recorder,
+        log: Callable[[str], None],
+    ) -> None:
+        self._plan = plan
+        self._cluster = cluster
+        self._recorder = recorder
+        self._log = log
+        self._replacer = Replacer(cluster, authority, recorder, self._log_with_time)
+        self._injector = Injector(cluster, self._replacer, self._log_with_time)
+        self.consumers = GuideConsumers(cluster.nodes, STORE, self._ended)
 
-    replacer = Replacer(cluster, authority, recorder, log_with_time)
-    injector = Injector(cluster, replacer, log_with_time)
-    if "replace" in plan.kinds:
-        log("storing some megabytes of events, which new nodes will have to fetch")
-        await replacer.write_past()
-    async with Workload(
-        plan.clients, plan.seed, cluster.nodes, recorder, consumers=CONSUMERS, connected=plan.clients // 2
-    ) as workload:
-        begin_us = recorder.now_us()
-        await asyncio.sleep(episodes[0].begin_s)
-        recorder.add(FaultRecord(NONE, "", (NONE,), begin_us, recorder.now_us(), recorder.now_us()))
-        for episode in episodes:
+    def _log_with_time(self, what: str) -> None:
+        self._log(f"{self._recorder.now_us() / 1e6:6.1f} s  {what}")
+
+    def _ended(self, what: str, last_lines: Sequence[str] = ()) -> None:
+        """Record that a consumer or a program has ended with an error."""
+        self._log_with_time(what)
+        last = self._injector.last
+        when = f"the last fault was {last}" if last else "no fault had been injected"
+        said = "".join(f"\n{line}" for line in last_lines)
+        self._recorder.add(
+            ViolationRecord(
+                f"{what} at {self._recorder.now_us() / 1e6:.1f} s; {when}{said and '. Its last lines:'}{said}"
+            )
+        )
+
+    def _program_ended(self, command: str, code: int, last_lines: list[str]) -> None:
+        how = f"signal {-code}" if code < 0 else f"exit code {code}"
+        what = f"the program `{command}` ended with {how}"
+        if code:
+            self._ended(what, last_lines)
+        else:
+            self._log_with_time(what)
+
+    async def prepare(self) -> None:
+        """Create the stores."""
+        await self._cluster.prepare("PUT", f"/v1/stores/{STORE}")
+        if "replace" in self._plan.kinds:
+            self._log("storing some megabytes of events, which new nodes will have to fetch")
+            await self._replacer.write_past()
+        await self._cluster.until_serving("the start")
+
+    async def inject(self, episodes: Sequence[Episode]) -> None:
+        """Inject each episode's faults in turn, while the clients and the user's programs run."""
+        plan, nodes, recorder = self._plan, self._cluster.nodes, self._recorder
+        workload = Workload(
+            plan.clients,
+            plan.seed,
+            nodes,
+            recorder,
+            consumers=CONSUMERS,
+            connected=plan.clients // 2,
+            store=STORE,
+        )
+        async with AsyncExitStack() as running:
+            for number, command in enumerate(plan.programs, 1):
+                log, ended = plan.data_dir / f"program-{number}.log", partial(self._program_ended, command)
+                await running.enter_async_context(
+                    running_program(command, environ_for(nodes, os.environ), log, ended)
+                )
+            await running.enter_async_context(workload)
+            begin_us = recorder.now_us()
+            await asyncio.sleep(episodes[0].begin_s)
+            recorder.add(FaultRecord(NONE, "", (NONE,), begin_us, recorder.now_us(), recorder.now_us()))
+            for episode in episodes:
+                workload.check()
+                await self._episode(episode)
             workload.check()
-            begin_us, begin_s = recorder.now_us(), time.monotonic()
-            try:
-                nodes = await injector.begin(episode.faults)
-                if episode.faults[0].kind != "replace":  # a replacement is over when `begin` returns
-                    await asyncio.sleep(episode.hold_s)
-            finally:
-                end_us = recorder.now_us()
-                await injector.end()
-            rest_s = begin_s + episode.end_s - episode.begin_s - time.monotonic()
-            await asyncio.sleep(max(rest_s, 1.0))
-            kinds = tuple(fault.kind for fault in episode.faults)
-            shown = " and ".join(map(str, episode.faults))
-            recorder.add(FaultRecord(shown, " ".join(nodes), kinds, begin_us, end_us, recorder.now_us()))
-        workload.check()
 
+    async def _episode(self, episode: Episode) -> None:
+        """Inject the faults of an episode and revert them. It lasts its full time even if it starts late."""
+        recorder, injector = self._recorder, self._injector
+        begin_us, begin_s = recorder.now_us(), time.monotonic()
+        for seconds in episode.short_pauses_s:
+            await injector.pause_leader(seconds)
+        try:
+            nodes = await injector.begin(episode.faults)
+            if episode.faults[0].kind != "replace":  # a replacement is over when `begin` returns
+                await asyncio.sleep(episode.hold_s)
+        finally:
+            end_us = recorder.now_us()
+            await injector.end()
+        rest_s = begin_s + episode.end_s - episode.begin_s - time.monotonic()
+        await asyncio.sleep(max(rest_s, 1.0))
+        kinds = tuple(fault.kind for fault in episode.faults)
+        shown = " and ".join(map(str, episode.faults))
+        recorder.add(FaultRecord(shown, " ".join(nodes), kinds, begin_us, end_us, recorder.now_us()))
 
-async def _record_final_state(cluster: LabCluster, plan: Plan, recorder: Recorder) -> None:
-    """Read the store's final contents and drain its subscription."""
-    final, differences = await read_final(cluster.nodes)
-    try:
-        await drain_all(plan.seed, cluster.nodes, recorder)
-    except Unavailable as error:  # Record the failure, and continue with other checks.
-        recorder.add(ViolationRecord(str(error)))
-    for what in differences:
-        recorder.add(ViolationRecord(what))
-    for event in final:
-        recorder.add(FinalEventRecord(event))
+    async def finish(self) -> None:
+        """Restart all nodes, and record their events and what the consumers have missed."""
+        nodes, recorder = self._cluster.nodes, self._recorder
+        self._log("killing and restarting all nodes, then comparing their events")
+        self._injector.last = "the final kill of all nodes"
+        await _restart_all(self._cluster)
+        final, found = await read_final(nodes, STORE)
+        self._log("waiting until the consumers have handled all events")
+        try:
+            await drain_all(self._plan.seed, nodes, recorder, STORE)
+        except Unavailable as error:  # Record the failure, and continue with other checks.
+            found.append(str(error))
+        for what in found + await self.consumers.missed([event.position for event in final]):
+            recorder.add(ViolationRecord(what))
+        for event in final:
+            recorder.add(FinalEventRecord(event))
 
 
 async def _restart_all(cluster: LabCluster) -> None:

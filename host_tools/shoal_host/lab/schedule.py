@@ -11,7 +11,9 @@ import msgspec
 from shoal.errors import ConfigError
 from shoal.raft.membership import MEMBERS_MAX
 
-_CommonKind = Literal["kill", "pause", "cut", "one-way", "delay", "slow-disk", "full-disk", "replace"]
+_CommonKind = Literal[
+    "kill", "restart", "pause", "cut", "one-way", "delay", "slow-disk", "full-disk", "replace"
+]
 Kind = Literal[_CommonKind, "wipe", "nats-kill", "nats-pause", "nats-kill-all"]
 KINDS: Final[tuple[Kind, ...]] = get_args(_CommonKind)
 JETSTREAM_KINDS: Final[tuple[Kind, ...]] = get_args(Kind)
@@ -29,6 +31,7 @@ NONE: Final = "none"
 _SECOND_FAULT_PROBABILITY: Final = 0.2
 """The probability that a second fault is injected together with the first."""
 _WARM_UP_S: Final = 2.0
+_SHORT_PAUSES: Final = 2
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -72,12 +75,15 @@ class Episode(msgspec.Struct, frozen=True):
     """A set of faults that are injected together.
 
     They start `begin_s` seconds into the run and stay active for `hold_s` seconds. The recovery period ends at `end_s`.
+    Before a pause, the leader is paused for each of `short_pauses_s`, and runs for as long after each. That is long
+    enough for a client to send its request a second time, and often too short for an election.
     """
 
     begin_s: float
     hold_s: float
     end_s: float
     faults: tuple[Fault, ...]
+    short_pauses_s: tuple[float, ...] = ()
 
 
 def choose_kinds(wanted: Sequence[str], nodes: int, *, jetstream: bool = False) -> tuple[Kind, ...]:
@@ -103,8 +109,8 @@ def make_schedule(
     """
     rng = random.Random(seed)  # noqa: S311 - the same seed must give the same run
     shortest = (seconds - _WARM_UP_S) / len(kinds)
-    # A replacement takes as long as it needs, so it sets no lower limit.
-    needed_s = 3.0 * max(1, sum(kind != "replace" for kind in kinds)) + _WARM_UP_S
+    # A replacement and a restart take as long as they need, so they set no lower limit.
+    needed_s = 3.0 * max(1, len(set(kinds) - {"replace", "restart"})) + _WARM_UP_S
     if seconds < needed_s:
         needed = needed_s / 60
         raise ConfigError("--minutes", f"{len(kinds)} kinds of faults need at least {needed:.2g} minutes")
@@ -119,13 +125,16 @@ def make_schedule(
         if end_s > seconds + 0.001:
             return episodes
         kind = bag.pop()
+        short = tuple(round(rng.uniform(0.7, 1.3), 2) for _ in range(_SHORT_PAUSES if kind == "pause" else 0))
+        if len(episodes) >= len(kinds):  # The first round has no time to spare, so it may run late instead.
+            end_s = min(end_s + 2 * sum(short), seconds)
         # A replacement never comes with a second fault, because the two together could cost the quorum.
         faults = (
             (_replacement(rng, nodes, jetstream=jetstream),)
             if kind == "replace"
             else _faults(rng, nodes, kind, kinds)
         )
-        episodes.append(Episode(round(begin_s, 3), round(hold_s, 3), round(end_s, 3), faults))
+        episodes.append(Episode(round(begin_s, 3), round(hold_s, 3), round(end_s, 3), faults, short))
         begin_s = end_s
 
 

@@ -8,11 +8,13 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Sequence
+from functools import partial
 from typing import Any, Final
 
 import aiohttp
 
 from shoal.client import connect
+from shoal.config import DEFAULT_STORE
 from shoal.errors import ShoalError, StreamNotFound, WrongExpectedVersion
 from shoal.store.api import Store
 from shoal.testing.history import DRAIN, HistoryEvent, placed
@@ -115,7 +117,7 @@ class Client:
         self, call: Call, stream_id: str, events: list[dict[str, Any]], expected: int
     ) -> tuple[int, int, int]:
         """Return the first version, the last version and the last position."""
-        sent = await call.send("POST", f"/v1/streams/{stream_id}?expected_version={expected}", events)
+        sent = await call.send("POST", f"/streams/{stream_id}?expected_version={expected}", events)
         return sent["first_version"], sent["version"], sent["position"]
 
     def _handle_append_error(
@@ -138,7 +140,7 @@ class Client:
         """Read a stream, starting a few events before the last version that this client has seen."""
         after = max(0, self._seen.get(stream_id, NO_STREAM) - 3)
         call = self._caller.begin("read", stream_id=stream_id, consistency=consistency, after=after)
-        path = f"/v1/streams/{stream_id}?from={after}&limit={_PAGE}&consistency={consistency}"
+        path = f"/streams/{stream_id}?from={after}&limit={_PAGE}&consistency={consistency}"
         try:
             response = await call.send("GET", path)
         except StreamNotFound:
@@ -155,7 +157,7 @@ class Client:
         after = max(0, self._head - self._rng.randrange(_PAGE))
         consistency = self._rng.choice(_CONSISTENCIES)
         call = self._caller.begin("read_all", consistency=consistency, after=after)
-        path = f"/v1/events?after={after}&limit={_PAGE}&consistency={consistency}"
+        path = f"/events?after={after}&limit={_PAGE}&consistency={consistency}"
         try:
             response = await call.send("GET", path)
         except ShoalError:
@@ -172,9 +174,9 @@ class ConnectedClient(Client):
 
     async def run(self, stop: asyncio.Event) -> None:
         """Perform operations until `stop` is set."""
-        nodes = self._caller.nodes
+        nodes, store, timeout_ms = self._caller.nodes, self._caller.store, int(TIMEOUT_S * 1_000)
         urls = [node.url for node in nodes]
-        async with connect(*urls, token=nodes[0].token, timeout_ms=int(TIMEOUT_S * 1_000)) as self._store:
+        async with connect(*urls, store=store, token=nodes[0].token, timeout_ms=timeout_ms) as self._store:
             await super().run(stop)
 
     async def _send_append(
@@ -200,13 +202,12 @@ class Workload:
         *,
         consumers: int = 0,
         connected: int = 0,
+        store: str = DEFAULT_STORE,
     ) -> None:
         self._clients = clients
         self._connected = connected
         self._consumers = consumers
-        self._seed = seed
-        self._nodes = nodes
-        self._recorder = recorder
+        self._caller = partial(_caller, seed, nodes, store, recorder)
         self._tasks: list[asyncio.Task[None]] = []
         self._stop = asyncio.Event()
         self._session: aiohttp.ClientSession
@@ -219,7 +220,7 @@ class Workload:
         consumers: list[type[Client | Consumer]] = [Consumer] * self._consumers
         for role, workers in (("client", kinds), ("consumer", consumers)):
             for number, worker in enumerate(workers, 1):
-                caller = _caller(f"{role}-{number}", self._seed, self._nodes, self._recorder, self._session)
+                caller = self._caller(self._session, f"{role}-{number}")
                 self._tasks.append(asyncio.create_task(worker(caller).run(self._stop), name=caller.name))
         return self
 
@@ -238,14 +239,21 @@ class Workload:
                 task.result()
 
 
-async def drain_all(seed: int, nodes: Sequence[LabNode], recorder: Recorder) -> None:
+async def drain_all(
+    seed: int, nodes: Sequence[LabNode], recorder: Recorder, store: str = DEFAULT_STORE
+) -> None:
     """Consume the events that the subscription has not delivered yet. Raises Unavailable."""
     async with aiohttp.ClientSession(timeout=aiohttp.ClientTimeout(total=DRAIN_S)) as session:
-        await drain(_caller(DRAIN, seed, nodes, recorder, session), DRAIN_S)
+        await drain(_caller(seed, nodes, store, recorder, session, DRAIN), DRAIN_S)
 
 
 def _caller(
-    name: str, seed: int, nodes: Sequence[LabNode], recorder: Recorder, session: aiohttp.ClientSession
+    seed: int,
+    nodes: Sequence[LabNode],
+    store: str,
+    recorder: Recorder,
+    session: aiohttp.ClientSession,
+    name: str,
 ) -> Caller:
     rng = random.Random(f"{seed} {name}")  # noqa: S311 - the same seed must give the same choices
-    return Caller(name, rng, nodes, recorder, session)
+    return Caller(name, rng, nodes, store, recorder, session)

@@ -38,6 +38,7 @@ if TYPE_CHECKING:
         "shoal lab --nodes 3 --minutes 10 --seed 7",
         "shoal lab --nodes 1 --faults kill,slow-disk --data-dir ./lab --json",
         "shoal lab --jetstream --minutes 5",
+        "shoal lab --run 'python billing.py' --run 'python shop.py'",
         "shoal lab --check ./lab/history.ndjson",
         "shoal lab --url http://barn:4589 --minutes 3",
     )
@@ -56,8 +57,14 @@ if TYPE_CHECKING:
     "--faults",
     metavar="LIST",
     default="",
-    help="kill,pause,cut,one-way,delay,slow-disk,full-disk,replace, or some of them. With --jetstream also "
-    "wipe,nats-kill,nats-pause,nats-kill-all. [default: all that apply]",
+    help="kill,restart,pause,cut,one-way,delay,slow-disk,full-disk,replace, or some of them. With --jetstream "
+    "also wipe,nats-kill,nats-pause,nats-kill-all. [default: all that apply]",
+)
+@click.option(
+    "--run",
+    multiple=True,
+    metavar="COMMAND",
+    help="Run your own program during the faults, with SHOAL_URL naming all nodes; can be repeated.",
 )
 @click.option(
     "--clients", type=click.IntRange(1, 200), default=8, show_default=True, help="Number of clients."
@@ -103,19 +110,23 @@ def lab(
 ) -> None:
     """Run real nodes under faults, and check that the store keeps its promises.
 
-    Nodes are killed, paused, disconnected in one or both directions, delayed, given slow or full disks, and replaced
-    by empty nodes. Meanwhile clients of all nodes append with expected versions, read with each consistency, and
-    consume a subscription. Finally all nodes are killed at once and restarted. With --jetstream, nodes also lose
+    Nodes are killed, restarted, paused, disconnected in one or both directions, delayed, given slow or full disks, and
+    replaced by empty nodes. Meanwhile clients of all nodes append with expected versions, read with each consistency,
+    and consume subscriptions. Finally all nodes are killed at once and restarted. With --jetstream, nodes also lose
     their data directories, and NATS servers are killed and paused.
 
     The command then checks the results. No acknowledged event may be lost or stored twice. Versions and positions
     must have no gaps, and reads must be linearizable. Every event must be delivered, and must not be delivered
-    again after its consumer acknowledged it. Every new node must catch up and vote, and no member may say that it was
-    removed.
+    again after its consumer acknowledged it. Consumers that are written as in the guide must not end. Every new node
+    must catch up and vote, and no member may say that it was removed.
 
-    For each fault the report shows how often it was injected, which traffic it hit, and the longest time without an
-    acknowledgement. That time ignores periods with two faults at once. The exit code is 1 if a check fails or a fault
-    hit no traffic. The same --seed repeats the faults and clients, but not their exact timing.
+    The shell starts each command of --run once the nodes are ready. The store `main` is empty, and only these programs
+    use it. A program may end with exit code 0. Otherwise it must run until the lab stops it and its children, which
+    happens before all nodes are killed.
+
+    The report begins with the verdict. For each fault it then shows which traffic it hit, and the longest time without
+    an acknowledgement while it was the only fault. The exit code is 1 if a check fails or a fault hit no traffic. The
+    same --seed repeats the faults and clients, but not their exact timing.
 
     With --url, the command starts no node and injects no fault. It appends to one new stream while you pull the plugs
     of all your boards at once, and then compares each node's copy with what was acknowledged. Make a backup first.
@@ -178,6 +189,7 @@ def _test_own_nodes(
     minutes: float,
     seed: int | None,
     faults: str,
+    run: tuple[str, ...],
     clients: int,
     network: str,
     data_dir: Path | None,
@@ -185,19 +197,20 @@ def _test_own_nodes(
     as_json: bool,
 ) -> None:
     require_linux("`shoal lab` without --url")
+    from shoal_host.lab import runner
     from shoal_host.lab.recorder import read_lines
     from shoal_host.lab.report import evaluate
-    from shoal_host.lab.runner import Plan, run
     from shoal_host.lab.schedule import choose_kinds
 
     if check is not None:
+        _refuse(("run",), "cannot be used with --check, which starts no node")
         report = evaluate(read_lines(check), history=str(check))
     else:
         wanted = [name.strip() for name in faults.split(",") if name.strip()]
         kinds = choose_kinds(wanted, nodes, jetstream=jetstream)
         directory = data_dir or Path(tempfile.mkdtemp(prefix="shoal-lab-"))
         seed = secrets.randbelow(10**6) if seed is None else seed
-        plan = Plan(
+        plan = runner.Plan(
             nodes,
             minutes * 60,
             seed,
@@ -207,9 +220,10 @@ def _test_own_nodes(
             clients,
             kinds_requested=bool(wanted),
             jetstream=jetstream,
+            programs=run,
         )
         try:
-            report = run_until_signalled(run(plan, _log))
+            report = run_until_signalled(runner.run(plan, _log))
         except BaseException:
             if data_dir is None:
                 note(f"shoal: the files of this run are kept in {directory}")
@@ -224,29 +238,34 @@ def _log(what: str) -> None:
     note(one_line(what))
 
 
+def _gap(gap_ms: int) -> str:
+    """Format a gap. There is none for a fault that occurred only together with another."""
+    return f"{gap_ms} ms" if gap_ms else "-"
+
+
 def _show(report: Report, *, as_json: bool) -> None:
-    from shoal_host.lab.report import describe_replacements, fields
+    from shoal_host.lab.report import describe_replacements, fields, verdict
 
     if as_json:
         print_json(fields(report))
         return
-    elections = "" if report.elections is None else f", {report.elections} elections"
-    click.echo(
-        f"seed {report.seed}, {report.nodes} nodes, {report.seconds:g} s, network {report.network}: "
-        f"{report.operations:,} operations, {report.acked:,} appends acknowledged, "
-        f"{report.events:,} events at the end{elections}"
-    )
+    for line in verdict(report):
+        click.echo(one_line(line))
+    for violation in report.violations:
+        click.echo("\n    ".join(map(one_line, f"WRONG: {violation}".splitlines())))
+    click.echo()
     print_table(
         ("fault", "times", "operations", "acked", "acked during the fault", "longest gap"),
         [
-            (row.fault, row.times, row.operations, row.acked, row.acked_during, f"{row.longest_gap_ms} ms")
+            (row.fault, row.times, row.operations, row.acked, row.acked_during, _gap(row.longest_gap_ms))
             for row in report.faults
         ],
     )
-    print_table(("outcome", "operations"), sorted(report.outcomes.items()))
+    elections = "" if report.elections is None else f", {report.elections} elections"
+    click.echo(
+        f"seed {report.seed}, {report.nodes} nodes, network {report.network}: "
+        f"{report.operations:,} operations, {report.events:,} events at the end{elections}"
+    )
     click.echo(describe_replacements(report))
-    for violation in report.violations:
-        click.echo(one_line(f"WRONG: {violation}"))
-    click.echo(f"{len(report.violations)} violations" if report.violations else "no violations")
     if Path(report.history).exists():
         click.echo(f"history: {report.history}")
