@@ -11,7 +11,12 @@ It builds the release from git's history, and writes the folder `COMMIT` beside 
     salvaged.tar.xz, .json    a data directory with placeholders, and the report of its salvage; from level 4 on
     backups.tar.xz, .json     a directory of backups of the first node, and what it restores; from level 5 on
     tokens.tar.xz, .json      a data directory with tokens, one of them, and their list; from level 5 on
+    decided.xz, decided.json  a backup with a snapshot of `store.decide`, and its state; from level 6 on
+    sealed.tar.xz, .json      a node's own backups with encrypted secrets, their key, and the secrets; from level 6 on
+    sites.tar.xz              a site with an output, and an earlier backup of its target; from level 6 on
     log.tar.xz, log.json      a journal with every kind of command, their outcomes, and its expected HTTP responses
+
+From level 6 on, board.json and log.json also have the node's receipts.
 
 Run it in the release's own checkout at release time, because the log is written with the release's modules. First
 add what the release introduced to `commands.py` and `workload.py`, and its level to `data.py`

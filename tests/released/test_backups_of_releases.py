@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import lzma
+import shutil
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -15,14 +16,23 @@ import aiohttp
 import pytest
 
 from shoal.config import Config
-from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.features.alarms.notify import sending
+from shoal.features.alarms.notify.outcome import Outcome
+from shoal.features.connectors.running_connector import RunningConnector
+from shoal.model.machine.feature_levels import BACKUPS_EXPECTED, LATEST_LEVEL
+from shoal.node.backups import regular
 from shoal.node.backups.restore import restore
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile, encode_since
 from shoal.storage.verify import verify
+from shoal_host.local import service
+from tests.support.fakes.device_sender import Sender
 from tests.support.fixtures.cli import run
+from tests.support.fixtures.http_node import running_node
+from tests.support.fixtures.tokens import bearer
 from tests.support.processes.shoald import Shoald
 from tests.support.released import data as kept
+from tests.support.released import decisions
 from tests.support.released.build import environ_of
 from tests.support.released.responses import Responses, get_all, lost
 from tests.support.released.workload import Writer, readings
@@ -80,6 +90,7 @@ async def test_the_backup_of_a_release_restores_all_its_recorded_data(backup: Pa
         )
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("commit", kept.commits_from(5), scope="session")
 async def test_a_directory_of_backups_of_a_release_restores_all_its_data(commit: str, tmp_path: Path) -> None:
     backups, expected = (
@@ -90,6 +101,86 @@ async def test_a_directory_of_backups_of_a_release_restores_all_its_data(commit:
     assert done.exit_code == 0, done.output
     async with running(tmp_path / "board") as (node, writer):
         assert list(lost(expected, await get_all(writer.session, node.url, expected))) == []
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("commit", kept.commits_from(6), scope="session")
+async def test_a_state_is_loaded_from_the_snapshot_that_a_release_decided(
+    commit: str, tmp_path: Path
+) -> None:
+    """The events before the snapshot were removed, so `load` raises unless it uses the snapshot."""
+    recorded = await asyncio.to_thread(kept.read, commit, "decided.json")
+    (tmp_path / "backup").write_bytes(lzma.decompress((kept.FOLDER / commit / kept.DECIDED).read_bytes()))
+    chain = [await asyncio.to_thread(BackupFile, tmp_path / "backup")]
+    async with running_node(await restored(chain, tmp_path / "board")) as node:
+        assert await asyncio.to_thread(decisions.show, node.url, decisions.STREAM) == recorded
+
+
+@pytest.fixture
+def contacted(monkeypatch: pytest.MonkeyPatch) -> set[str]:
+    """The URLs that a node's alarms and connectors use. Nothing is sent, because their ports are long since free."""
+    urls: set[str] = set()
+
+    def send(url: str, *_: object) -> Outcome:
+        urls.add(url)
+        return Outcome("delivered")
+
+    monkeypatch.setattr(sending, "_send_blocking", send)
+    monkeypatch.setattr(RunningConnector, "start", lambda self: urls.add(self.definition.url))
+    return urls
+
+
+def replace_service(commit: str, folder: Path) -> Path:
+    """Restores a release's backups with their key into a service below `folder`, and returns its data directory."""
+    sealed, root = kept.unpack(commit, kept.SEALED, folder / "sealed"), folder / "root"
+    shutil.copytree(Path(service.__file__).with_name("units"), root / "etc/systemd/system")
+    (root / "var/lib/shoal").mkdir(parents=True)
+    options = ("--service", "--root", str(root), "--key-file", str(sealed / "key"), "--yes")
+    done = run("restore", str(sealed / "disk"), *options)
+    assert done.exit_code == 0, done.output
+    return root / "var/lib/shoal"
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("commit", kept.commits_from(6), scope="session")
+async def test_the_key_brings_back_every_secret_that_a_release_encrypted(
+    commit: str, contacted: set[str], tmp_path: Path
+) -> None:
+    recorded = await asyncio.to_thread(kept.read, commit, "sealed.json")
+    admin, sensor = (bearer(recorded["tokens"][role]) for role in ("admin", "append"))
+    async with running_node(await asyncio.to_thread(replace_service, commit, tmp_path)) as node:
+        assert (await node.append("attic", 1)).status == 401
+        assert (await node.append("attic", 1, headers=sensor)).status == 201
+        assert (await node.call("GET", "/v1/tokens", headers=sensor)).status == 403
+        assert await Sender(node).send(1) == (200, 1)
+        node.session.headers.update(admin)
+        shown = await get_all(node.session, node.url, recorded["answers"])
+        for path in ("alarms/hot/test", "alarms/trouble/test"):
+            assert (await node.call("POST", f"/v1/{path}")).status == 200
+        for path in ("inputs/home", "outputs/central"):  # These wait until the connectors are loaded.
+            assert (await node.call("GET", f"/v1/{path}")).status == 200
+    assert list(lost(recorded["answers"], shown)) == []
+    assert contacted == set(recorded["urls"].values())
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", kept.commits_from(BACKUPS_EXPECTED), scope="session")
+async def test_a_copy_without_the_key_has_no_secrets_and_misses_the_backups_of_a_release(
+    commit: str, contacted: set[str], tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(regular, "WATCH_S", 0.01)
+    monkeypatch.setattr(regular, "ABSENT_MS", 0)
+    sealed = await asyncio.to_thread(kept.unpack, commit, kept.SEALED, tmp_path / "sealed")
+    done = await asyncio.to_thread(run, "restore", str(sealed / "disk"), "--data-dir", str(tmp_path / "copy"))
+    assert done.exit_code == 0, done.output
+    async with running_node(tmp_path / "copy") as node, asyncio.timeout(TIMEOUT_S):
+        assert (await Sender(node).post("hello")).status != 200
+        for name in ("hot", "trouble"):
+            assert sending.NOT_RESTORED in str((await node.call("POST", f"/v1/alarms/{name}/test")).json)
+        missed = "the regular backups of the node board-1 have stopped"
+        while missed not in str((await node.call("GET", "/v1/health")).json):  # noqa: ASYNC110 - the node is polled
+            await asyncio.sleep(0.01)
+    assert [url for url in contacted if "secret" in url] == []
 
 
 @pytest.mark.soak

@@ -12,8 +12,10 @@ from typing import Any
 import pytest
 
 from tests.support.processes.shoald import Shoald
-from tests.support.released import client
+from tests.support.released import client, decisions
+from tests.support.released import data as kept
 from tests.support.released.build import environ_of
+from tests.support.released.recording import decided_by
 from tests.support.released.responses import lost
 
 
@@ -40,3 +42,21 @@ async def test_old_and_new_clients_get_the_same_results_from_a_node(
     finally:
         await node.close()
     assert list(lost(old, json.loads(json.dumps(new)))) == []
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", kept.commits_from(6), scope="session")
+@pytest.mark.parametrize("node_of", ["today", "the release"])
+async def test_old_and_new_clients_use_the_snapshots_and_command_ids_of_each_other(
+    release: Path, node_of: str, tmp_path: Path
+) -> None:
+    environ = environ_of(release if node_of == "the release" else None)
+    node = Shoald(tmp_path / "board", environ={**environ, "SHOAL_STORAGE_RESERVE_BYTES": "0"})
+    try:
+        await node.start()
+        old = await decided_by(environ_of(release), "fill", node.url, "old")
+        assert await asyncio.to_thread(decisions.fill, node.url, "new") == old
+        assert await asyncio.to_thread(decisions.show, node.url, "old") == old
+        assert await decided_by(environ_of(release), "show", node.url, "new") == old
+    finally:
+        await node.close()

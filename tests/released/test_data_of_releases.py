@@ -170,6 +170,7 @@ async def test_the_release_reopens_its_data_with_everything_that_was_added(
         assert await history_of(node, writer.session) == history
 
 
+@pytest.mark.sampled
 @pytest.mark.parametrize("commit", kept.commits_from(5), scope="session")
 async def test_the_tokens_of_a_release_still_guard_its_data(commit: str, tmp_path: Path) -> None:
     recorded = kept.read(commit, "tokens.json")

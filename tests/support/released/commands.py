@@ -103,6 +103,7 @@ def entries(generation_of: Callable[[str], int]) -> Iterator[list[Command]]:
     yield from _level_three()
     yield from _level_four()
     yield from _level_five()
+    yield from _level_six()
     other = Append("second", [Write("s", ANY_VERSION, [event(1)])])
     yield [other, other, CreateStore(MAIN), DropStore("second")]
     yield [other, DropStore("never made")]
@@ -285,3 +286,31 @@ def _level_five() -> Iterator[list[Command]]:
         ChangeSelector(MAIN, name, options, ["max_in_flight"], selector=wider)
         for name in ("late", "late", "unknown")
     ]
+
+
+def _level_six() -> Iterator[list[Command]]:
+    """Level 6 has no new kind of command. Its receipts, expected backups and roll-ups travel in earlier kinds."""
+
+    def received(revision: int, position: int, *numbers: int, stream_id: str = "copied") -> AppendAndSave:
+        events = [TimedEvent(f"id-{n}", own_id=True, event_type="copied", data=b"1") for n in numbers]
+        content = b'{".0000000000000001":[0,%d]}' % position
+        document = SaveSnapshot(MAIN, PRIVATE_PREFIX + "receipts/01", revision, content)
+        writes = [TimedWrite(stream_id, ANY_VERSION, events)] if events else []
+        return AppendAndSave(MAIN, writes, document=document)
+
+    yield [received(1, 2, 70, 71), received(1, 3, 72), received(2, 5)]
+    # A batch with known events, or for a stream that is deleted for ever, is refused together with its receipt.
+    yield [received(3, 6, 70, 71), received(3, 7, 72), received(4, 8, 73, stream_id="c")]
+    promise = b'[{"node_id":"gone","incarnation":"Z29uZQ==","is_remote":true,"every_ms":60000}]'
+    expected = SaveSnapshot(MAIN, PRIVATE_PREFIX + "backups", 1, promise)
+    yield [AppendAndSave(MAIN, [], document=expected, urgent=True)] * 2
+    hour_ms, ten_minutes_us = 3_600_000, roll_up_events.HOUR_US // 6
+    values = enumerate((10, None, 40, "unavailable", 20, 30), 1)
+    found, _ = roll_up_events.rolled_up(
+        [roll_up_events.event(n, (n - 1) * ten_minutes_us, {"watts": watts}) for n, watts in values]
+    )
+    policy = ArchivingPolicy(name="blanks", pattern="blanks-1", max_count=100, archive=None)
+    yield [append("blanks-1", NO_STREAM, *range(80, 87)), SetRollingRetention(MAIN, policy, hour_ms)]
+    rows = [RollUpRow(*row) for row in found]
+    # The first is refused, because it does not know of the removal in `_level_four`.
+    yield [RollUpAndCut(MAIN, "blanks-1", 6, Removed(), 0, removals, hour_ms, rows) for removals in (0, 1)]

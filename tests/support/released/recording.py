@@ -8,8 +8,8 @@ import lzma
 import socket
 import subprocess
 import sys
-from collections.abc import Mapping
-from contextlib import suppress
+from collections.abc import AsyncIterator, Mapping
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Any
@@ -20,13 +20,18 @@ from shoal.store.transfer.export_file import SUFFIXES
 from tests.damage.worn_store import PAGE_BYTES, database_of
 from tests.support import ROOT
 from tests.support.archives import disk
+from tests.support.fakes.device_sender import Sender
+from tests.support.fakes.output_target import set_output, until_status
+from tests.support.fixtures.http_node import HttpNode
 from tests.support.processes.shoald import Shoald
 from tests.support.released import data as kept
+from tests.support.released import decisions
 from tests.support.released.build import environ_of
-from tests.support.released.responses import Responses, everything, get_all
+from tests.support.released.responses import everything, get_all
 from tests.support.released.workload import (
     ARCHIVE_NAME,
     DELETED,
+    NOWHERE,
     SETTINGS_PATHS,
     Writer,
     readings,
@@ -59,6 +64,9 @@ def keep(commit: str, release: Path | None) -> None:
         asyncio.run(_keep_node(commit, environ, Path(folder)))
         asyncio.run(_keep_input(commit, environ, Path(folder)))
         asyncio.run(_keep_tokens(commit, environ, Path(folder)))
+        asyncio.run(_keep_decided(commit, environ, Path(folder)))
+        asyncio.run(_keep_sealed(commit, environ, Path(folder)))
+        asyncio.run(_keep_sites(commit, environ, Path(folder)))
         asyncio.run(_keep_log(commit, environ, Path(folder)))
         _keep_salvaged(commit, environ, Path(folder))
 
@@ -69,6 +77,11 @@ def _printed(module: str, environ: Mapping[str, str], *arguments: str) -> Any:
     return json.loads(
         subprocess.run(command, cwd=ROOT, env=environ, check=True, stdout=subprocess.PIPE).stdout
     )
+
+
+async def decided_by(environ: Mapping[str, str], action: str, url: str, stream_id: str) -> Any:
+    """Runs the program `decisions` with the client of a release."""
+    return await asyncio.to_thread(_printed, "decisions", environ, action, url, stream_id)
 
 
 def _shoal(environ: Mapping[str, str], *arguments: str) -> str:
@@ -170,6 +183,88 @@ async def _keep_tokens(commit: str, environ: Mapping[str, str], folder: Path) ->
     kept.write(commit, "tokens.json", {"token": second["token"], "answers": answers})
 
 
+@asynccontextmanager
+async def _running(data_dir: Path, environ: Mapping[str, str]) -> AsyncIterator[HttpNode]:
+    """Runs a node of a release, and stops it cleanly."""
+    node = Shoald(data_dir, environ=environ)
+    async with aiohttp.ClientSession() as session:
+        try:
+            await node.start()
+            yield HttpNode(node.url, session)
+            assert await node.stop() == 0
+        finally:
+            await node.close()
+
+
+async def _keep_decided(commit: str, environ: Mapping[str, str], folder: Path) -> None:
+    """Records a snapshot of `store.decide` in a backup of its own, which is smaller than a journal with its events."""
+    async with _running(folder / "decided", environ) as node:
+        shown = await decided_by(environ, "fill", node.url, decisions.STREAM)
+        backup = await node.call("GET", "/v1/backup", raise_for_status=True)
+    (kept.FOLDER / commit / kept.DECIDED).write_bytes(lzma.compress(backup.body))
+    kept.write(commit, "decided.json", shown)
+
+
+async def _keep_sealed(commit: str, environ: Mapping[str, str], folder: Path) -> None:
+    """Records the backups that a node makes itself, with every kind of secret, and the key that it has generated."""
+    data_dir, sealed = folder / "sealing", folder / "sealed"
+    sealed.mkdir()
+    backing_up = {
+        **environ,
+        "SHOAL_BACKUP_DIR": str(await asyncio.to_thread(disk, sealed / "disk")),
+        "SHOAL_BACKUP_KEY_FILE": str(sealed / "key"),
+    }
+    async with _running(data_dir, environ):
+        pass
+    tokens = {}
+    for role in ("admin", "append"):
+        creation = ("tokens", "create", "--role", role, "--name", role, "--data-dir", str(data_dir), "--json")
+        tokens[role] = json.loads(await asyncio.to_thread(_shoal, environ, *creation))["token"]
+    with socket.socket() as refusing:
+        refusing.bind(("127.0.0.1", 0))
+        address = f"127.0.0.1:{refusing.getsockname()[1]}"
+        urls = {
+            "notify": f"http://{address}/secret-of-the-webhook",
+            "heartbeat": f"http://{address}/secret-of-the-heartbeat",
+            "input": f"mqtt://ada:secret-of-the-input@{address}",
+            "output": f"shoal+http://secret-of-the-output@{address}",
+        }
+        async with _running(data_dir, backing_up) as node:
+            node.session.headers["Authorization"] = f"Bearer {tokens['admin']}"
+            writer = Writer(node.session, node.url)
+            await writer.append("cellar", readings(0, 3))
+            hot = {"kind": "value", "field": "celsius", "above": 90}
+            await writer.call("PUT", "alarms/hot", {"condition": hot, "notify": [urls["notify"]]})
+            trouble = {"condition": {"kind": "problem"}, "for_ms": 10**13, "heartbeat": urls["heartbeat"]}
+            await writer.call("PUT", "alarms/trouble", trouble)
+            await writer.call("PUT", "inputs/home", {"url": urls["input"], "topics": ["home/#"]})
+            await writer.call("PUT", "outputs/central", {"url": urls["output"]})
+            await Sender(node).register()
+            answers = await get_all(node.session, node.url, ["/v1/streams/cellar"])
+            async with asyncio.timeout(30):  # The stop then adds a last round.
+                while not (await writer.call("GET", "health")).get("last_backup_at"):  # noqa: ASYNC110 - the node is polled
+                    await asyncio.sleep(0.02)
+    kept.pack(sealed, commit, kept.SEALED)
+    kept.write(commit, "sealed.json", {"tokens": tokens, "urls": urls, "answers": answers})
+
+
+async def _keep_sites(commit: str, environ: Mapping[str, str], folder: Path) -> None:
+    """Records a site that has sent six events to a centre, and a backup of the centre that has the first four."""
+    sites = folder / "sites"
+    sites.mkdir()
+    async with _running(folder / "centre", environ) as centre, _running(folder / "site", environ) as site:
+        await set_output(site, f"shoal+{centre.url}")
+        await site.append("meter", 1, 2, 3, 4)
+        await until_status(site, lag=0, transferred=4)
+        await asyncio.to_thread(_shoal, environ, "backup", f"{sites}/centre.shoal", "--url", centre.url)
+        await site.append("meter", 5, 6)
+        await until_status(site, lag=0, transferred=6)
+        await set_output(site, NOWHERE)
+        await until_status(site, state="failing")
+    (folder / "site").rename(sites / "site")
+    kept.pack(sites, commit, kept.SITES)
+
+
 async def _keep_log(commit: str, environ: Mapping[str, str], folder: Path) -> None:
     summary = _printed("log", environ, str(folder / "log"))
     kept.pack(folder / "log", commit, kept.LOG)
@@ -232,8 +327,8 @@ def _keep_exports(commit: str, environ: Mapping[str, str], url: str) -> None:
         kept.pack(Path(folder), commit, kept.EXPORTS)
 
 
-async def _shown(commit: str, name: str, environ: Mapping[str, str], data_dir: Path) -> dict[str, Responses]:
-    """Starts an earlier release on its recorded data directory, and returns its HTTP responses."""
+async def _shown(commit: str, name: str, environ: Mapping[str, str], data_dir: Path) -> dict[str, Any]:
+    """Starts an earlier release on its recorded data directory, and returns its HTTP responses and receipts."""
     node = Shoald(kept.unpack(commit, name, data_dir), environ=environ)
     async with aiohttp.ClientSession() as session:
         try:
@@ -244,6 +339,6 @@ async def _shown(commit: str, name: str, environ: Mapping[str, str], data_dir: P
                     (kept.FOLDER / commit / kept.BACKUP).write_bytes(lzma.compress(await backup.read()))
                 await asyncio.to_thread(_keep_exports, commit, environ, node.url)
             settings = await get_all(session, node.url, SETTINGS_PATHS)
-            return {"answers": responses | settings}
+            return {"answers": responses | settings, "receipts": await Writer(session, node.url).receipts()}
         finally:
             await node.close()

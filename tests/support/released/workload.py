@@ -25,10 +25,15 @@ SETTINGS_PATHS = (
     *(f"/v1/series?stream=rolled-up-{run}&field=celsius&every=1d" for run in (1, 2)),
     *(f"/v1/overrides?stream=mended-{run}" for run in (1, 2)),
     *(f"/v1/series?stream=mended-{run}&field=celsius&every=1d" for run in (1, 2)),
+    *(f"/v1/series?stream=mended-{run}&field=celsius&every=1d&time_mean=true" for run in (1, 2)),
+    *(f"/v1/series?stream=blanks-{run}&field=watts&every=1d&time_mean=true" for run in (1, 2)),
 )
 """The routes that return what the functions `_use_level_*` have set up."""
 
 ARCHIVE_NAME = "usb"
+
+NOWHERE = "shoal+https://token@central.invalid?ca=/missing/ca.pem"
+"""The target of an output. The authority's file is missing on purpose, so that a node connects to nothing."""
 
 ODD_NAME = "küche ☃/a b?c"
 
@@ -53,6 +58,17 @@ class Writer:
 
     async def append(self, stream_id: str, events: Any, status: int = 201, store: str = "main") -> Any:
         return await self.call("POST", f"stores/{store}/streams/{quote(stream_id, safe='')}", events, status)
+
+    async def copy(self, events: Any, headers: dict[str, str]) -> str | None:
+        """Sends events as the output of another store does, and returns the receipts in the response."""
+        url, body = f"{self.url}/v1/copies", {"events": events}
+        async with self.session.post(url, json=body, headers=headers) as response:
+            assert (response.status, await response.json()) == (200, {"refused": {}})
+            return response.headers.get("Shoal-Receipts")
+
+    async def receipts(self) -> str | None:
+        """Returns the receipts of the senders that the workload and the log imitate. This stores nothing."""
+        return await self.copy([], {"Shoal-Receipts": ",".join(f".{run:016x}" for run in (1, 2))})
 
     async def pull(self, name: str, count: int) -> list[str]:
         """Pulls the next `count` events of a subscription, and returns their leases."""
@@ -95,6 +111,7 @@ async def write_first_run(writer: Writer) -> None:
     await _use_level_three(writer, 1)
     await _use_level_four(writer, 1)
     await _use_level_five(writer, 1)
+    await _use_level_six(writer, 1)
 
 
 async def write_second_run(writer: Writer) -> None:
@@ -116,6 +133,7 @@ async def write_second_run(writer: Writer) -> None:
     await _use_level_three(writer, 2)
     await _use_level_four(writer, 2)
     await _use_level_five(writer, 2)
+    await _use_level_six(writer, 2)
 
 
 async def _use_level_two(writer: Writer, run: int) -> None:
@@ -156,10 +174,8 @@ async def _use_level_three(writer: Writer, run: int) -> None:
         await writer.call("PUT", f"alarms/{name}-{run}", {"condition": condition, "for_ms": 10**13})
     chart = {"title": f"Run {run}", "query": {"stream": stream_id, "field": "celsius"}}
     await writer.call("PUT", "dashboard", {"charts": [chart]})
-    # The authority's file is missing on purpose, so that a node that opens this data connects to nothing.
-    url = "shoal+https://token@central.invalid?ca=/missing/ca.pem"
     await writer.call(
-        "PUT", f"outputs/central-{run}", {"url": url, "stream_pattern": "steps-*", "prefix": "a-"}
+        "PUT", f"outputs/central-{run}", {"url": NOWHERE, "stream_pattern": "steps-*", "prefix": "a-"}
     )
 
 
@@ -192,6 +208,28 @@ async def _use_level_five(writer: Writer, run: int) -> None:
     await writer.call("PATCH", f"overrides?stream={stream_id}", override)
     await writer.call("PUT", f"alarms/trouble-{run}", {"condition": {"kind": "problem"}, "for_ms": 10**13})
     await writer.call("PATCH", "subscriptions/pattern", {"selector": "measured"[: 4 + run] + "*"})
+
+
+async def _use_level_six(writer: Writer, run: int) -> None:
+    """Uses receipts, and roll-ups of times without a value, which came with level 6."""
+    copied = {
+        "stream_id": f"copied-{run}",
+        "event_id": f"copy-{run}",
+        "event_type": "measured",
+        "data": run,
+        "occurred_at": "2026-01-06T12:00:00Z",
+    }
+    assert await writer.copy([copied], {"Shoal-Progress": f"{run:016x}={run}:{10 * run}"})
+    stream_id = f"blanks-{run}"
+    dated = [
+        {"event_type": "measured", "data": {"watts": watts}, "occurred_at": f"2026-01-07T12:{at}0:00Z"}
+        for at, watts in enumerate((10, None, 40, "unavailable", 20, 30))
+    ]
+    await writer.append(stream_id, dated)
+    policy = {"pattern": stream_id, "max_count": 1_000, "roll_up_ms": 3_600_000}
+    await writer.call("PUT", f"retention/blanks-{run}", policy)
+    removal = {"before_version": 5, "require_snapshot": False, "force": True}
+    await writer.call("POST", f"streams/{stream_id}/scavenge", removal)
 
 
 async def _append_every_kind(writer: Writer) -> None:
