@@ -72,7 +72,9 @@ class Store:
     ) -> Appended:
         fold = Fold(self._calls(), stream_id if query is None else query, state, allow_removed=allow_removed)
         try:
-            return _on_this_thread(Command(fold, stream_id, command_id).run(decision, timeout_ms))
+            return _on_this_thread(
+                Command(self._store, fold, stream_id, command_id).run(decision, timeout_ms)
+            )
         except RuntimeError as error:  # asyncio says only that there is no running event loop.
             if iscoroutinefunction(decision):
                 error.add_note(_NOT_PLAIN)

@@ -39,6 +39,24 @@ async def test_a_repeated_command_is_not_decided_again(store, command_id, query)
     assert (again.duplicate, again.first_version, again, again.position) == (True, 0, 2, first.position)
 
 
+@pytest.mark.parametrize("later", [0, 1])
+async def test_a_command_is_recognised_at_and_before_the_first_snapshot(store, later):
+    await store.decide("a", Account, lambda _: [ONE], command_id="first")
+    await store.snapshots.delete("a")
+    await store.streams.append("a", 0, [ONE] * later)
+    await book(store, 1)
+    assert await saved_versions(store) == [later]
+    assert (await book(store, -999, "first")).duplicate
+
+
+async def test_the_stream_and_version_of_a_cause_identify_its_command(store):
+    for customer in ("ada", "bob"):
+        await book(store, 1, "cash-1", stream_id=customer)
+    for event in await store.streams.read_all() * 2:
+        await book(store, 50, f"{event.stream_id}@{event.version}", stream_id="fees")
+    assert await store.load("fees", Account) == Account(100)
+
+
 async def test_a_command_that_races_with_itself_is_stored_once_whatever_it_decides(store):
     results = await asyncio.gather(*(book(store, cents, "x") for cents in (1, 2, 3)))
     assert sorted(each.duplicate for each in results) == [False, True, True]

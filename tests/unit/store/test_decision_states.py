@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from collections import Counter, defaultdict
+from concurrent.futures import ThreadPoolExecutor
 from dataclasses import dataclass, field, make_dataclass
 from datetime import UTC, datetime
 from decimal import Decimal
@@ -15,12 +16,13 @@ import pydantic
 import pytest
 
 import shoal.sync
-from shoal import Query, QueryItem
-from shoal.errors import BeginningRemoved, EventsLost, RemovedEventsWarning
+from shoal import NewEvent, Query, QueryItem
+from shoal.errors import BeginningRemoved, EventsLost, InvalidRequest, RemovedEventsWarning
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
 from tests.support.bank import ONE, Account, Booked, book, fill, saved_versions
 from tests.support.placeholders import with_gaps
+from tests.support.waiting import TIMEOUT_S
 
 Colour = Enum("Colour", "RED")
 
@@ -115,6 +117,36 @@ async def test_an_apply_that_returns_a_new_state_is_refused(store):
 
 
 @pytest.mark.parametrize("source", ["a", Query((QueryItem(tags=("bank",)),))], ids=["stream", "query"])
+async def test_an_error_in_apply_names_the_event(store, source):
+    class Picky:
+        def apply(self, event):
+            self.share = 1 / (event.version - 7)
+
+    with pytest.raises(ZeroDivisionError) as raised:
+        await store.load(source, Picky)
+    assert raised.value.__notes__ == ["while applying version 7 of stream 'a'"]
+
+
+async def test_an_error_in_the_rehearsal_says_that_the_version_is_provisional(store):
+    with pytest.raises(InvalidRequest) as raised:
+        await store.decide("a", Account, lambda _: [ONE, NewEvent("Booked", {})])
+    assert raised.value.__notes__ == ["while applying the provisional version 201 of stream 'a'"]
+
+
+async def test_a_frozen_error_reaches_the_program_from_apply_and_from_a_decision(store):
+    @dataclass(frozen=True)
+    class FrozenError(Exception):
+        pass
+
+    def fail(*_):
+        raise FrozenError
+
+    for state in (type("Failing", (), {"apply": fail}), Account):
+        with pytest.raises(FrozenError):
+            await store.decide("a", state, fail)
+
+
+@pytest.mark.parametrize("source", ["a", Query((QueryItem(tags=("bank",)),))], ids=["stream", "query"])
 async def test_a_lost_event_is_never_passed_over_in_silence(tmp_path, source):
     async with shoal.open("main", await with_gaps(tmp_path, [("a", ONE), ("a", None), ("a", ONE)])) as store:
         with pytest.raises(EventsLost, match="allow_removed"):
@@ -136,6 +168,20 @@ def test_a_blocking_decision_runs_on_the_callers_thread_and_may_use_the_store():
         assert store.decide("a", Account, decision) == 1
         assert store.load("a", Account) == Account(6)
     assert threads == [threading.current_thread()] * 2
+
+
+def test_the_threads_of_a_blocking_store_take_turns():
+    seen, all_loaded = [], threading.Barrier(12, timeout=TIMEOUT_S)
+
+    def decision(account):
+        seen.append(account.cents)
+        if not account.cents:
+            all_loaded.wait()
+        return [ONE]
+
+    with shoal.sync.Store(lambda: MemoryStore("main", FakeClock())) as store, ThreadPoolExecutor(12) as pool:
+        assert sorted(pool.map(lambda _: store.decide("a", Account, decision), range(12))) == [*range(12)]
+    assert seen == [0] * 12 + [*range(1, 12)]
 
 
 @pytest.mark.parametrize(("seconds", "error"), [(0, TypeError), (1, RuntimeError)])

@@ -67,7 +67,7 @@ class Store(Protocol):
 
         `state()` makes the initial state, and its method `apply(event)` changes it. A stream that does not exist has
         the initial state. If the class has a `snapshot_revision`, a stream is read from the latest snapshot that
-        `decide` has saved for the same class name, revision and fields.
+        `decide` has saved for the same class name, revision, fields and defaults.
 
         Raises BeginningRemoved if events were removed that no such snapshot covers, unless the classmethod
         `upgrade(snapshot)` returns the state for another snapshot. Raises EventsLost if damage has destroyed an event,
@@ -96,13 +96,14 @@ class Store(Protocol):
         - `command_id` becomes the id of the last event. If the stream has it already, `decision` is not called, and
           the earlier result is returned as a `duplicate`. Pass it if the command may be sent again.
         - With `query`, the state comes from that query's events in all streams, and any new match is a conflict.
-        - After conflicts for `timeout_ms`, the last WrongExpectedVersion or ConditionFailed is raised.
+        - After a conflict, the store's calls take turns. At `timeout_ms`, a call raises its last WrongExpectedVersion
+          or ConditionFailed.
 
         Also raises the errors of `load` and of `streams.append`.
         """
         calls = Calls(self.streams, self.snapshots)
         fold = Fold(calls, stream_id if query is None else query, state, allow_removed=allow_removed)
-        return await Command(fold, stream_id, command_id).run(decision, timeout_ms)
+        return await Command(self, fold, stream_id, command_id).run(decision, timeout_ms)
 
     async def aggregate(
         self,

@@ -5,8 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Sequence
-from contextlib import suppress
-from copy import deepcopy
+from contextlib import closing, suppress
 from inspect import isawaitable
 from typing import Final, Generic
 from uuid import NAMESPACE_OID, UUID, uuid5
@@ -23,7 +22,9 @@ from shoal.model.encoding.read_back import refuse_if_unreadable
 from shoal.model.machine.payload import as_new_event, prepare
 from shoal.model.reads.query import compile_query
 from shoal.store.api.decisions.fold import Fold
+from shoal.store.api.decisions.instances import copy_of
 from shoal.store.api.decisions.states import S, apply
+from shoal.store.api.decisions.turns import Turn
 from shoal.store.common.checks import UNLIMITED, check_range
 from shoal.types import (
     ANY_VERSION,
@@ -49,9 +50,14 @@ class Command(Generic[S]):
     """One call of `Store.decide`."""
 
     def __init__(
-        self, fold: Fold[S], stream_id: str, command_id: str | int | UUID | None, clock: Clock = _CLOCK
+        self,
+        store: object,
+        fold: Fold[S],
+        stream_id: str,
+        command_id: str | int | UUID | None,
+        clock: Clock = _CLOCK,
     ) -> None:
-        self._fold, self._stream_id, self._clock = fold, plain_text(stream_id), clock
+        self._store, self._fold, self._stream_id, self._clock = store, fold, plain_text(stream_id), clock
         self._streams, self._run = fold.calls.streams, fold.calls.run
         self._id = str(command_id) if isinstance(command_id, (UUID, int)) else plain_text(command_id)
         self._seen = False
@@ -72,26 +78,43 @@ class Command(Generic[S]):
         """Decide until an append succeeds, or until conflicts have lasted for `timeout_ms`."""
         check_range("timeout_ms", timeout_ms, 0, MAX_VERSION)
         deadline_ms, conflicts = self._clock.monotonic_ms() + timeout_ms, 0
-        while True:
-            state = await self._fold.catch_up()
-            # This follows the read, or else the decision could refuse a command because of the command's own events.
-            if (self._seen or self._fold.skips_events) and (earlier := await self._earlier()) is not None:
-                return earlier
-            decided = decision(deepcopy(state))
-            events = self._named(await decided if isawaitable(decided) else decided)
+        outcome = await self._attempt(decision)
+        while not isinstance(outcome, Appended) and self._clock.monotonic_ms() < deadline_ms:
+            conflicts += 1
+            # The pause is for the writers in other processes. It precedes the turn, so that it delays no other call.
+            await self._run(asyncio.sleep(jitter() * backoff(conflicts, _FIRST_PAUSE_S, _LONGEST_PAUSE_S)))
+            with closing(Turn(self._store, self._stream_id, self._fold.source)) as turn:
+                if not await self._run(turn.take(deadline_ms - self._clock.monotonic_ms())):
+                    break
+                outcome = await self._attempt(decision)
+        if isinstance(outcome, Appended):
+            return outcome
+        outcome.add_note(f"other writers were faster for {timeout_ms} ms, and nothing was stored")
+        raise outcome
+
+    async def _attempt(self, decision: Decision[S]) -> Appended | WrongExpectedVersion | ConditionFailed:
+        """Decide once, and return the result or the conflict."""
+        fold = self._fold
+        state = await fold.catch_up()
+        # This follows the read, or else the decision could refuse a command because of the command's own events.
+        result = await self._earlier() if self._seen or fold.skips_events else None
+        if result is None:
+            try:
+                decided = decision(copy_of(state))
+                events = self._named(await decided if isawaitable(decided) else decided)
+            except Exception:
+                await fold.save_if_due(fold.version)  # The stream needs its snapshot after a refusal too.
+                raise
             self._rehearse(events)
             try:
-                return await self._append(events)
+                result = await self._append(events)
             except EventIdReused:
-                if (earlier := await self._earlier()) is None:
+                if (result := await self._earlier()) is None:
                     raise
-                return earlier
-            except (WrongExpectedVersion, ConditionFailed) as error:
-                conflicts += 1
-                if self._clock.monotonic_ms() >= deadline_ms:
-                    error.add_note(f"other writers were faster for {timeout_ms} ms, and nothing was stored")
-                    raise
-            await self._run(asyncio.sleep(jitter() * backoff(conflicts, _FIRST_PAUSE_S, _LONGEST_PAUSE_S)))
+            except (WrongExpectedVersion, ConditionFailed) as conflict:
+                return conflict
+        await fold.save_if_due(result.version)
+        return result
 
     async def _earlier(self) -> Appended | None:
         """Return the result that this command had, if it has been carried out."""
@@ -127,7 +150,7 @@ class Command(Generic[S]):
         """Apply the events' stored form to a copy of the state. An event that fails here would fail every load."""
         fold = self._fold
         matches = compile_query(fold.source) if isinstance(fold.source, Query) else None
-        trial, now_us = deepcopy(fold.state), self._clock.epoch_ms() * 1_000
+        trial, now_us = copy_of(fold.state), self._clock.epoch_ms() * 1_000
         for number, new in enumerate(events, 1):
             stored = prepare(new, UNLIMITED, number.to_bytes(16), refuse_if_unreadable)
             event = Event(
@@ -145,7 +168,7 @@ class Command(Generic[S]):
                 clock_raw=stored.occurred_us,
             )
             if matches is None or matches(event.stream_id, event.event_type, event.tags):
-                apply(trial, event)
+                apply(trial, event, "the provisional version")
 
     async def _append(self, events: list[NewEvent]) -> Appended:
         fold, streams, stream_id = self._fold, self._streams, self._stream_id
@@ -157,7 +180,4 @@ class Command(Generic[S]):
         if query is not None:
             write = StreamWrite(stream_id, ANY_VERSION, events)
             return (await self._run(streams.append_many([write], Condition(query, fold.position)))).results[0]
-        appended = await self._run(streams.append(stream_id, fold.version, events))
-        if not appended.duplicate:
-            await fold.save_if_due()
-        return appended
+        return await self._run(streams.append(stream_id, fold.version, events))

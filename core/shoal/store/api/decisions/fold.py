@@ -3,11 +3,12 @@
 from __future__ import annotations
 
 import logging
-from collections.abc import Awaitable, Callable, Coroutine, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
-from functools import lru_cache
+from functools import lru_cache, partial
 from inspect import getattr_static
+from itertools import count
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from shoal.base.caller_warnings import warn_caller
@@ -21,6 +22,8 @@ from shoal.errors import (
 )
 from shoal.model.encoding.values import encode_value
 from shoal.model.reads.snapshot_kinds import AGGREGATE, KIND, kind_of
+from shoal.store.api.decisions.definitions import DEFAULTS, LAYOUT, definition_of
+from shoal.store.api.decisions.instances import initial, unshared
 from shoal.store.api.decisions.states import S, apply, differences, kind_for
 from shoal.store.api.snapshots import Snapshots
 from shoal.store.api.streams import Streams
@@ -69,14 +72,16 @@ class Fold(Generic[S]):
         self._kind = kind_for(self.state)
         self._begins_at = 0
         self.watch: Callable[[Sequence[Event]], None] = lambda _events: None
-        """Is called with each page of events that is applied."""
+        """Is called with each page that is read from the stream."""
 
     def _begin(self, state: S | None = None, version: int = NO_STREAM) -> None:
-        self.state = self._cls() if state is None else state
+        self.state = initial(self._cls) if state is None else unshared(state)
         self.version, self.position = version, 0
-        self.skips_events = state is not None or isinstance(self.source, Query)
+        self.skips_events = version > 0 or isinstance(self.source, Query)
         """Whether the stream may have readable events that `watch` did not get."""
-        self._snapshot_due, self._is_whole = version + SNAPSHOT_EVERY, True
+        # Until a stream has a snapshot, retention may remove the events that the state needs.
+        self._snapshot_due = 0 if state is None else version + SNAPSHOT_EVERY
+        self._began_at, self._is_whole = version, True
 
     async def catch_up(self) -> S:
         """Apply the events that the state lacks, and return it. Raises BeginningRemoved and EventsLost."""
@@ -97,7 +102,7 @@ class Fold(Generic[S]):
                 return
 
     async def _load_stream(self, stream_id: str) -> None:
-        """Start from a snapshot of this kind, or else from the first event, or else from a converted snapshot."""
+        """Start from a snapshot of this class, or else from the first event, or else from one of an earlier class."""
         run, snapshots = self.calls.run, self.calls.snapshots
         if self._kind is not None:
             with suppress(NotFound):
@@ -122,20 +127,25 @@ class Fold(Generic[S]):
         await self._read_stream(stream_id)
 
     async def _upgrade(self, stream_id: str) -> bool:
-        """Continue from a snapshot that the class converts. Returns whether there was one."""
+        """Continue from a snapshot with other defaults, or one that the class converts. Returns whether that worked."""
         cls: Any = self._cls
-        if not isinstance(getattr_static(cls, "upgrade", None), (classmethod, staticmethod)):
-            return False
-        saved = await self.calls.run(self.calls.snapshots.list(stream_id))
+        converts = isinstance(getattr_static(cls, "upgrade", None), (classmethod, staticmethod))
+        saved = await self.calls.run(self.calls.snapshots.list(stream_id)) if self._kind or converts else []
+        if await self._resume(saved, partial(self._own, same=(LAYOUT,))):
+            return True
         # Another state may have the same fields with another meaning, so it is offered only as a last resort.
         earlier = [each for each in saved if (kind_of(each) or "").startswith(f"{cls.__name__}/")]
-        return await self._resume(
+        return converts and await self._resume(
             earlier or [each for each in saved if kind_of(each) != AGGREGATE], cls.upgrade
         )
 
-    def _own(self, snapshot: Snapshot) -> S | None:
+    def _own(self, snapshot: Snapshot, same: Sequence[str] = (LAYOUT, DEFAULTS)) -> S | None:
+        if self._kind is None or kind_of(snapshot) != self._kind:
+            return None
+        ours = definition_of(self._cls)
+        theirs = ours | snapshot.metadata  # The snapshots of earlier releases have only a kind.
         try:
-            return snapshot.data_as(self._cls) if kind_of(snapshot) == self._kind else None
+            return snapshot.data_as(self._cls) if all(theirs[key] == ours[key] for key in same) else None
         except InvalidRequest:  # A field has changed its type, so this is a snapshot of an earlier class.
             return None
 
@@ -165,6 +175,7 @@ class Fold(Generic[S]):
                 return False
             if first != start and page.begins_at is None:
                 self._begin()
+            self.watch(page.events)
             self._apply(page.events[1:] if first == self.version else page.events)
             if page.events:
                 self.version, self.position = page.events[-1].version, page.events[-1].position
@@ -172,7 +183,6 @@ class Fold(Generic[S]):
         return True
 
     def _apply(self, events: Sequence[Event]) -> None:
-        self.watch(events)
         for event in events:
             if not event.lost:
                 apply(self.state, event)
@@ -195,25 +205,39 @@ class Fold(Generic[S]):
             "`upgrade(snapshot)`, or pass allow_removed=True if the remaining events are enough",
         )
 
-    async def save_if_due(self) -> None:
-        """Replace the snapshot of this kind. Call it after appending at `version`, which only one writer can do."""
+    async def save_if_due(self, last_version: int) -> None:
+        """Save the first snapshot of this kind, or replace an old one. The stream has reached `last_version`."""
         if self._kind is None or isinstance(self.source, Query):
             return
-        if self._is_whole and self.version >= self._snapshot_due:
+        if self._is_whole and last_version != NO_STREAM and max(self.version, 0) >= self._snapshot_due:
             try:
                 await self._save(self.source)
-            except Exception as error:  # noqa: BLE001 - the events are stored, so the call must succeed
-                _log_once(self.source, self._cls.__name__, str(error))
+            except Exception as error:  # noqa: BLE001 - the command has its outcome, which the caller must get
+                # A class that cannot be saved fails in every stream, so one line must do for all of them.
+                place = None if isinstance(error, (TypeError, InvalidRequest)) else self.source
+                if next(_failures(self._cls, place, type(error).__name__)) == 0:
+                    name = self._cls.__name__
+                    _log.warning(
+                        "the snapshot of %s in stream %r was not updated: %s", name, self.source, error
+                    )
 
     async def _save(self, stream_id: str) -> None:
         run, snapshots, cls = self.calls.run, self.calls.snapshots, self._cls
-        copy = Snapshot(stream_id, self.version, 0, *encode_value(self.state, UNLIMITED)).data_as(cls)
-        for difference in differences(self.state, copy, cls.__name__, set()):
-            raise TypeError(f"{difference}: declare each field with its exact type")
         earlier = await run(snapshots.list(stream_id))
-        if any(each.version == self.version for each in earlier):
-            return  # A version has room for one snapshot, so the next decision saves this one.
-        await run(snapshots.save(stream_id, self.version, self.state, {KIND: self._kind}))
+        if any(each.version > self._began_at and self._own(each) is not None for each in earlier):
+            return  # Another call was faster.
+        # A version has room for one snapshot, and the state of a new stream has no version yet.
+        taken = {NO_STREAM, *(each.version for each in earlier if kind_of(each) != self._kind)}
+        if self.version in taken:
+            await self._read_stream(stream_id)
+        if self.version in taken or not self._is_whole:
+            return
+        copy = Snapshot(stream_id, self.version, 0, *encode_value(self.state, UNLIMITED)).data_as(cls)
+        for difference in differences(self.state, unshared(copy), cls.__name__, set()):
+            raise TypeError(f"{difference}: declare each field with its exact type")
+        await run(
+            snapshots.save(stream_id, self.version, self.state, {KIND: self._kind, **definition_of(cls)})
+        )
         for each in earlier:
             if each.version < self.version and kind_of(each) == self._kind:
                 await run(snapshots.delete_at(stream_id, each.version))
@@ -238,5 +262,5 @@ def _require_nothing_removed(removed_through: int | None) -> None:
 
 
 @lru_cache(maxsize=256)
-def _log_once(stream_id: str, name: str, reason: str) -> None:
-    _log.warning("the snapshot of %s in stream %r was not updated: %s", name, stream_id, reason)
+def _failures(*_of: object) -> Iterator[int]:
+    return count()

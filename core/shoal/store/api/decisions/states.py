@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import dataclasses
 from collections.abc import Hashable, Iterator
+from contextlib import suppress
 from datetime import datetime
 from functools import lru_cache
 from typing import Any, Protocol, TypeVar, get_args, get_origin, get_type_hints, is_typeddict
@@ -25,13 +26,18 @@ class State(Protocol):
 S = TypeVar("S", bound=State)
 
 
-def apply(state: State, event: Event) -> None:
+def apply(state: State, event: Event, label: str = "version") -> None:
     """Apply an event. Raises TypeError if the state's method seems to have left the state unchanged."""
-    result = state.apply(event)
+    try:
+        result = state.apply(event)
+    except Exception as error:
+        with suppress(AttributeError):  # A frozen error takes no note, and must still reach the program.
+            error.add_note(f"while applying {label} {event.version} of stream {event.stream_id!r}")
+        raise
     if result is not None and result is not state:
         raise TypeError(
-            f"{type(state).__name__}.apply returned a {type(result).__name__}: make it a method without `async` "
-            "that changes the state and returns None"
+            f"{type(state).__name__}.apply returned a {type(result).__name__} for {label} {event.version} of stream "
+            f"{event.stream_id!r}: make it a method without `async` that changes the state and returns None"
         )
 
 
@@ -54,14 +60,15 @@ def _paths(hint: Any, prefix: str, outer: tuple[Any, ...]) -> Iterator[str]:
     for argument in get_args(hint):
         yield from _paths(argument, prefix, outer)
     cls = get_origin(hint) or hint
-    if isinstance(cls, type) and cls not in outer and (names := _field_names(cls)):
-        hints = _hints(cls)
+    if isinstance(cls, type) and cls not in outer and (names := field_names(cls)):
+        hints = hints_of(cls)
         for name in names:
             yield prefix + name
             yield from _paths(hints.get(name), f"{prefix}{name}.", (*outer, cls))
 
 
-def _hints(cls: Any) -> dict[str, Any]:
+def hints_of(cls: Any) -> dict[str, Any]:
+    """Return the types of a class's fields."""
     if is_model(cls):
         return {name: field.annotation for name, field in cls.model_fields.items()}
     try:
@@ -70,7 +77,8 @@ def _hints(cls: Any) -> dict[str, Any]:
         return {}
 
 
-def _field_names(cls: Any) -> list[str]:
+def field_names(cls: Any) -> list[str]:
+    """Return the names of a class's declared fields. A plain class has none."""
     if dataclasses.is_dataclass(cls):
         return [field.name for field in dataclasses.fields(cls)]
     if issubclass(cls, msgspec.Struct):
@@ -94,7 +102,7 @@ def differences(value: Any, copy: Any, path: str, seen: set[int]) -> Iterator[st
         if id(value) in seen:
             yield f"{path} is shared with another field, but would be read back as a copy"
         seen.add(id(value))
-    parts, copied = _parts(value), _parts(copy)
+    parts, copied = parts_of(value), parts_of(copy)
     if not parts and not copied and value != copy:
         yield f"{path} would be read back with another value"
     for name, part in parts.items():
@@ -103,14 +111,15 @@ def differences(value: Any, copy: Any, path: str, seen: set[int]) -> Iterator[st
     yield from (f"{path}.{name} would not be read back as it is" for name in parts.keys() ^ copied.keys())
 
 
-def _parts(value: Any) -> dict[Any, Any]:
+def parts_of(value: Any) -> dict[Any, Any]:
+    """Return the items or attributes of a value by their keys, or {} if it is compared as a whole."""
     if isinstance(value, dict):
         return value
     if isinstance(value, (list, tuple)):
         return dict(enumerate(value))
     if isinstance(value, datetime):  # Only the offset of a zone is stored, and not its rules for summer time.
         return {"time": value.isoformat(), "tzinfo": value.tzinfo and value.tzinfo.utcoffset(None)}
-    fields = {name: getattr(value, name, None) for name in _field_names(type(value))}
+    fields = {name: getattr(value, name, None) for name in field_names(type(value))}
     if fields:
         for others in ("__dict__", "__pydantic_private__", "__pydantic_extra__"):
             fields |= getattr(value, others, None) or {}

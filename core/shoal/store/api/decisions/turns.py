@@ -1,0 +1,55 @@
+"""Lets the calls of one store that met a conflict try again one at a time, instead of overtaking each other."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Hashable
+from contextlib import suppress
+from contextvars import ContextVar
+from typing import Final
+from weakref import WeakValueDictionary
+
+from shoal.types import Query
+
+_LOCKS: Final = WeakValueDictionary[Hashable, asyncio.Lock]()
+"""A lock stays only while a call holds it or waits for it."""
+_LATEST: Final = ContextVar["Turn | None"]("turn", default=None)
+
+
+class Turn:
+    """One attempt's place in the queue. The queue is on the store's loop, which all threads of a store share."""
+
+    def __init__(self, store: object, stream_id: str, source: str | Query) -> None:
+        # Decisions with the same query conflict in whichever streams they append.
+        self._queues = [stream_id, (repr(source),)] if isinstance(source, Query) else [stream_id]
+        self._store_id, self._held, self.is_open = id(store), list[asyncio.Lock](), True
+        self._loop: asyncio.AbstractEventLoop | None = None
+        if (outer := _LATEST.get()) is not None and outer.is_open:
+            self._queues = []  # A decision that has a turn calls `decide`, which must not wait for its own caller.
+        else:
+            _LATEST.set(self)
+
+    async def take(self, timeout_ms: int) -> bool:
+        """Wait for the turn, on the store's loop. Returns whether it came in time."""
+        self._loop = asyncio.get_running_loop()
+        with suppress(TimeoutError):
+            async with asyncio.timeout(timeout_ms / 1_000):
+                for queue in (
+                    self._queues if self.is_open else ()
+                ):  # A blocked caller may have been interrupted.
+                    lock = _LOCKS.setdefault((self._loop, self._store_id, queue), asyncio.Lock())
+                    await lock.acquire()
+                    self._held.append(lock)
+            return True
+        return False
+
+    def close(self) -> None:
+        """Pass the turn on, from any thread. This does not wait, so that no cancellation can interrupt it."""
+        self.is_open = False
+        if self._loop is not None:
+            with suppress(RuntimeError):  # The loop is closed, so no call waits.
+                self._loop.call_soon_threadsafe(self._release)
+
+    def _release(self) -> None:
+        while self._held:
+            self._held.pop().release()
