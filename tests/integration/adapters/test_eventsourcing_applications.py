@@ -301,6 +301,27 @@ def test_removed_events_are_reported_unless_a_snapshot_covers_them(either):
             app.repository.get(freezer.id, version=1)
 
 
+@pytest.mark.parametrize("stop", [None, 2])
+def test_a_follower_that_is_ahead_of_the_store_is_reported_once(either, caplog, stop):
+    with Freezers() as app, Audit(env={"PERSISTENCE_MODULE": "eventsourcing.popo"}) as audit:
+        saved_freezer(app, [1, 2])
+        audit.follow(app.name, app.notification_log)
+        for _ in range(2):
+            audit.pull_and_process(app.name)
+        audit.pull_and_process(app.name, stop=stop)
+        assert caplog.messages == []
+        audit.recorder.insert_tracking(Tracking(app.name, 4))
+        for _ in range(2):
+            audit.pull_and_process(app.name, stop=stop)
+    (message,) = caplog.messages
+    assert "after position 4, but the store ends at 3" in message
+
+
+def test_a_boundary_read_beyond_the_store_is_reported(embedded, new_factory, caplog):
+    assert list(new_factory().dcb_recorder().read(after=5)) == []
+    assert "after position 5, but the store ends at 0" in caplog.text
+
+
 def test_bad_data_is_a_data_error(either, new_factory):
     recorder = new_factory().application_recorder()
     with pytest.raises(DataError, match="at most 512"):

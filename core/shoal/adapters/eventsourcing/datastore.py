@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import logging
 import weakref
+from collections import deque
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager
 from functools import partial
@@ -21,7 +23,13 @@ from shoal.model.reads.query import compile_filter
 from shoal.types import CaughtUp, Event, EventFilter, Limits
 
 _PAGE_EVENTS: Final = 1_000
+_AHEAD: Final = (
+    "a follower continues after position %d, but the store ends at %d, so the follower will skip new events: if the "
+    "store was restored, rebuild the follower's view and its tracking records"
+)
 _SHARED: Final = SharedStores()
+
+_log = logging.getLogger("shoal.adapters.eventsourcing")
 
 
 class SettingsError(persistence.InfrastructureFactoryError, OSError):
@@ -104,6 +112,7 @@ class Datastore:
         with _library_errors():
             self._store = _SHARED.acquire(*_location(env))
         self._tails: dict[sync.Tail, Callable[[Event], bool]] = {}
+        self._reported = deque[int](maxlen=64)  # A follower asks for the same position again and again.
         # Release the store on garbage collection too. The library's ProjectionRunner never closes its view's datastore.
         self._release = weakref.finalize(self, _SHARED.release, self._store)
 
@@ -130,19 +139,23 @@ class Datastore:
     ) -> Iterator[Event]:
         """Yield up to `limit` selected events, after position `after` and up to position `stop`."""
         sent, selects = _split(selection)
-        while (limit is None or limit > 0) and (stop is None or after < stop):
+        # A position after `stop` is read too, because only the read shows that a follower is ahead of the store.
+        while (limit is None or limit > 0) and after != stop:
             with self.use() as store:
                 try:
                     page = store.streams.read_events(sent, after, min(limit or _PAGE_EVENTS, _PAGE_EVENTS))
                 except errors.InvalidRequest as error:
-                    # `after` is beyond the store's last event, so there is nothing to read.
-                    if "head" in error.facts:
-                        return
-                    raise
+                    if "head" not in error.facts:
+                        raise
+                    # The library expects an empty page here, so this cannot be an error.
+                    if after not in self._reported:
+                        self._reported.append(after)
+                        _log.warning(_AHEAD, after, error.facts["head"])
+                    return
             stop = page.head if stop is None else min(stop, page.head)
             events = [event for event in page.events if event.position <= stop and selects(event)]
             yield from events
-            after, limit = page.next, None if limit is None else limit - len(events)
+            after, limit = min(page.next, stop), None if limit is None else limit - len(events)
 
     def subscribe(self, selection: EventFilter, after: int | None) -> sync.Tail:
         """Start to follow the selected events after position `after`. Pass the result to `receive`."""
