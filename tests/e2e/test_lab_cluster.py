@@ -6,6 +6,8 @@ Under faults of nodes and NATS servers, no acknowledged event is lost or stored 
 from __future__ import annotations
 
 import json
+import shlex
+import sys
 from pathlib import Path
 
 import psutil
@@ -56,6 +58,26 @@ def test_nodes_on_jetstream_keep_their_guarantees_under_every_fault(tmp_path: Pa
     assert report["acked"] > 100
     assert report["replacements"]
     assert set(psutil.Process().children()) <= before
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_programs_survive_pauses_and_restarts_of_the_leader(tmp_path: Path) -> None:
+    shoal = shlex.quote(str(Path(sys.executable).with_name("shoal")))
+    log = shlex.quote(str(tmp_path / "program-1.log"))
+    result = run(
+        *("lab", "--faults", "pause,restart", "--minutes", "0.2", "--seed", "1", "--clients", "3"),
+        *("--run", f"{shoal} subscribe own --all", "--run", f"{shoal} append own tried '[1]'"),
+        *("--run", f"until grep -q own@0 {log}; do sleep 1; done; exit 7"),
+        *("--network", "proxies", "--data-dir", str(tmp_path), "--json"),
+    )
+    report = json.loads(result.stdout)
+    # The third program fails on purpose, once the first has shown the event of the second.
+    (violation,) = report["violations"]
+    assert result.exit_code == 1
+    assert "ended with exit code 7" in violation
+    assert {row["fault"] for row in report["faults"]} == {"none", "pause", "restart"}
+    assert report["consumers"] == ["loop", "run", "pool", "blocking"]
 
 
 def replace_nodes(data_dir: Path, minutes: str):

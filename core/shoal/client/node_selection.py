@@ -135,7 +135,9 @@ class NodePool:
         node.avoid_until_ms = 0
         if node_id is None:
             return
-        node.node_id = node_id
+        # A follower passes on the headers of the leader, and must not be mistaken for it.
+        if node.node_id != node_id and all(each.node_id != node_id for each in self._nodes):
+            node.node_id = node_id
         if role == "leader":
             self._leader_id = node_id
         elif self._leader_id == node_id:

@@ -7,18 +7,16 @@ import builtins
 import logging
 from collections.abc import Mapping, Sequence
 from functools import partial
-from itertools import chain, repeat
 from typing import Any
-from uuid import uuid4
 
 from shoal.base.text import escape_controls
 from shoal.client import wire
+from shoal.client.consumer_requests import ConsumerRequests
 from shoal.client.retry import Effect
 from shoal.client.selections import UNLIMITED, path_segment, require_int
 from shoal.client.support import lacks, lacks_field
 from shoal.client.transport import HttpTransport, Options, Request
 from shoal.errors import (
-    AlreadyExists,
     Forbidden,
     InvalidRequest,
     NotFound,
@@ -28,7 +26,6 @@ from shoal.errors import (
     not_processed,
 )
 from shoal.model import response_json
-from shoal.model.capabilities import PULL_ID
 from shoal.model.delivery.definitions import join_options, make_definition, make_options, round_numbers
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import subscription_differs
@@ -58,10 +55,6 @@ A longer wait is split into several polls, so that the client soon notices a fai
 
 WAIT_SLICE_MS = 10_000
 """The maximum duration of one request of `wait_for` when the client knows one node."""
-
-FIRST_KEEP_ALIVE_MS = 1_000
-KEEP_ALIVE_MS = 30_000
-OVERLAP_MS = 750
 
 _log = logging.getLogger(__name__)
 
@@ -100,6 +93,7 @@ class RemoteSubscriptions(Subscriptions):
     def __init__(self, transport: HttpTransport, store_id: str) -> None:
         self._transport = transport
         self._store_id = store_id
+        self._requests = ConsumerRequests(transport)
         self._resets = 0
 
     def subscribe(
@@ -130,46 +124,9 @@ class RemoteSubscriptions(Subscriptions):
             store_id=self._store_id,
             now_ms=self._transport.options.clock.monotonic_ms,
             on_attempt=_RetryDelay(self._transport.options, name).on_attempt,
-            keep_alive=self._keep_alive,
+            keep_alive=partial(self._requests.keep_alive, is_unique=consumer is None),
             resets=lambda: self._resets,
         )
-
-    async def _keep_alive(self, name: str, consumer: str) -> None:
-        """Keep a long poll open while the consumer runs, so that the node notices at once when this process exits.
-
-        The polls overlap, so that one is always open. The first poll is short, because its response tells this consumer
-        whether it is on standby.
-        """
-        logged = consumer
-
-        async def poll(wait_ms: int) -> bool:
-            """Make one poll, and return whether to continue polling."""
-            nonlocal logged
-            body = wire.plain_body({"consumer": consumer, "wait_ms": wait_ms})
-            request = Request("POST", f"{_path(name)}/attend", Effect.KEYED, body=body, wait_ms=wait_ms)
-            try:
-                reply = await self._transport.call(request)
-            except ShoalError as error:
-                # Retry after a temporary error. After any other error, stop silently: either the node is too old for
-                # keep-alives, or the next pull will report the error.
-                if error.retryable:
-                    await self._transport.options.sleep(FIRST_KEEP_ALIVE_MS / 1_000)
-                return error.retryable
-            active = wire.decode(reply.body, response_json.Attended).active
-            if active is not None and active != logged:
-                _log.warning(
-                    "subscription %r: consumer %r is on standby while %r is active: only one receives events",
-                    *(name, consumer, active),
-                )
-                logged = active
-            return True
-
-        async with asyncio.TaskGroup() as polls:
-            for wait_ms in chain([FIRST_KEEP_ALIVE_MS], repeat(KEEP_ALIVE_MS)):
-                current = polls.create_task(poll(wait_ms))
-                await asyncio.wait([current], timeout=(wait_ms - OVERLAP_MS) / 1_000)
-                if current.done() and not current.result():
-                    return
 
     async def _create_or_use(
         self, kind: Any, selector: Any, name: str, start_from: Beginning | int | None, options: dict[str, Any]
@@ -279,38 +236,15 @@ class RemoteSubscriptions(Subscriptions):
             wait_ms -= slice_ms
             fields["wait_ms"] = slice_ms
             try:
-                events = await self._pull_slice(
+                events = await self._requests.pull(
                     name, fields | ({"busy_streams": busy_streams} if busy_streams else {})
                 )
             except InvalidRequest as error:
                 if not lacks_field(error, "busy_streams"):
                     raise
-                events = await self._pull_slice(name, fields)
+                events = await self._requests.pull(name, fields)
             if events or wait_ms <= 0:
                 return events
-
-    async def _pull_slice(self, name: str, fields: dict[str, Any]) -> builtins.list[Delivered]:
-        """Pull events from a subscription.
-
-        A retried pull is refused if the node is still serving the original request. In that case, wait until the
-        original request has timed out, and then pull once more.
-        """
-        body, wait_ms = wire.plain_body(fields), max(0, fields["wait_ms"])
-        # With the key, a repeat gets the events of the lost response, which `ack_through` would otherwise cover unseen.
-        headers = {PULL_ID: uuid4().hex}
-        request = Request(
-            "POST", f"{_path(name)}/pull", Effect.LEASED, body=body, wait_ms=wait_ms, headers=headers
-        )
-        try:
-            return await self._pull(request)
-        except AlreadyExists as error:
-            if error.outcome != "unknown":
-                raise
-        await self._transport.options.sleep(fields["wait_ms"] / 1000)
-        return await self._pull(request)
-
-    async def _pull(self, request: Request) -> builtins.list[Delivered]:
-        return [event.event() for event in (await self._transport.fetch(request, wire.Pulled)).events]
 
     async def ack_leases(self, name: str, leases: Sequence[str]) -> int:
         return await self._settle(f"{_path(name)}/ack", {"leases": leases})

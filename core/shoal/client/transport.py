@@ -15,6 +15,7 @@ import msgspec
 
 from shoal.base import timeouts
 from shoal.base.clock import Clock
+from shoal.base.futures import run_detached
 from shoal.client import wire
 from shoal.client.channel import Channel
 from shoal.client.http_messages import HISTORY, HttpRequest, Response
@@ -24,6 +25,7 @@ from shoal.client.members import MemberDiscovery, all_tls
 from shoal.client.node_selection import Endpoint, NodePool
 from shoal.client.retry import Effect, RetryPolicy, awaits_election, final_error, may_repeat
 from shoal.errors import (
+    AlreadyExists,
     Forbidden,
     InvalidRequest,
     NotFound,
@@ -84,6 +86,7 @@ class Request(NamedTuple):
     - `of_leader` marks a read of what only the leader knows. Such a route does not accept `wait_for`.
     - `history`, if set, is sent instead of the history id that the client knows.
     - `default_ms` is the time limit of the call, unless the client has an explicit one.
+    - `lingers` lets the slower copies of a hedged request finish, because the node would take cancelling for an exit.
     """
 
     method: str
@@ -100,6 +103,7 @@ class Request(NamedTuple):
     headers: Mapping[str, str] = {}
     of_leader: bool = False
     default_ms: int = timeouts.RESPONSE_MS
+    lingers: bool = False
 
 
 class Attempt(NamedTuple):
@@ -425,6 +429,7 @@ class _Attempts:
         self._closed = closed
         self._effect = request.effect
         self._wait_ms = request.wait_ms
+        self._lingers = request.lingers
         self._leader_first = request.effect is not Effect.NONE or request.consistency in {
             "leader",
             "linearizable",
@@ -469,6 +474,9 @@ class _Attempts:
                 if ended is None:
                     self._mark_unresponsive()
                 elif ended.exception() is None:
+                    if self._lingers and len(self._open) > 1:
+                        run_detached(partial(_finish, self._open))
+                        self._open = {}
                     return ended.result()
                 elif not await self._handle_failure(ended):
                     continue
@@ -547,6 +555,8 @@ class _Attempts:
             self._has_connected = True
             self._extend(now_ms)
         self._record_failure(node, error, now_ms)
+        if self._open and self._effect is Effect.LEASED and isinstance(error, AlreadyExists):
+            return False  # The leader is still serving another copy of this pull.
         pause_ms = self._pause_ms(error, now_ms)
         exhausted = self._exhausted(pause_ms)
         if self._closed() or not may_repeat(error, self._effect) or (exhausted and not self._open):
@@ -608,6 +618,11 @@ class _Attempts:
             await asyncio.wait(waited, return_when=asyncio.FIRST_COMPLETED)
         finally:
             await _cancel([sleeping])
+
+
+async def _finish(futures: Collection[asyncio.Future[Any]]) -> None:
+    """Wait for requests whose responses are no longer needed."""
+    await asyncio.gather(*futures, return_exceptions=True)
 
 
 async def _cancel(futures: Collection[asyncio.Future[Any]]) -> None:

@@ -17,7 +17,7 @@ from shoal.http.protocol.params import WITHOUT_DEFAULT
 from shoal.http.protocol.preconditions import MATCH, NONE_MATCH, READS
 from shoal.http.protocol.problems import PROBLEM_TYPE, STATUS, Problem
 from shoal.http.protocol.routing import Response, Route
-from shoal.model.capabilities import KEPT_SNAPSHOTS, PULL_ID
+from shoal.model.capabilities import ACTIVE_CONSUMER, KEPT_SNAPSHOTS, PULL_ID
 from shoal.model.receipts import PROGRESS, PROGRESS_FORM, RECEIPTS
 from shoal.types import MAX_VERSION, Limits
 
@@ -67,6 +67,10 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
     ),
     PULL_ID: (
         "A new value for each pull. If the consumer's previous pull had the same value, its events are sent again.",
+        {"type": "string"},
+    ),
+    ACTIVE_CONSUMER: (
+        "The percent-encoded name of the consumer that the caller has last seen active. A new leader keeps its turn.",
         {"type": "string"},
     ),
     "Last-Event-ID": (

@@ -32,6 +32,9 @@ SUPPORTED: Final = ", ".join(get_args(Capability))
 PULL_ID: Final = "Shoal-Pull-Id"
 """The header by which a node recognises a repeated pull. Earlier releases ignore it, but refuse `Idempotency-Key`."""
 
+ACTIVE_CONSUMER: Final = "Shoal-Active-Consumer"
+"""The header with the consumer that the caller has last seen active. Earlier releases ignore it."""
+
 KEPT_SNAPSHOTS: Final = "Shoal-Kept-Snapshots"
 """The header with the versions of the snapshots that a delete has kept, because they cover removed events."""
 

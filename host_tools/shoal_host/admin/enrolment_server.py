@@ -20,20 +20,10 @@ from shoal.errors import ConfigError
 from shoal.security.authority import load_authority
 from shoal.security.identity import ENROLMENT, TlsIdentity, issue, load_identity
 from shoal.system.listening import bind_address, close_listeners
+from shoal_host.terminal.logs import logged_to
 
 NODE_ID: Final = "enrolment-desk"
 """The node id in the temporary certificate that the enrolment server issues to itself."""
-
-
-class _LogForwarder(logging.Handler):
-    """Forwards log messages to a callback that shows them to the operator."""
-
-    def __init__(self, report: Callable[[str], None]) -> None:
-        super().__init__(logging.INFO)
-        self._report = report
-
-    def emit(self, record: logging.LogRecord) -> None:
-        self._report(record.getMessage())
 
 
 async def serve_enrolment(
@@ -56,23 +46,19 @@ async def enrolling(
     identity = await asyncio.to_thread(_own_identity, ca_dir)
     identity.accept.set_alpn_protocols([ENROLMENT])
     enroller = Enroller(ca_dir, lambda: identity.key_hash, clock=SystemClock(), inviter=inviter)
-    log, notes = logging.getLogger("shoal.enrolment"), _LogForwarder(report)
-    log.addHandler(notes)
-    log.setLevel(logging.INFO)
-    try:
-        async with AsyncExitStack() as listening:
-            for bound in await _bind(listen):
-                server = await asyncio.get_running_loop().create_server(
-                    enroller.protocol,
-                    sock=bound,
-                    ssl=identity.accept,
-                    ssl_handshake_timeout=timeouts.LONG.connect_ms / 1000,
-                )
-                listening.push_async_callback(close_listeners, server)
-            yield bound.getsockname()[:2]
-    finally:
-        await enroller.close()
-        log.removeHandler(notes)
+    logging.getLogger("shoal.enrolment").setLevel(logging.INFO)
+    async with AsyncExitStack() as listening:
+        listening.enter_context(logged_to("shoal.enrolment", report))
+        listening.push_async_callback(enroller.close)
+        for bound in await _bind(listen):
+            server = await asyncio.get_running_loop().create_server(
+                enroller.protocol,
+                sock=bound,
+                ssl=identity.accept,
+                ssl_handshake_timeout=timeouts.LONG.connect_ms / 1000,
+            )
+            listening.push_async_callback(close_listeners, server)
+        yield bound.getsockname()[:2]
 
 
 def _own_identity(ca_dir: Path) -> TlsIdentity:

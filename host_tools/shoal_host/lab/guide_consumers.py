@@ -1,4 +1,4 @@
-"""Consumers as the guide to subscriptions writes them. They catch no error, so none may end, and none may miss an event.
+"""Consumers as the guide writes them, which catch no error. None may end, and none may miss an event.
 
 Each kind has its own subscription, and runs as two copies with separate clients, of which one is on standby.
 """

@@ -12,7 +12,7 @@ from shoal.errors import ConfigError
 from shoal.raft.membership import MEMBERS_MAX
 
 _CommonKind = Literal[
-    "kill", "restart", "pause", "cut", "one-way", "delay", "slow-disk", "full-disk", "replace"
+    "kill", "pause", "cut", "one-way", "delay", "slow-disk", "full-disk", "replace", "restart"
 ]
 Kind = Literal[_CommonKind, "wipe", "nats-kill", "nats-pause", "nats-kill-all"]
 KINDS: Final[tuple[Kind, ...]] = get_args(_CommonKind)

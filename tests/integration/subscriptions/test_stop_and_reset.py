@@ -13,7 +13,6 @@ import shoal
 import shoal.sync
 from shoal import NO_STREAM, NewEvent
 from shoal.errors import LeaseExpired
-from shoal.store.consumer import consumer as consumer_module
 from tests.support.fixtures.http_node import running_node
 
 EVENTS = [NewEvent("paid", number) for number in range(20)]
@@ -86,7 +85,7 @@ def test_a_signal_handler_stops_a_blocking_run_after_the_current_event(tmp_path)
 @pytest.mark.sampled
 @pytest.mark.parametrize("fails", [False, True], ids=["ack", "nack"])
 async def test_run_starts_over_once_it_learns_of_a_reset(store, monkeypatch, fails):
-    monkeypatch.setattr(consumer_module, "ACK_AFTER_MS", 0)
+    monkeypatch.setattr("shoal.store.consumer.acks.ACK_AFTER_MS", 0)
     seen = []
 
     async def handle(event):

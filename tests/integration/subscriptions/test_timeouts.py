@@ -9,6 +9,7 @@ from typing import Any
 
 import pytest
 
+from shoal.base.futures import cancel_and_wait
 from shoal.errors import AlreadyExists, LeaseExpired
 from shoal.node.node import Dependencies
 from shoal.testing.clock import FakeClock
@@ -94,6 +95,35 @@ async def test_a_consumer_whose_last_connection_ended_is_removed_at_once(node, s
         task.cancel()
         await asyncio.wait([task])
     assert places(await standby) == [1, 2]
+
+
+@pytest.mark.parametrize("then", ["returns", "stays away", "is replaced"])
+async def test_a_consumer_whose_connection_a_node_has_ended_may_return(
+    node, subscriptions, monkeypatch, then
+):
+    monkeypatch.setattr(
+        "shoal.store.subscriptions.keep_alives.DOUBT_S", 60 if then == "is replaced" else 0.02
+    )
+    await subscriptions.create("all", None, "sub")
+    await subscriptions.pull("sub", 1, 0, "me")
+    forwarded = asyncio.create_task(subscriptions.keep_alive("sub", "me", LONG_MS, "me", lambda: False))
+    await until(lambda: subscriptions._dispatchers["sub"]._keep_alives.open)
+    await cancel_and_wait(forwarded)
+    assert await subscriptions.keep_alive("sub", "standby", 0, "me") == "me"
+    caller, former = {"returns": ("me", "me"), "stays away": ("standby", "me"), "is replaced": ("new", "")}[
+        then
+    ]
+    assert await subscriptions.keep_alive("sub", caller, 50, former) == ("me" if then == "returns" else None)
+
+
+async def test_an_abandoned_pull_does_not_remove_a_consumer_that_sends_keep_alives(node, subscriptions):
+    await subscriptions.create("all", None, "sub")
+    pulling = asyncio.create_task(subscriptions.pull("sub", 1, LONG_MS, "me", former="me"))
+    await until(
+        lambda: "sub" in subscriptions._dispatchers and subscriptions._dispatchers["sub"]._calls.waiting
+    )
+    await cancel_and_wait(pulling)
+    assert await subscriptions.keep_alive("sub", "me", 0, "me") == "me"
 
 
 async def test_a_consumer_without_leases_that_stops_waiting_is_removed_at_once(node, subscriptions):

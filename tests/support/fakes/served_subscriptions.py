@@ -105,7 +105,7 @@ class ScriptedSubscriptions:
         self._record("unsubscribe", *key)
 
     async def pull(
-        self, name: str, count: int, wait_ms: int, consumer: str, _key: str = ""
+        self, name: str, count: int, wait_ms: int, consumer: str, _key: str = "", *, former: str = ""
     ) -> list[Delivered]:
         self._record("pull", name, count, wait_ms, consumer)
         if self.events or not wait_ms:
@@ -156,7 +156,7 @@ class ScriptedSubscriptions:
         self._record("extend", name, leases)
         return 8
 
-    async def keep_alive(self, name: str, consumer: str, wait_ms: int) -> str | None:
+    async def keep_alive(self, name: str, consumer: str, wait_ms: int, *_more: Any) -> str | None:
         self._record("attend", name, consumer, wait_ms)
         return "other"
 

@@ -19,6 +19,12 @@ def test_the_leader_is_picked_on_request_and_otherwise_nodes_take_turns() -> Non
     assert {nodes.pick(0) for _ in range(3)} == {a, b, c}
 
 
+def test_a_follower_that_passes_on_the_leaders_response_is_not_taken_for_the_leader() -> None:
+    nodes, a, _, c = three()
+    nodes.responded(a, "C", "leader")
+    assert nodes.pick(0, leader_first=True) is c
+
+
 def test_a_leader_that_failed_or_was_already_tried_is_not_preferred() -> None:
     nodes, _, b, _ = three()
     assert nodes.pick(0, {b}, leader_first=True) is not b

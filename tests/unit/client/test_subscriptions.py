@@ -261,7 +261,7 @@ async def test_a_consumer_begins_its_next_keep_alive_before_the_last_one_ends(cl
 
     async def hold_open(request):
         waits.append((await request.json())["wait_ms"])
-        if len(waits) == 2:
+        if len(waits) == 3:
             overlapping.set()
         return await never_respond(request)
 
@@ -269,7 +269,7 @@ async def test_a_consumer_begins_its_next_keep_alive_before_the_last_one_ends(cl
         node.attended = hold_open
         async with clients.connect(node).subscribe("tags", "a", "sub"), asyncio.timeout(5):
             await overlapping.wait()
-    assert waits == [1_000, 30_000]
+    assert sorted(waits) == [0, 1_000, 30_000]
 
 
 async def test_unnamed_consumers_get_different_names(clients):

@@ -1,21 +1,28 @@
-"""The consumers of a subscription: which of them are known, which is active, and what each has leased."""
+"""The consumers of a subscription: which of them are known, which is active, and what each has leased.
+
+With the strategy `single`, the first consumer that pulls gets the turn. After a change of leader, that would usually be
+a standby, because the active consumer is busy. So consumers say whom they have last seen active (see `recall`).
+"""
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from shoal.errors import AlreadyExists, TooBusy
 from shoal.model.delivery.window import NO_GRANT, Grant
 from shoal.types import SubscriptionOptions
 
 MAX_CONSUMERS = 1_000
+RETURN_MS = 4_000
+"""How long a new leader keeps the turn for a consumer that has not called it yet."""
 
 
 class _Consumer:
-    __slots__ = ("busy", "grant", "last_activity", "leased", "seen_ms", "waited_for")
+    __slots__ = ("busy", "grant", "is_awaited", "last_activity", "leased", "seen_ms", "waited_for")
 
     def __init__(self) -> None:
         self.busy = False
+        self.is_awaited = False
         self.seen_ms = 0
         self.grant = NO_GRANT
         self.last_activity = (0, 0)
@@ -27,6 +34,10 @@ class _Consumer:
         """Whether the inactivity timeout applies: the consumer is disconnected, or has let a lease expire."""
         return not self.busy or self.grant.late
 
+    def deadline_ms(self, timeout_ms: int) -> int:
+        """Return when the consumer times out, if it can."""
+        return self.seen_ms + (min(timeout_ms, RETURN_MS) if self.is_awaited else timeout_ms)
+
 
 class Consumers:
     """The consumers of a subscription, in order of registration. A *call* is one pull request or push connection."""
@@ -34,7 +45,10 @@ class Consumers:
     def __init__(self) -> None:
         self._known: dict[str, _Consumer] = {}
         self._active: str | None = None
+        self._former = ""
         self._calls = 0
+        self.may_be_claimed = False
+        """Whether the consumer that was active at the previous leader may still take the turn."""
 
     @property
     def names(self) -> list[str]:
@@ -56,6 +70,21 @@ class Consumers:
 
         Raises AlreadyExists if the consumer already has one open, and TooBusy if there are too many consumers.
         """
+        consumer = self._register(name)
+        if consumer.busy:
+            raise AlreadyExists(
+                f"consumer {name!r} is already pulling or connected; give each consumer a unique name",
+                consumer=name,
+                pull_id=consumer.grant.key,
+            )
+        if self._active is None:
+            self._active = name
+        consumer.busy = True
+        consumer.seen_ms = now_ms
+        self._calls += 1
+        consumer.grant = Grant(name, self._calls, pushed=pushed)
+
+    def _register(self, name: str) -> _Consumer:
         consumer = self._known.get(name)
         if consumer is None:
             if len(self._known) >= MAX_CONSUMERS:
@@ -64,17 +93,31 @@ class Consumers:
                     retry_after_ms=30_000,
                 )
             consumer = self._known[name] = _Consumer()
-        if consumer.busy:
-            raise AlreadyExists(
-                f"consumer {name!r} is already pulling or connected; give each consumer a unique name",
-                consumer=name,
-            )
-        if self._active is None:
-            self._active = name
-        consumer.busy = True
-        consumer.seen_ms = now_ms
-        self._calls += 1
-        consumer.grant = Grant(name, self._calls, pushed=pushed)
+        return consumer
+
+    def recall(self, name: str, former: str, now_ms: int, connected: Container[str]) -> bool:
+        """Note a call of `name`, which has last seen `former` active. Return whether `former` has got the turn.
+
+        A consumer that names itself takes the turn, unless another already has events. One that names another reserves
+        a free turn for it, which must call within `RETURN_MS` unless it is `connected`. A consumer that names nobody is
+        new, and waits for no one. Raises TooBusy.
+        """
+        if (caller := self._known.get(name)) is not None and caller.is_awaited:
+            caller.is_awaited, caller.seen_ms = False, now_ms
+        if not (self.may_be_claimed and former):
+            return False
+        self.may_be_claimed = is_standby = former != name
+        if self._active is not None and (is_standby or self.leased(self._active)):
+            return False
+        consumer = self._register(former)
+        consumer.is_awaited, consumer.seen_ms = is_standby and former not in connected, now_ms
+        self._active = self._former = former
+        return True
+
+    def record_former_activity(self, now_ms: int) -> None:
+        """Record an ack, nack or extension of a previous leader's lease, which comes from its active consumer."""
+        if (consumer := self._known.get(self._former)) is not None:
+            consumer.seen_ms = now_ms
 
     def latest_grant(self, name: str) -> Grant:
         """Return the grant of the consumer's latest call, or NO_GRANT."""
@@ -129,6 +172,7 @@ class Consumers:
         """Remove a consumer. Returns the positions that it had leased."""
         consumer = self._known.pop(name, None)
         if name == self._active:
+            self.may_be_claimed = False
             # A consumer without an open call may be gone too. If none has one, the next call gets the turn.
             self._active = next((other for other, each in self._known.items() if each.busy), None)
         return [] if consumer is None else sorted(consumer.leased)
@@ -193,7 +237,8 @@ class Consumers:
         for name, consumer in self._known.items():
             again = new._known[name] = _Consumer()
             again.busy, again.seen_ms = consumer.busy, consumer.seen_ms
-            again.grant = Grant(name, pushed=consumer.grant.pushed)
+            again.is_awaited, again.grant = consumer.is_awaited, Grant(name, pushed=consumer.grant.pushed)
+            again.grant.key = consumer.grant.key
         return new
 
     # -- time ------------------------------------------------------------------------------------
@@ -203,10 +248,10 @@ class Consumers:
         return [
             name
             for name, consumer in self._known.items()
-            if consumer.can_time_out and now_ms - consumer.seen_ms >= timeout_ms
+            if consumer.can_time_out and now_ms >= consumer.deadline_ms(timeout_ms)
         ]
 
     def next_timeout_ms(self, timeout_ms: int) -> int | None:
         """Return the earliest time at which a consumer can time out, or None if no consumer can."""
-        silent = [consumer.seen_ms for consumer in self._known.values() if consumer.can_time_out]
-        return min(silent) + timeout_ms if silent else None
+        silent = (each for each in self._known.values() if each.can_time_out)
+        return min((each.deadline_ms(timeout_ms) for each in silent), default=None)

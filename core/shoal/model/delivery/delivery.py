@@ -556,6 +556,8 @@ class Delivery:
 
     def _leased(self, leases: Sequence[Lease], head: int) -> tuple[list[Item], set[int]]:
         self._split_ranges()
+        if any(lease.term < self._term for lease in leases):
+            self.consumers.record_former_activity(self._now_ms)
         return self._checks.look_up(leases, head, self.scanned, self.capacity())
 
     # -- failing ---------------------------------------------------------------------------------

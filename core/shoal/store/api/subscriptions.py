@@ -29,6 +29,9 @@ class Consumer(Protocol):
     `async with` creates the subscription if it does not exist, and releases the leased events on exit. `async for`
     yields events until `stop`. Delivery is at least once: an event that is not acknowledged is delivered again, to this
     consumer or to another.
+
+    A lease can be lost early, as at a change of leader. `ack`, `nack`, iteration and the end of the block only log
+    that. They raise LeaseExpired if the program's own work on the event has outlasted `ack_timeout_ms`.
     """
 
     def __await__(self) -> Generator[Any, None, str]:
@@ -48,7 +51,7 @@ class Consumer(Protocol):
     async def __anext__(self) -> Delivered: ...
 
     async def ack(self, event: Delivered) -> None:
-        """Acknowledge that an event was processed. Raises LeaseExpired.
+        """Acknowledge that an event was processed.
 
         Acks are sent in batches. Pending acks become durable at three points: when the last event of a fetched batch is
         acknowledged, when `flush` returns, and when the `async with` block ends.
@@ -63,12 +66,17 @@ class Consumer(Protocol):
         """Extend the lease of an event by `ack_timeout_ms`, to have more time to process it. Raises LeaseExpired."""
 
     async def flush(self) -> None:
-        """Send the pending acks, and wait until they are durable."""
+        """Send the pending acks, and wait until they are durable.
+
+        Raises LeaseExpired if an ack or nack has been refused since the last `flush`, unless that was already raised.
+        """
 
     async def run(
         self, handler: Callable[[Delivered], Awaitable[None]], *, max_work_ms: int = MAX_WORK_MS
     ) -> None:
-        """Call `handler` for each event, with `pool_size` workers. Each stream's events are handled in order.
+        """Call `handler` for each event, with `pool_size` workers, of which only one handles a stream at a time.
+
+        A retried event comes after later ones of its stream, unless the subscription has `ordered=True`.
 
         An event is acknowledged when the handler returns. If the handler raises an exception, the event is retried,
         with the exception as the reason. The lease is extended while the handler runs, but for at most `max_work_ms`,

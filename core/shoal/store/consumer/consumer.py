@@ -9,15 +9,26 @@ from collections import deque
 from collections.abc import Awaitable, Callable, Coroutine, Generator, Sequence
 from contextlib import AsyncExitStack, suppress
 from functools import partial
+from operator import attrgetter
 from typing import Any, Literal, Self, TypeVar
 
 from msgspec.structs import replace
 
 from shoal.base.futures import cancel_and_wait, resolve
 from shoal.base.processes import Home
-from shoal.errors import LeaseExpired, NotFound, ShoalError, ShuttingDown
+from shoal.errors import (
+    LeaseExpired,
+    NoLeader,
+    NoQuorum,
+    NotFound,
+    OutcomeUnknown,
+    ShoalError,
+    ShuttingDown,
+    Unreachable,
+)
 from shoal.store.api import MAX_WORK_MS, Consumer, Subscriptions
 from shoal.store.common.spans import Span, one_history
+from shoal.store.consumer.acks import WAITING_ACKS, Acks, LostLeases
 from shoal.store.consumer.worker_pool import Handler, Pool, nack_reason
 from shoal.types import Delivered, NackAction, Subscription, SubscriptionOptions
 
@@ -25,9 +36,6 @@ WAIT_MS = 10_000
 """How long one pull waits for its first event. If none arrives, the consumer pulls again."""
 FIRST_BATCH = 32
 LARGEST_BATCH = 1_000
-WAITING_ACKS = 256
-"""The maximum number of acks that a consumer buffers, unless its current batch of events is larger."""
-ACK_AFTER_MS = 100
 
 OnAttempt = Callable[[ShoalError | None], Awaitable[None]]
 """A callback that is awaited after a request succeeds or fails with a retryable error.
@@ -84,63 +92,6 @@ class BatchSizer:
         self._got = 0
 
 
-class Acks:
-    """Collects acks and sends them together. Acks that could not be sent are kept, because repeating them is safe."""
-
-    def __init__(self, send: Callable[[list[str]], Awaitable[object]], now_ms: Callable[[], int]) -> None:
-        self._settle = send
-        self._now_ms = now_ms
-        self._waiting: dict[str, None] = {}
-        self._expired: list[str] = []
-        self._idle_ms = now_ms()
-        self._sending = asyncio.Lock()
-        self.limit = WAITING_ACKS
-
-    def idle(self) -> None:
-        """Restart the timer that `due` checks. Call this method when no acks are waiting to be sent."""
-        self._idle_ms = self._now_ms()
-
-    def add(self, lease: str) -> bool:
-        """Queue an ack. Returns True if the queued acks should be sent now, because they are many or old."""
-        self._waiting[lease] = None
-        return len(self._waiting) >= self.limit or self._now_ms() - self._idle_ms >= ACK_AFTER_MS
-
-    def due(self, now_ms: int) -> bool:
-        """Whether the queued acks have waited long enough and should be sent now."""
-        return now_ms - self._idle_ms >= ACK_AFTER_MS and bool(self._waiting)
-
-    async def send_waiting(self) -> None:
-        """Send all waiting acks. If an ack arrives after its lease was lost, the next `flush` reports it."""
-        async with self._sending:
-            while leases := list(self._waiting):
-                await self._send(leases)
-            self.idle()
-
-    async def flush(self) -> None:
-        """Send all waiting acks, and then raise LeaseExpired if any of them came too late."""
-        await self.send_waiting()
-        dead, self._expired = self._expired, []
-        if dead:
-            raise LeaseExpired(
-                f"{len(dead)} events were acked after their leases expired, and will be delivered again",
-                leases=dead,
-            )
-
-    async def _send(self, leases: list[str]) -> None:
-        """Send the acks for `leases` in one call.
-
-        If any lease has expired, the store rejects the whole call. The acks for the other leases then stay queued.
-        """
-        try:
-            await self._settle(leases)
-        except LeaseExpired as error:
-            named = set(error.facts.get("leases") or ())
-            leases = [lease for lease in leases if lease in named] or leases
-            self._expired += leases
-        for lease in leases:
-            self._waiting.pop(lease, None)
-
-
 class PullingConsumer(Consumer):
     """Implements `shoal.store.api.Consumer`. One task may iterate, and any task may ack.
 
@@ -178,7 +129,8 @@ class PullingConsumer(Consumer):
         self._on_attempt = on_attempt
         self._keep_alive = keep_alive
         self._keep_alive_task: asyncio.Task[None] | None = None
-        self._acks = Acks(self._ack_leases, now_ms)
+        self._lost = LostLeases(name, now_ms)
+        self._acks = Acks(self._ack_leases, now_ms, self._lost)
         self._state: Literal["new", "entered", "left"] = "new"
         self._iterating = False
         self._buffer: deque[Delivered] = deque()
@@ -204,9 +156,9 @@ class PullingConsumer(Consumer):
     async def __aenter__(self) -> Self:
         if self._state != "new":
             raise RuntimeError("a consumer can only be entered once; call subscribe again")
-        with one_history(self._span):
-            self._options = (await self._create()).options
+        self._options = (await self._retrying(self._create, _awaits_leader)).options
         self._sizer = BatchSizer(self._options)
+        self._lost.ack_timeout_ms = self._options.ack_timeout_ms
         self._state, self._home = "entered", Home("this consumer")
         if self._keep_alive is not None:
             sending = self._keep_alive(self.name, self.consumer)
@@ -254,7 +206,7 @@ class PullingConsumer(Consumer):
             if failure is not None and self._current is not None:
                 nack = partial(self._subscriptions.nack, self.name, [self._current.lease], "retry", None)
                 steps.push_async_callback(_unless_gone, partial(nack, nack_reason(failure)))
-            steps.push_async_callback(_unless_gone, self.flush)
+            steps.push_async_callback(_unless_gone, self._send_acks)
             if self._pulling is not None:
                 await cancel_and_wait(self._pulling)
 
@@ -267,13 +219,13 @@ class PullingConsumer(Consumer):
         self._begin_iterating()
         try:
             if self._acks.due(self._now_ms()):
-                await self.flush()
+                await self._send_acks()
             if not self._buffer or self._revoked or self.is_overdue:
                 await self._fill()
             if self.is_stopped:
-                await self.flush()
+                await self._send_acks()
                 raise StopAsyncIteration
-            self._current = self._buffer.popleft()
+            self._current = self._lost.hand_out(self._buffer.popleft())
             return self._current
         finally:
             self._iterating = False
@@ -283,7 +235,7 @@ class PullingConsumer(Consumer):
         is_ready = self.is_between_events and self._buffer and not (self._revoked or self.is_stopped)
         if not is_ready or self.is_overdue or self._acks.due(self._now_ms()):
             return None
-        self._current = event = self._buffer.popleft()
+        self._current = event = self._lost.hand_out(self._buffer.popleft())
         return event
 
     @property
@@ -317,7 +269,8 @@ class PullingConsumer(Consumer):
         self._buffer = deque(event for event in self._buffer if event.lease not in self._revoked)
         self._revoked.clear()
         while not self._buffer and not self.is_stopped:
-            await self.flush()
+            await self._send_acks()
+            self._lost.trim()
             await self._fetch(most)
 
     async def _fetch(self, most: int, busy_streams: Sequence[str] = ()) -> None:
@@ -355,23 +308,33 @@ class PullingConsumer(Consumer):
         pull = partial(self._subscriptions.pull, self.name, count, wait_ms, self.consumer)
         if busy_streams:
             pull = partial(pull, busy_streams=busy_streams)
-        return await self._retrying(pull), self._now_ms()
+        return await self._retrying(pull, is_pull=True), self._now_ms()
 
-    async def _retrying(self, call: Callable[[], Awaitable[T]]) -> T:
+    async def _retrying(
+        self,
+        call: Callable[[], Awaitable[T]],
+        is_temporary: Callable[[ShoalError], bool] = attrgetter("retryable"),
+        *,
+        is_pull: bool = False,
+    ) -> T:
         """Make a call and retry it while errors are temporary. After `stop` or while closing, try only once."""
         while True:
+            began_ms, is_work = self._now_ms(), is_pull
             try:
                 with one_history(self._span):
                     result = await call()
             except ShoalError as error:
                 ending = self._state == "left" or self.is_stopped
-                if self._on_attempt is None or not error.retryable or ending:
+                if self._on_attempt is None or not is_temporary(error) or ending:
                     raise
+                is_work = False
                 await self._on_attempt(error)
             else:
                 if self._on_attempt is not None:
                     await self._on_attempt(None)
                 return result
+            finally:  # A program that holds an event while it waits for the next one has chosen to do so.
+                self._lost.waited_ms += 0 if is_work else self._now_ms() - began_ms
 
     async def _ack_leases(self, leases: list[str]) -> int:
         try:
@@ -388,14 +351,14 @@ class PullingConsumer(Consumer):
         # Acks are sent in batches, so this call may raise LeaseExpired for an event from an earlier `ack` call.
         self._check_not_left()
         if not self.queue_ack(event):
-            await self.flush()
+            await self._send_acks()
 
     def queue_ack(self, event: Delivered) -> bool:
         """Queue an ack, and return whether it may wait. If not, call `ack`. Any thread may call this directly."""
         if self._state == "left":
             return False
         self._current = None
-        due = self._acks.add(event.lease)
+        due = self._acks.add(event)
         # Send the ack of a redelivered event at once. Otherwise a consumer that keeps crashing could lose the ack every
         # time. Also send it at once while a pull is waiting for new events, because the batch of acks may not fill for
         # a long time.
@@ -404,14 +367,9 @@ class PullingConsumer(Consumer):
     async def nack(
         self, event: Delivered, action: NackAction = "retry", delay_ms: int | None = None, reason: str = ""
     ) -> None:
-        # The flush below sends queued acks first, so this method may raise LeaseExpired for one of those acks.
         self._check_not_left()
         self._current = None
-        expired: LeaseExpired | None = None
-        try:
-            await self.flush()
-        except LeaseExpired as error:
-            expired = error
+        await self._acks.send_waiting()
         # In an ordered subscription, a nack invalidates the buffered later events of the same stream. Note their leases
         # before sending the nack. Afterwards, the buffer may also hold valid redeliveries of those events.
         held = self._held_back_by(event) if self._options.ordered and action != "skip" else set()
@@ -419,15 +377,15 @@ class PullingConsumer(Consumer):
             await self._retrying(
                 partial(self._subscriptions.nack, self.name, [event.lease], action, delay_ms, reason)
             )
-        except LeaseExpired as error:
+        except LeaseExpired:
             self._refusals += 1
-            expired = error
+            self._lost.refused([event])
+        self._lost.settled([event.lease])
         if held:
             self._revoked |= held
             kept = [each.lease for each in self._buffer.copy() if each.lease not in self._revoked]
             self._last_lease = kept[-1] if kept else ""
-        if expired is not None:
-            raise expired
+        self._lost.raise_outlasted()
 
     def _held_back_by(self, failed: Delivered) -> set[str]:
         """Return the leases of the buffered events that come after the event `failed` in the same stream.
@@ -447,6 +405,7 @@ class PullingConsumer(Consumer):
             raise LeaseExpired(
                 f"event {event.version} of {event.stream_id!r} was delivered again", leases=[event.lease]
             )
+        self._lost.extended(event.lease)
 
     @property
     def _doubts(self) -> tuple[int, int]:
@@ -486,9 +445,14 @@ class PullingConsumer(Consumer):
         return lost
 
     async def flush(self) -> None:
-        # If sending fails, the acks stay queued, unless the error is LeaseExpired.
         self._require_home()
-        await self._acks.flush()
+        await self._acks.send_waiting()
+        self._lost.raise_any()
+
+    async def _send_acks(self) -> None:
+        """Like `flush`, but raise LeaseExpired only if the program's own work has outlasted a lease."""
+        await self._acks.send_waiting()
+        self._lost.raise_outlasted()
 
     def _check_not_left(self) -> None:
         self._require_home()
@@ -514,24 +478,31 @@ class PullingConsumer(Consumer):
         try:
             options = replace(self._options, pool_size=workers)
             self._sizer.least = workers
+            self._lost.advice = (
+                f". If handlers need more than {max_work_ms} ms, increase max_work_ms; "
+                "if they block the event loop, use asyncio.to_thread"
+            )
             await make_pool(self, handler, options, max_work_ms, self._now_ms, self._store_id).run()
-            with suppress(LeaseExpired):
-                await self.flush()
+            await self._send_acks()
         finally:
-            self._sizer.least = 1
+            self._sizer.least, self._lost.advice = 1, ""
             self._iterating = False
 
     async def next_batch(self, most: int, busy_streams: Sequence[str] = ()) -> Sequence[Delivered]:
         """Return up to `most` events for the workers. Wait for some, unless they still work on `busy_streams`."""
-        # Ignore LeaseExpired: it only means that some acks came too late and their events were redelivered.
-        with suppress(LeaseExpired):
-            if busy_streams:
-                await self.flush()
-                await self._fetch(most, busy_streams)
-            else:
-                await self._fill(most)
+        if busy_streams:
+            await self._send_acks()
+            await self._fetch(most, busy_streams)
+        else:
+            await self._fill(most)
         events, self._buffer = self._buffer, deque()
         return events
+
+
+def _awaits_leader(error: ShoalError) -> bool:
+    """Whether a node was reached, but its leader was missing or slow. A wrong address must end the program."""
+    is_slow = isinstance(error, OutcomeUnknown) and error.facts.get("last") != Unreachable.code
+    return is_slow or isinstance(error, NoLeader | NoQuorum)
 
 
 async def _unless_gone(call: Callable[[], Awaitable[object]]) -> None:

@@ -15,7 +15,7 @@ from typing import Any, Protocol, cast
 from shoal import telemetry
 from shoal.base.futures import cancel_and_wait
 from shoal.base.text import escape_controls
-from shoal.errors import LeaseExpired, ShoalError
+from shoal.errors import ShoalError
 from shoal.types import Delivered, SubscriptionOptions
 
 REASON_BYTES = 1_000
@@ -338,18 +338,10 @@ class Pool:
         raise TypeError("the handler must be an `async def` function, but its result is not awaitable")
 
     async def _settle(self, event: Delivered, failure: BaseException | None) -> None:
-        try:
-            if failure is None:
-                await self._settler.ack(event)
-            else:
-                await self._settler.nack(event, reason=nack_reason(failure))
-        except LeaseExpired:
-            _log.warning(
-                "subscription %r: the lease on %s@%d or an earlier event expired, so that event was redelivered. "
-                "This is normal after a reset. If handlers need more than %d ms, increase max_work_ms; "
-                "if they block the event loop, use asyncio.to_thread",
-                *(self._settler.name, escape_controls(event.stream_id), event.version, self._max_work_ms),
-            )
+        if failure is None:
+            await self._settler.ack(event)
+        else:
+            await self._settler.nack(event, reason=nack_reason(failure))
 
 
 def nack_reason(error: BaseException) -> str:

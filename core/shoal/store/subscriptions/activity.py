@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections import Counter
+from collections.abc import Collection
 from typing import Final
 
 from shoal.model.delivery.delivery import Delivery
@@ -16,8 +16,8 @@ SAMPLE_MS: Final = 1_000
 class Activity:
     """What the leader has seen of one subscription's consumers."""
 
-    def __init__(self, now_ms: int) -> None:
-        self.keep_alives: Counter[str] = Counter()
+    def __init__(self, now_ms: int, keep_alives: Collection[str]) -> None:
+        self._keep_alives = keep_alives
         self.called_ms = now_ms
         """When a call last began, or a pull or push ended."""
         self.progress_ms = now_ms
@@ -45,4 +45,4 @@ class Activity:
     def _is_connected(self, delivery: Delivery, now_ms: int) -> bool:
         # With a long `consumer_timeout_ms`, a job that has ended without leaving is still registered.
         polls = delivery.consumers.count and (delivery.in_flight or now_ms - self.called_ms < STALLED_MS)
-        return bool(self.keep_alives or delivery.consumers.has_calls or polls)
+        return bool(self._keep_alives or delivery.consumers.has_calls or polls)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
+from functools import partial
 from typing import Any
 
 from shoal import telemetry
@@ -22,6 +23,7 @@ from shoal.store.common.loop import Timer
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES, AckWriter
 from shoal.store.subscriptions.activity import Activity
+from shoal.store.subscriptions.keep_alives import KeepAlives
 from shoal.store.subscriptions.open_calls import OpenCall, OpenCalls
 from shoal.store.subscriptions.parked import REPLAY_ROWS, blocked_streams
 from shoal.store.subscriptions.source import AHEAD_BYTES, Source
@@ -62,7 +64,8 @@ class Dispatcher:
         self._lock = asyncio.Lock()
         self._loop = context.loop
         self._calls = OpenCalls()
-        self.activity = Activity(context.now_ms())
+        self._keep_alives = KeepAlives(partial(self.leave, lost=True))
+        self.activity = Activity(context.now_ms(), self._keep_alives.open)
         self._timer: Timer | None = None
         self._timer_ms: int | None = None
         self._end_error: ShoalError | None = None
@@ -78,6 +81,7 @@ class Dispatcher:
         self._begin(
             state, Delivery(state, term, maybe_poison_through=through, blocked=blocked, extended=extended)
         )
+        self.delivery.consumers.may_be_claimed = resumed and context.leadership.has_others
 
     def _begin(self, state: SubscriptionState, delivery: Delivery) -> None:
         """Initialise the delivery state when the dispatcher is created or the subscription is reset."""
@@ -98,11 +102,11 @@ class Dispatcher:
     # -- delivering ------------------------------------------------------------------------------
 
     async def pull(
-        self, consumer: str, count: int, wait_ms: int, key: str = "", busy_streams: Sequence[str] = ()
+        self, consumer: str, count: int, wait_ms: int, key: str, busy_streams: Sequence[str], former: str
     ) -> list[Delivered]:
         """Lease up to `count` events, waiting up to `wait_ms` for the first. Returns [] if the consumer has left."""
         previous = self.delivery.consumers.latest_grant(consumer)
-        call = self._enter(consumer)
+        call = self._enter(consumer, former)
         call.busy_streams = frozenset(busy_streams)
         try:
             self.delivery.consumers.latest_grant(consumer).key = key
@@ -112,7 +116,7 @@ class Dispatcher:
             return await self._take(call, count, wait_ms)
         except asyncio.CancelledError:
             if not call.left and not self.delivery.consumers.leased(consumer):
-                self.leave(consumer)  # the pull was cancelled, and the consumer holds no leases
+                self._keep_alives.broke(consumer, proves_exit=not former)  # a client abandons hedged pulls
             raise
         finally:
             self.activity.called_ms = self._context.now_ms()
@@ -121,26 +125,26 @@ class Dispatcher:
                 self.delivery.consumers.end_call(consumer, self._context.now_ms())
                 self._set_timer()
 
-    async def keep_alive(self, consumer: str, wait_ms: int) -> str | None:
-        """Keep a consumer registered for `wait_ms`. With the strategy `single`, return the active consumer's name.
-
-        If this call is cancelled, the consumer is presumed to have crashed. It is then removed, unless it has another
-        keep-alive call open.
-        """
+    async def keep_alive(
+        self, consumer: str, wait_ms: int, former: str, proves_exit: Callable[[], bool]
+    ) -> str | None:
+        """Hold a keep-alive open for `wait_ms`. With the strategy `single`, return the active consumer's name."""
         self._require_running()
-        self.activity.begin_call(self.delivery, self._context.now_ms())
-        self.activity.keep_alives[consumer] += 1
-        try:
-            await asyncio.sleep(wait_ms / 1_000)
-        except asyncio.CancelledError:
-            if self.activity.keep_alives[consumer] == 1 and self._end_error is None:
-                self.leave(consumer, lost=True)
-            raise
-        finally:
-            self.activity.keep_alives[consumer] -= 1
-            if not self.activity.keep_alives[consumer]:
-                del self.activity.keep_alives[consumer]
-        return self.delivery.consumers.active() if self.delivery.options.strategy == "single" else None
+        self._recall(consumer, former)
+        await self._keep_alives.hold(consumer, wait_ms, proves_exit)
+        is_single = self.delivery.options.strategy == "single" and self._end_error is None
+        return self.delivery.consumers.active() if is_single else None
+
+    def _recall(self, consumer: str, former: str) -> None:
+        """Note a call of `consumer`, which has last seen `former` active, perhaps at the previous leader."""
+        now_ms, delivery = self._context.now_ms(), self.delivery
+        self.activity.begin_call(delivery, now_ms)
+        if not former:
+            self._keep_alives.end_doubts(consumer)
+        former = former if delivery.options.strategy == "single" else ""
+        if delivery.consumers.recall(consumer, former, now_ms, self._keep_alives.open):
+            self._wake()
+            self._set_timer()
 
     async def push(self, consumer: str, prefetch: int) -> AsyncGenerator[list[Delivered], None]:
         """Yield batches of leased events to a consumer until it leaves, keeping at most `prefetch` events leased.
@@ -169,9 +173,9 @@ class Dispatcher:
                 f"after an ack timeout; late acks are accepted until the events are redelivered. Reconnect to continue"
             )
 
-    def _enter(self, consumer: str, *, pushed: bool = False) -> OpenCall:
+    def _enter(self, consumer: str, former: str = "", *, pushed: bool = False) -> OpenCall:
         self._begin_request()
-        self.activity.begin_call(self.delivery, self._context.now_ms())
+        self._recall(consumer, former)
         self.delivery.consumers.begin_call(consumer, self._context.now_ms(), pushed=pushed)
         return self._calls.begin(consumer)
 
@@ -498,7 +502,7 @@ class Dispatcher:
     @property
     def idle(self) -> bool:
         """Whether the dispatcher can be dropped: it has no consumers, and all its changes are stored."""
-        is_used = self._is_replicating or self._lock.locked() or self.activity.keep_alives
+        is_used = self._is_replicating or self._lock.locked() or self._keep_alives.open
         return self.delivery.is_idle and not is_used
 
     # -- settling --------------------------------------------------------------------------------
@@ -774,6 +778,7 @@ class Dispatcher:
         if self._end_error is not None:
             return
         self._end_error = self._context.closed_error()
+        self._keep_alives.end()
         for consumer in self.delivery.consumers.names:
             self.delivery.leave(consumer, self._context.now_ms(), lost=False)
         self._wake()
@@ -785,6 +790,7 @@ class Dispatcher:
     def end(self, error: ShoalError | None = None) -> None:
         """End all consumers' pull and push calls, because the subscription was deleted or the store is closing."""
         self._end_error = error or subscription_not_found(self._name)
+        self._keep_alives.end()
         self._end_generation(self._end_error)
         self._wake()
         self._set_timer()

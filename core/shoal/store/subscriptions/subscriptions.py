@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import builtins
-from collections.abc import AsyncGenerator, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import chain
@@ -405,12 +405,13 @@ class LocalSubscriptions(Subscriptions):
         key: str = "",
         *,
         busy_streams: Sequence[str] = (),
+        former: str = "",
     ) -> builtins.list[Delivered]:
         count = page_size("count", count, self._context.limits)
         check_range("wait_ms", wait_ms, 0, MAX_WAIT_MS)
         check_text(consumer, CONSUMER_BYTES, "consumer")
         check_busy_streams(busy_streams)
-        return await (await self._dispatcher(name)).pull(consumer, count, wait_ms, key, busy_streams)
+        return await (await self._dispatcher(name)).pull(consumer, count, wait_ms, key, busy_streams, former)
 
     async def push(
         self, name: str, consumer: str, prefetch: int | None = None, check: Check | None = None
@@ -490,14 +491,18 @@ class LocalSubscriptions(Subscriptions):
         """Release the leases of events that could not be sent to their consumer. This does not count as a failure."""
         (await self._dispatcher(name)).release([read_lease(token) for token in leases])
 
-    async def keep_alive(self, name: str, consumer: str, wait_ms: int) -> str | None:
-        """Keep a consumer registered for `wait_ms`. Cancelling the call removes the consumer at once.
-
-        If the subscription's strategy is `single`, returns the name of the one consumer that receives events.
-        """
+    async def keep_alive(
+        self,
+        name: str,
+        consumer: str,
+        wait_ms: int,
+        former: str = "",
+        proves_exit: Callable[[], bool] = lambda: True,
+    ) -> str | None:
+        """Hold a keep-alive open for `wait_ms` (see `KeepAlives`), and return the active consumer, if there is one."""
         check_text(consumer, CONSUMER_BYTES, "consumer")
         check_range("wait_ms", wait_ms, 0, MAX_WAIT_MS)
-        return await (await self._dispatcher(name)).keep_alive(consumer, wait_ms)
+        return await (await self._dispatcher(name)).keep_alive(consumer, wait_ms, former, proves_exit)
 
     async def leave(self, name: str, consumer: str) -> None:
         check_text(consumer, CONSUMER_BYTES, "consumer")

@@ -57,7 +57,7 @@ if TYPE_CHECKING:
     "--faults",
     metavar="LIST",
     default="",
-    help="kill,restart,pause,cut,one-way,delay,slow-disk,full-disk,replace, or some of them. With --jetstream "
+    help="kill,pause,cut,one-way,delay,slow-disk,full-disk,replace,restart, or some of them. With --jetstream "
     "also wipe,nats-kill,nats-pause,nats-kill-all. [default: all that apply]",
 )
 @click.option(

@@ -13,7 +13,7 @@ from typing import Any
 import click
 
 from shoal.base.portable.signals import forget_signal, on_signal
-from shoal.errors import LeaseExpired, NotFound, SubscriptionWarning
+from shoal.errors import LeaseExpired, NotFound, SubscriptionWarning, Unavailable
 from shoal.model.event_json import event_fields
 from shoal.store.api import Consumer, Store
 from shoal.types import Delivered, SubscriptionType
@@ -22,6 +22,7 @@ from shoal_host.arguments.options import NAME, Target, examples, former_option, 
 from shoal_host.arguments.positions import after_option, chosen_start, from_option
 from shoal_host.arguments.selection import any_tag_option, pattern_option, tag_option, type_option
 from shoal_host.terminal.exits import one_line, visible
+from shoal_host.terminal.logs import logged_to
 from shoal_host.terminal.output import note, note_connection, print_event, print_json
 from shoal_host.terminal.risks import showing
 
@@ -122,7 +123,8 @@ def subscribe(
         if len(tags) > 1 and not (any_tag or all_tags):
             selector = await _tag_selector(store, name, tags, as_json=as_json)
         subscription = store.subscriptions.subscribe(kind, selector, name, consumer=consumer, **given)
-        with _until_sigterm(), showing(SubscriptionWarning):
+        lost = logged_to("shoal.store.consumer", (lambda _: None) if as_json else _note_lost)
+        with _until_sigterm(), showing(SubscriptionWarning), lost:
             async with subscription:
                 if not as_json:
                     await _note_others(store, name, consumer)
@@ -214,7 +216,10 @@ async def _note_others(store: Store, name: str, own: str | None) -> None:
 
     `own` is the name of this command's consumer.
     """
-    found, stats = await store.subscriptions.get(name), await store.subscriptions.stats(name)
+    try:
+        found, stats = await store.subscriptions.get(name), await store.subscriptions.stats(name)
+    except Unavailable:  # The consumer reports the outage, and waits for its end.
+        return
     if found.options.strategy == "single" and stats.consumers and stats.consumers[0] != own:
         first = visible(stats.consumers[0])
         note(
@@ -259,12 +264,16 @@ async def _show_and_ack(consumer: Consumer, count: int | None, *, no_ack: bool, 
 
 @contextmanager
 def _allowing_expired_leases(*, as_json: bool) -> Iterator[None]:
-    """Suppress LeaseExpired. Leases expire if the reader of the output pauses, or if the node restarts."""
+    """Suppress LeaseExpired. Leases expire if the reader of the output pauses."""
     try:
         yield
     except LeaseExpired as error:
         if not as_json:
-            note(f"shoal: {one_line(error.detail)}")
+            _note_lost(error.detail)
+
+
+def _note_lost(message: str) -> None:
+    note(f"shoal: {one_line(message)}")
 
 
 def _show(event: Delivered, *, as_json: bool) -> None:

@@ -15,6 +15,7 @@ from shoal_host.lab.recorder import (
     Recorder,
     ReplacementRecord,
     RunRecord,
+    ViolationRecord,
 )
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.histories import append, read_all, stored
@@ -44,7 +45,10 @@ def history(tmp_path):
 def test_a_clean_history_is_reported_as_clean(history) -> None:
     result = run("lab", "--check", history([append(1, 0, 10, A)], stored(A)))
     assert result.exit_code == 0
-    assert "no violations" in result.stdout
+    assert result.stdout.startswith(
+        "Passed: no violations in 0 s, with 0 faults on 1 node.\nThe lab checked:"
+    )
+    assert "applied" not in result.stdout
     assert "seed 7, 1 nodes" in result.stdout
     assert "no node was replaced" in result.stdout
 
@@ -60,6 +64,13 @@ def test_the_report_says_under_which_conditions_nodes_were_replaced(history) -> 
         "3 nodes replaced: 1 under the old name, 2 from the whole log, 1 from a copy of the databases, "
         "2 under a leader that joined later"
     ) in result.stdout
+
+
+def test_the_last_lines_of_a_program_are_shown_as_text(history) -> None:
+    ended = ViolationRecord("it ended. Its last lines:\nTraceback\n\x1b[2JKeyError")
+    result = run("lab", "--check", history([append(1, 0, 10, A)], stored(A), [ended]))
+    assert (result.exit_code, result.stdout[:19]) == (1, "Failed: 1 violation")
+    assert "WRONG: it ended. Its last lines:\n    Traceback\n    \\x1b[2JKeyError\n" in result.stdout
 
 
 def test_violations_are_reported_with_exit_code_1(history) -> None:
@@ -82,8 +93,9 @@ def test_violations_are_reported_with_exit_code_1(history) -> None:
         (("--jetstream", "--network", "namespaces"), "--jetstream works only with --network proxies"),
         (("--nodes", "1", "--faults", "replace"), "use --nodes 3"),
         (("--faults", "fire"), "'fire' is not one of kill, pause"),
-        (("--nodes", "1", "--minutes", "0.1"), "4 kinds of faults need at least"),
+        (("--nodes", "1", "--minutes", "0.1"), "5 kinds of faults need at least"),
         (("--check", "nowhere"), "does not exist"),
+        (("--check", __file__, "--run", "true"), "--run cannot be used with --check"),
     ],
 )
 def test_invalid_options_are_refused(arguments, advice, tmp_path) -> None:

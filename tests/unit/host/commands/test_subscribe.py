@@ -9,9 +9,10 @@ from typing import Any
 
 import pytest
 
-from shoal.errors import LeaseExpired, NotFound, ShoalError, Unreachable
+from shoal.errors import LeaseExpired, NoLeader, NotFound, ShoalError, Unreachable
 from shoal.types import Delivered, Strategy, Subscription, SubscriptionOptions, SubscriptionStats
 from shoal_host.arguments.options import Target
+from tests.support.fakes.scripted_consumer import ScriptedSubscriptions, batch
 from tests.support.fixtures.cli import Recorder, run
 
 DEFAULT_TARGET = Target((), None, "main")
@@ -82,6 +83,20 @@ def test_late_acks_are_reported_and_the_command_continues(options: tuple[str, ..
     assert [line for line in result.stderr.splitlines() if "acknowledged;" not in line] == [
         f"shoal: {late.detail}"
     ] * reported
+
+
+@pytest.mark.parametrize(("options", "reported"), [((), True), (("--json",), False)])
+def test_a_lease_that_was_lost_early_is_reported_except_with_json(options, reported) -> None:
+    store = Scripted([])
+    store.subscribe = ScriptedSubscriptions(batch(1, 2)).subscribe
+    store.subscribe.__self__.ack_responses = [LeaseExpired(leases=["l1"])]
+    result = run("subscribe", "sub", "--count", "2", *options, store=store)
+    assert (result.exit_code, "shoal: subscription 'sub': the lease on s@1" in result.stderr) == (0, reported)
+
+
+def test_the_command_starts_although_there_is_no_leader() -> None:
+    store = Scripted([None, None], found=NoLeader())
+    assert run("subscribe", "sub", "--all", "--count", "1", store=store).exit_code == 0
 
 
 def test_any_other_ack_error_ends_the_command() -> None:

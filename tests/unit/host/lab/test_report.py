@@ -14,7 +14,7 @@ from shoal_host.lab.recorder import (
     ViolationRecord,
     read_lines,
 )
-from shoal_host.lab.report import evaluate, fields
+from shoal_host.lab.report import evaluate, fields, verdict
 from tests.support.fixtures.histories import append, conflict, read_all, stored
 
 SECOND = 1_000_000
@@ -46,6 +46,27 @@ def test_operations_are_counted_by_the_fault_that_was_active() -> None:
     assert report.violations == []
     assert (report.operations, report.acked, report.events) == (4, 4, 4)
     assert (report.seed, report.nodes, report.elections) == (7, 3, 2)
+
+
+def test_the_verdict_has_the_real_duration_and_the_longest_outage_even_under_two_faults() -> None:
+    both = FaultRecord("kill and cut", "n1 n2", ("kill", "cut"), 8 * SECOND, 20 * SECOND, 31 * SECOND)
+    said = verdict(evaluate([*lines(acks_s=(1, 2, 4, 7, 9, 30)), both]))
+    assert said[0] == "Passed: no violations in 31 s, with 2 faults on 3 nodes."
+    assert (
+        said[-1]
+        == "The longest outage was 21.0 s without an acknowledged append, during kill and cut at n1 n2."
+    )
+
+
+def test_the_verdict_claims_only_the_checks_that_were_made() -> None:
+    def said(*more, **parameters) -> str:
+        run = RunRecord(7, 3, 10, ("kill",), "proxies", **parameters)
+        return " ".join(verdict(evaluate([run, *lines()[1:], *more])))
+
+    assert "consumers" not in said()
+    assert "consumers (loop) neither end" in said(consumers=("loop",))
+    assert "`true` does not end with an error" in said(programs=("true",))
+    assert "The lab checked" not in said(ViolationRecord("no leader", fatal=True))
 
 
 def test_appends_may_wait_for_the_whole_fault_of_nats_servers() -> None:

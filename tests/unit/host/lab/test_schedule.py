@@ -65,6 +65,15 @@ def test_a_member_is_removed_first_if_the_cluster_can_neither_lose_nor_gain_one(
     assert {fault.removed_first for (fault,) in replacements(nodes)} == {True}
 
 
+def test_short_pauses_of_the_leader_precede_each_pause_and_fit_into_the_run() -> None:
+    episodes = make_schedule(1, 3, 600, ("pause", "restart"))
+    for episode in episodes:
+        assert bool(episode.short_pauses_s) == (episode.faults[0].kind == "pause")
+        assert all(0.7 <= seconds <= 1.3 for seconds in episode.short_pauses_s)
+    for episode in episodes[2:-1]:
+        assert episode.end_s - episode.begin_s > episode.hold_s + 2 * sum(episode.short_pauses_s)
+
+
 def test_seeds_differ() -> None:
     assert make_schedule(1, 3, 60, KINDS) != make_schedule(2, 3, 60, KINDS)
 
@@ -103,7 +112,7 @@ def test_unknown_or_inapplicable_faults_are_refused(wanted, nodes, advice) -> No
 
 
 def test_a_run_too_short_for_its_faults_is_refused() -> None:
-    with pytest.raises(ConfigError, match="8 kinds of faults need at least 0"):
+    with pytest.raises(ConfigError, match="9 kinds of faults need at least 0"):
         make_schedule(1, 3, 20, KINDS)
     assert make_schedule(1, 3, 0.39 * 60, KINDS)
 

@@ -308,8 +308,9 @@ async def test_expired_leases_are_reported_and_the_others_are_settled():
         events = await take(consumer, 3)
         await consumer.ack(events[0])
         await consumer.ack(events[1])
+        await consumer.ack(events[2])
         with pytest.raises(LeaseExpired) as caught:
-            await consumer.ack(events[2])
+            await consumer.flush()
         assert caught.value.facts["leases"] == ["l2", "l3"]
         assert subscriptions.asked("ack") == [["l1", "l2", "l3"], ["l1", "l3"], ["l1"]]
     assert len(subscriptions.asked("ack")) == 3
@@ -320,8 +321,9 @@ async def test_all_leases_count_as_expired_if_the_error_names_none_of_them(facts
     subscriptions = ScriptedSubscriptions(batch(1))
     subscriptions.ack_responses = [LeaseExpired(**facts)]
     async with subscriptions.consumer() as consumer:
+        await consumer.ack(await anext(consumer))
         with pytest.raises(LeaseExpired) as caught:
-            await consumer.ack(await anext(consumer))
+            await consumer.flush()
         assert caught.value.facts["leases"] == ["l1"]
 
 
@@ -346,6 +348,7 @@ async def test_a_nack_is_sent_even_if_earlier_acks_have_expired():
     async with subscriptions.consumer() as consumer:
         first, second = await take(consumer, 2)
         await consumer.ack(first)
+        subscriptions.now_ms += subscriptions.options.ack_timeout_ms
         with pytest.raises(LeaseExpired):
             await consumer.nack(second)
     assert subscriptions.asked("nack") == [[["l2"], "retry", None, ""]]
@@ -369,6 +372,7 @@ async def test_exit_raises_other_errors_and_still_leaves_the_subscription():
     with pytest.raises(LeaseExpired):
         async with subscriptions.consumer() as consumer:
             await consumer.ack(await anext(consumer))
+            subscriptions.now_ms += subscriptions.options.ack_timeout_ms
             subscriptions.ack_responses = [LeaseExpired(leases=["l1"])]
     assert subscriptions.asked("leave") == ["me"]
 
@@ -411,13 +415,13 @@ async def test_transient_errors_are_retried_and_reported():
     subscriptions.nack_responses = [away, None]
     async with subscriptions.consumer(enduring=True) as consumer:
         first, second = await take(consumer, 2)
-        assert subscriptions.endured[:3] == [away, full, None]
+        assert subscriptions.endured[:4] == [None, away, full, None]
         await consumer.ack(first)
         await consumer.flush()
         assert subscriptions.asked("ack") == [["l1"]] * 3
         await consumer.nack(second)
         assert len(subscriptions.asked("nack")) == 2
-    assert [type(error) for error in subscriptions.endured[3:]] == [
+    assert [type(error) for error in subscriptions.endured[4:]] == [
         TooBusy,
         Timeout,
         type(None),
@@ -434,7 +438,7 @@ async def test_permanent_errors_and_errors_on_exit_are_not_retried():
         async with consumer:
             with pytest.raises(NotFound):
                 await anext(consumer)
-            consumer._acks.add("l1")  # sending this ack on exit fails, and must not be retried
+            consumer._acks.add(delivered(1))  # sending this ack on exit fails, and must not be retried
     assert subscriptions.asked("leave") == ["me"]
 
 

@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from contextlib import aclosing, suppress
 from typing import Any, Final
+from urllib.parse import unquote
 
 from aiohttp import web
 from msgspec import UNSET
@@ -33,7 +34,7 @@ from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import LARGE_BYTES, LargeResponse
 from shoal.http.protocol.params import NoQuery, ReadQuery
 from shoal.http.protocol.routing import Body, Response, RouteTable
-from shoal.model.capabilities import PULL_ID
+from shoal.model.capabilities import ACTIVE_CONSUMER, PULL_ID
 from shoal.model.response_json import AllStats, Attended, Checkpoint, Processed, Replayed, Skipped
 from shoal.store.api import SubscriptionCheck
 from shoal.store.common.read_memory import charged_to
@@ -149,7 +150,7 @@ async def delete(call: Call, query: NoQuery) -> web.StreamResponse:
     Response("The delivered events, possibly none", bodies.DeliveredEvents),
     Body(bodies.SentPull, max_bytes=FREE_BYTES),
     problems=(NotFound, AlreadyExists),
-    headers=(PULL_ID,),
+    headers=(PULL_ID, ACTIVE_CONSUMER),
     by_leader=True,
 )
 async def pull(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -168,7 +169,7 @@ async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
     async def pulled() -> list[Delivered]:
         with charged_to(call.reads):
             events = await (await _own(call)).pull(
-                call.subscription, count, sent.wait_ms, sent.consumer, key, **busy
+                call.subscription, count, sent.wait_ms, sent.consumer, key, former=_former(call), **busy
             )
         await _check_streams(call, events)
         # Pass the memory of the read on to the response. If that fails, encoding the response reports it.
@@ -177,6 +178,13 @@ async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
         return events
 
     return await cancellation.run(call, pulled(), []) if sent.wait_ms else await pulled()
+
+
+def _former(call: Call) -> str:
+    """Return the consumer that the caller has last seen active, or ""."""
+    if name := unquote(call.header(ACTIVE_CONSUMER) or ""):
+        bodies.check_consumer(name, call.context.limits, ACTIVE_CONSUMER)
+    return name
 
 
 async def _check_streams(call: Call, events: list[Delivered]) -> None:
@@ -303,6 +311,7 @@ async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
     "Hold a connection open, so that the server notices at once if the consumer exits",
     Response("The connection stayed open for `wait_ms`", Attended),
     Body(bodies.SentKeepAlive, max_bytes=FREE_BYTES),
+    headers=(ACTIVE_CONSUMER,),
     by_leader=True,
 )
 async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -312,7 +321,14 @@ async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
     """
     sent = await call.decoded(bodies.SentKeepAlive)
     bodies.check_consumer(sent.consumer, call.context.limits)
-    attending = (await _own(call)).keep_alive(call.subscription, sent.consumer, sent.wait_ms)
+
+    def proves_exit() -> bool:
+        return not (call.access.forwarded or call.context.closing.is_set())
+
+    subscriptions = await _own(call)
+    attending = subscriptions.keep_alive(
+        call.subscription, sent.consumer, sent.wait_ms, _former(call), proves_exit
+    )
     return call.respond(Attended(await cancellation.run(call, attending, None)))
 
 

@@ -1,0 +1,151 @@
+"""The requests that a remote consumer holds open: its pulls and its keep-alives.
+
+The transport repeats a slow request at another node, and abandons the slower copy. Such a copy may still be open at the
+leader when the next pull arrives, which the leader then refuses as it would refuse a second consumer with that name.
+
+Only the leader knows whose turn it is. Each consumer therefore repeats what it last heard about that, so that a new
+leader gives the turn to the same consumer.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import logging
+from dataclasses import dataclass
+from typing import Any, Final
+from urllib.parse import quote
+from uuid import uuid4
+
+from shoal.client import wire
+from shoal.client.retry import Effect
+from shoal.client.selections import path_segment
+from shoal.client.transport import HttpTransport, Request
+from shoal.errors import AlreadyExists, ShoalError
+from shoal.model import response_json
+from shoal.model.capabilities import ACTIVE_CONSUMER, PULL_ID
+from shoal.types import Delivered
+
+FIRST_KEEP_ALIVE_MS: Final = 1_000
+KEEP_ALIVE_MS: Final = 30_000
+CLUSTER_KEEP_ALIVE_MS: Final = 2_000
+"""With several nodes, a consumer must leave a silent leader within the time for which the next one keeps its turn."""
+OVERLAP_MS: Final = 750
+REFUSED_PAUSE_MS: Final = 100
+ABANDONED_MS: Final = 5_000
+"""How long an abandoned pull is assumed to outlive its wait, on a node that does not say which pull is open."""
+
+_log = logging.getLogger("shoal.client.subscriptions")
+
+
+@dataclass(slots=True)
+class _Known:
+    """What a running consumer knows: whether its name was generated, and which consumer was last seen active."""
+
+    is_unique: bool = False
+    active: str = ""
+
+    @property
+    def headers(self) -> dict[str, str]:
+        return {ACTIVE_CONSUMER: quote(self.active, safe="")} if self.active else {}
+
+
+class ConsumerRequests:
+    """Sends the pulls and keep-alives of one client's consumers."""
+
+    def __init__(self, transport: HttpTransport) -> None:
+        self._transport = transport
+        self._running: dict[tuple[str, str], _Known] = {}
+        self._id = uuid4().hex
+        self._in_flight: set[str] = set()
+        self._abandoned_until_ms = 0
+
+    async def pull(self, name: str, fields: dict[str, Any]) -> list[Delivered]:
+        """Make one pull with the body `fields`. Raises AlreadyExists only if another consumer has the same name."""
+        body, wait_ms = wire.plain_body(fields), max(0, fields["wait_ms"])
+        # With the key, a repeat gets the events of the lost response, which `ack_through` would otherwise cover unseen.
+        key, path = f"{self._id}-{uuid4().hex}", f"/subscriptions/{path_segment(name)}/pull"
+        known = self._running.get((name, str(fields["consumer"]))) or _Known()
+        while True:
+            headers = {PULL_ID: key, **known.headers}
+            try:
+                events = await self._send(
+                    Request("POST", path, Effect.LEASED, body=body, wait_ms=wait_ms, headers=headers)
+                )
+            except AlreadyExists as refusal:
+                if not (known.is_unique or self._is_abandoned(refusal.facts.get("pull_id"))):
+                    raise
+                await self._transport.options.sleep(REFUSED_PAUSE_MS / 1_000)
+            else:
+                if events:
+                    known.active = fields["consumer"]
+                return events
+
+    async def _send(self, request: Request) -> list[Delivered]:
+        """Send a pull, and note whether a copy of it may have been left open."""
+        options, key = self._transport.options, request.headers[PULL_ID]
+        repeated_ms = options.clock.monotonic_ms() + request.wait_ms + options.attempt_ms
+        is_answered = False
+        self._in_flight.add(key)
+        try:
+            pulled = await self._transport.fetch(request, wire.Pulled)
+            is_answered = True
+        except ShoalError as error:
+            is_answered = error.outcome != "unknown"
+            raise
+        finally:
+            self._in_flight.remove(key)
+            if (now_ms := options.clock.monotonic_ms()) >= repeated_ms or not is_answered:
+                self._abandoned_until_ms = max(
+                    self._abandoned_until_ms, now_ms + request.wait_ms + ABANDONED_MS
+                )
+        return [event.event() for event in pulled.events]
+
+    def _is_abandoned(self, pull_id: object) -> bool:
+        """Return whether the pull that is open at the leader is one that this client has given up."""
+        if isinstance(pull_id, str):
+            return pull_id.startswith(self._id) and pull_id not in self._in_flight
+        return self._transport.options.clock.monotonic_ms() < self._abandoned_until_ms
+
+    async def keep_alive(self, name: str, consumer: str, *, is_unique: bool) -> None:
+        """Keep a long poll open until cancelled, so that the node notices at once when this process exits.
+
+        The polls overlap, so that one is always open. Their responses name the active consumer. The first poll does not
+        wait, so that a standby knows that name from its start. The second is short, and shows whether it has to wait.
+        """
+        transport, path = self._transport, f"/subscriptions/{path_segment(name)}/attend"
+        known = self._running[name, consumer] = _Known(is_unique)
+        logged = consumer
+
+        async def poll(wait_ms: int) -> None:
+            nonlocal logged
+            body = wire.plain_body({"consumer": consumer, "wait_ms": wait_ms})
+            request = Request(
+                "POST", path, Effect.KEYED, body=body, wait_ms=wait_ms, headers=known.headers, lingers=True
+            )
+            try:
+                active = (await transport.fetch(request, response_json.Attended)).active
+            except ShoalError as error:
+                # Either the node is too old for keep-alives, or the next pull reports the error.
+                await asyncio.sleep((FIRST_KEEP_ALIVE_MS if error.retryable else wait_ms) / 1_000)
+                return
+            known.active = active or known.active
+            if wait_ms and active not in {None, logged, consumer}:
+                _log.warning(
+                    "subscription %r: consumer %r is on standby while %r is active: only one receives events",
+                    *(name, consumer, active),
+                )
+            logged = active if wait_ms and active else logged
+
+        try:
+            async with asyncio.TaskGroup() as polls:
+                polls.create_task(poll(0))
+                wait_ms = FIRST_KEEP_ALIVE_MS
+                while True:
+                    current = polls.create_task(poll(wait_ms))
+                    await asyncio.wait([current], timeout=(wait_ms - OVERLAP_MS) / 1_000)
+                    if not transport.has_several_nodes:
+                        await transport.members.wait_for_refresh()
+                    wait_ms = CLUSTER_KEEP_ALIVE_MS if transport.has_several_nodes else KEEP_ALIVE_MS
+        finally:
+            if self._running.get((name, consumer)) is known:
+                del self._running[name, consumer]

@@ -1,0 +1,126 @@
+"""A consumer's pulls and keep-alives: it waits for its own abandoned pull, and is told of a namesake."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from shoal.errors import AlreadyExists, Forbidden
+from shoal.model.capabilities import ACTIVE_CONSUMER, PULL_ID
+from tests.support.fakes.scripted_node import ScriptedNode, hang_up, json_response, never_respond, problem
+from tests.support.fixtures.clients import Clients
+from tests.support.waiting import until
+
+NOTHING = json_response({"events": []})
+RELEASED_REFUSAL = problem(409, "already-exists")
+CREATED = json_response(
+    {
+        "name": "s",
+        "type": "all",
+        "selector": None,
+        "start_from": 0,
+        "checkpoint": 0,
+        "created": "2027-01-01T00:00:00Z",
+    }
+)
+
+
+@pytest.fixture
+async def clients():
+    made = Clients()
+    yield made
+    await made.close()
+
+
+def refusal_for_the_first_pull(node):
+    async def refuse(request):
+        return await problem(409, "already-exists", pull_id=node.seen[0].headers[PULL_ID])(request)
+
+    return refuse
+
+
+async def test_a_pull_waits_for_as_long_as_the_clients_earlier_one_is_open(clients):
+    async with ScriptedNode() as node:
+        node.script = [NOTHING, *[refusal_for_the_first_pull(node)] * 3, NOTHING]
+        subscriptions = clients.connect(node).subscriptions
+        await subscriptions.pull("s")
+        assert await subscriptions.pull("s") == []
+        assert len(node.seen) == 5
+
+
+@pytest.mark.parametrize("pull_id", ["", "of-another-client"])
+async def test_a_namesake_is_told_at_once_even_after_a_failure(clients, pull_id):
+    async with ScriptedNode(hang_up, problem(409, "already-exists", pull_id=pull_id)) as node:
+        with pytest.raises(AlreadyExists):
+            await clients.connect(node).subscriptions.pull("s")
+        assert len(node.seen) == 2
+
+
+async def test_a_namesake_in_the_same_client_is_told(clients):
+    async with ScriptedNode() as node:
+        node.script = [never_respond, refusal_for_the_first_pull(node), NOTHING]
+        subscriptions = clients.connect(node).subscriptions
+        first = asyncio.create_task(subscriptions.pull("s"))
+        await until(lambda: node.seen, poll_s=0.001)
+        with pytest.raises(AlreadyExists):
+            await subscriptions.pull("s")
+        first.cancel()
+
+
+@pytest.mark.parametrize(("took_ms", "requests"), [(0, 2), (750, 52)])
+async def test_a_released_nodes_refusal_is_doubted_for_a_while_after_a_slow_pull(clients, took_ms, requests):
+    async def respond(request):
+        clients.clock.advance(took_ms)
+        return await NOTHING(request)
+
+    async with ScriptedNode(respond, RELEASED_REFUSAL) as node:
+        subscriptions = clients.connect(node).subscriptions
+        await subscriptions.pull("s")
+        with pytest.raises(AlreadyExists):
+            await subscriptions.pull("s")
+        assert len(node.seen) == requests
+
+
+async def test_a_consumer_with_a_generated_name_has_no_namesake(clients):
+    async with (
+        ScriptedNode(CREATED, RELEASED_REFUSAL, RELEASED_REFUSAL, problem(403, "forbidden"), NOTHING) as node,
+        clients.connect(node).subscriptions.subscribe("all", None, "s") as consumer,
+    ):
+        with pytest.raises(Forbidden):
+            await anext(consumer)
+
+
+async def test_the_refusal_of_a_hedged_copy_does_not_abandon_the_original(clients):
+    async def slowly(request):
+        await until(lambda: len(other.seen) > 1, poll_s=0.001)
+        return await NOTHING(request)
+
+    async with (
+        ScriptedNode(slowly) as leader,
+        ScriptedNode(problem(409, "already-exists", pull_id="")) as other,
+    ):
+        assert await clients.connect(leader, other, attempt_ms=20).subscriptions.pull("s") == []
+        assert len(leader.seen) == 1
+
+
+async def test_keep_alives_in_a_cluster_are_short_and_name_the_active_consumer_and_are_never_abandoned(
+    clients,
+):
+    held, seen = [], []
+
+    async def hold(request):
+        held.append(request.transport)
+        return await never_respond(request)
+
+    async def name_the_active(request):
+        seen.append(((await request.json())["wait_ms"], request.headers.get(ACTIVE_CONSUMER)))
+        return await json_response({"active": "other one"})(request)
+
+    async with ScriptedNode(CREATED) as silent, ScriptedNode(CREATED) as healthy:
+        silent.attended, healthy.attended = hold, name_the_active
+        subscriptions = clients.connect(healthy, silent, attempt_ms=20).subscriptions
+        async with subscriptions.subscribe("all", None, "s"):
+            await until(lambda: (2_000, "other%20one") in seen, poll_s=0.01)
+            assert held
+            assert not any(transport.is_closing() for transport in held)
