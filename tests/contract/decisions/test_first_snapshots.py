@@ -41,6 +41,12 @@ async def test_a_stream_gets_its_snapshot_however_the_decision_ends(store, endin
     assert [(each.version, each.data) for each in await store.snapshots.list("a")] == [(0, {"cents": 5})]
 
 
+async def test_the_first_snapshot_does_not_postpone_that_of_the_first_200_events(store):
+    for count, expected in ((100, [99]), (99, [99]), (1, [99]), (1, [199]), (1, [199])):
+        await store.decide("a", Account, lambda _, count=count: [ONE] * count)
+        assert await saved_versions(store) == expected
+
+
 async def test_a_missing_stream_a_load_and_a_query_get_no_snapshot(store, caplog):
     await store.decide("a", Account, lambda _: [])
     with pytest.raises(OverdrawnError):

@@ -79,8 +79,10 @@ class Fold(Generic[S]):
         self.version, self.position = version, 0
         self.skips_events = version > 0 or isinstance(self.source, Query)
         """Whether the stream may have readable events that `watch` did not get."""
-        # Until a stream has a snapshot, retention may remove the events that the state needs.
-        self._snapshot_due = 0 if state is None else version + SNAPSHOT_EVERY
+        # Until a stream has a snapshot, retention may remove the events that the state needs. That early snapshot
+        # does not postpone the regular ones, on which a program may rely when it scavenges.
+        regular = version if version + 1 >= SNAPSHOT_EVERY else NO_STREAM
+        self._snapshot_due = 0 if state is None else regular + SNAPSHOT_EVERY
         self._began_at, self._is_whole = version, True
 
     async def catch_up(self) -> S:
