@@ -29,7 +29,7 @@ from shoal.client.retry import RetryPolicy
 from shoal.client.selections import UNLIMITED, require_int, stream_path, time_params
 from shoal.client.snapshots import RemoteSnapshots
 from shoal.client.streams import RemoteStreams
-from shoal.client.subscriptions import RemoteSubscriptions
+from shoal.client.subscriptions.remote import RemoteSubscriptions
 from shoal.client.support import lacks
 from shoal.client.transport import HttpTransport, Options, Request, ignore_tail_change
 from shoal.errors import ConfigError, InvalidRequest, NotFound, ShoalError

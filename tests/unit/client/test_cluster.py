@@ -357,7 +357,7 @@ def delivering(events: list[dict[str, Any]]) -> Step:
 
 
 async def test_a_consumer_continues_on_another_node_when_its_node_hangs(clients, monkeypatch):
-    monkeypatch.setattr("shoal.client.subscriptions.PULL_SLICE_MS", 1)
+    monkeypatch.setattr("shoal.client.subscriptions.remote.PULL_SLICE_MS", 1)
     events = [DELIVERED | {"position": n, "lease": f"l-{n}"} for n in range(1, 7)]
     async with ScriptedNode(delivering(events)) as one, ScriptedNode(delivering(events)) as two:
         store = clients.connect(one, two, attempt_ms=SOON_MS, timeout_ms=600_000)

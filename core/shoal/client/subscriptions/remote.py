@@ -11,9 +11,9 @@ from typing import Any
 
 from shoal.base.text import escape_controls
 from shoal.client import wire
-from shoal.client.consumer_requests import ConsumerRequests
 from shoal.client.retry import Effect
 from shoal.client.selections import UNLIMITED, path_segment, require_int
+from shoal.client.subscriptions.consumer_requests import ConsumerRequests
 from shoal.client.support import lacks, lacks_field
 from shoal.client.transport import HttpTransport, Options, Request
 from shoal.errors import (
@@ -56,7 +56,7 @@ A longer wait is split into several polls, so that the client soon notices a fai
 WAIT_SLICE_MS = 10_000
 """The maximum duration of one request of `wait_for` when the client knows one node."""
 
-_log = logging.getLogger(__name__)
+_log = logging.getLogger(__package__)
 
 
 class _RetryDelay:

@@ -34,7 +34,7 @@ REFUSED_PAUSE_MS: Final = 100
 ABANDONED_MS: Final = 5_000
 """How long an abandoned pull is assumed to outlive its wait, on a node that does not say which pull is open."""
 
-_log = logging.getLogger("shoal.client.subscriptions")
+_log = logging.getLogger(__package__)
 
 
 @dataclass(slots=True)

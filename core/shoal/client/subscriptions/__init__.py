@@ -1,0 +1,1 @@
+"""The subscriptions of a remote store, and the requests that their consumers hold open."""
