@@ -31,8 +31,10 @@ class Injector:
         node = self._cluster.nodes[await self._leader_or_free_node(set())]
         self._announce(f"pause ({seconds:g} s) at {node.node_id}")
         node.pause()
-        await asyncio.sleep(seconds)
-        node.resume()
+        try:
+            await asyncio.sleep(seconds)
+        finally:
+            node.resume()
         await asyncio.sleep(seconds)
 
     def _announce(self, fault: str) -> None:

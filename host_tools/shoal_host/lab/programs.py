@@ -83,7 +83,7 @@ async def _stop(session: int, mark: str) -> None:
     """Send SIGTERM to all processes of a program, and SIGKILL to those that remain after `STOP_S`."""
     now_s = asyncio.get_running_loop().time
     kill_s, asked = now_s() + STOP_S, set[psutil.Process]()
-    while (found := await asyncio.to_thread(_processes, session, mark)) and now_s() < kill_s + STOP_S:
+    while (found := await asyncio.to_thread(_processes, session, mark, asked)) and now_s() < kill_s + STOP_S:
         is_late = now_s() >= kill_s
         for process in found if is_late else found - asked:
             with suppress(psutil.NoSuchProcess, psutil.AccessDenied):  # as for a child of sudo
@@ -92,11 +92,11 @@ async def _stop(session: int, mark: str) -> None:
         await asyncio.sleep(_POLL_S)
 
 
-def _processes(session: int, mark: str) -> set[psutil.Process]:
+def _processes(session: int, mark: str, known: set[psutil.Process]) -> set[psutil.Process]:
     found = set()
     for process in psutil.process_iter():
         with suppress(psutil.Error, ProcessLookupError):  # it has just ended, or is another user's
-            is_own = os.getsid(process.pid) == session or process.environ().get(_MARK) == mark
-            if is_own and process.status() != psutil.STATUS_ZOMBIE:
-                found.add(process)
+            if process in known or os.getsid(process.pid) == session or process.environ().get(_MARK) == mark:
+                family = (process, *process.children(recursive=True))
+                found.update(each for each in family if each.status() != psutil.STATUS_ZOMBIE)
     return found

@@ -117,11 +117,13 @@ def _acks_us(operations: Sequence[Operation]) -> list[int]:
 
 
 def _longest_outage(acks_us: Sequence[int], faults: Sequence[FaultRecord]) -> tuple[int, str]:
-    """Return the longest time without an acknowledgement, and the fault in which it began, if there was one."""
+    """Return the longest time without an acknowledgement, and the fault in which most of that time lies."""
     if not faults:
         return 0, ""
-    worst = max(faults, key=lambda record: _longest_gap_us(acks_us, record))
-    return _longest_gap_us(acks_us, worst), worst.node and f"{worst.fault} at {worst.node}"
+    marks = sorted([faults[0].begin_us, *acks_us, faults[-1].over_us])
+    begin_us, end_us = max(pairwise(marks), key=lambda gap: gap[1] - gap[0])
+    worst = max(faults, key=lambda record: min(end_us, record.over_us) - max(begin_us, record.begin_us))
+    return end_us - begin_us, worst.node and f"{worst.fault} at {worst.node}"
 
 
 def fault_rows(
@@ -200,12 +202,12 @@ def verdict(report: Report) -> list[str]:
     result = f"Failed: {_counted(count, 'violation')}" if count else "Passed: no violations"
     faults = _counted(sum(row.times for row in report.faults if row.fault != NONE), "fault")
     checked = [
-        f"that {report.acked:,} acknowledged appends are stored exactly once, and that all nodes agree",
-        "that reads are consistent, and that a subscription delivers every event",
+        f"whether {report.acked:,} acknowledged appends are stored exactly once, and all nodes agree",
+        "whether reads are consistent, and a subscription delivers every event",
     ]
     if report.consumers:
-        checked.append(f"that consumers ({', '.join(report.consumers)}) neither end nor miss an event")
-    checked += [f"that `{command}` does not end with an error" for command in report.programs]
+        checked.append(f"whether consumers ({', '.join(report.consumers)}) keep running and get every event")
+    checked += [f"whether `{command}` runs without an error" for command in report.programs]
     during = f", during {report.longest_outage_at}" if report.longest_outage_at else ""
     return [
         f"{result} in {report.ran_ms / 1_000:.0f} s, with {faults} on {_counted(report.nodes, 'node')}.",

@@ -33,6 +33,8 @@ from shoal_host.local.nats_servers import NatsServers
 
 HISTORY: Final = "history.ndjson"
 CONSUMERS: Final = 2
+PROGRAMS_START_S: Final = 6.0
+"""How long the user's programs have to start and connect before the first fault."""
 STORE: Final = "lab"
 """The store of the checked history. It leaves the store `main` to the user's programs."""
 _HTTP_PORT: Final = 4589
@@ -172,7 +174,7 @@ class _Run:
                 )
             await running.enter_async_context(workload)
             begin_us = recorder.now_us()
-            await asyncio.sleep(episodes[0].begin_s)
+            await asyncio.sleep(PROGRAMS_START_S if plan.programs else episodes[0].begin_s)
             recorder.add(FaultRecord(NONE, "", (NONE,), begin_us, recorder.now_us(), recorder.now_us()))
             for episode in episodes:
                 workload.check()

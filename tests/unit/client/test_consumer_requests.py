@@ -104,13 +104,24 @@ async def test_the_refusal_of_a_hedged_copy_does_not_abandon_the_original(client
         assert len(leader.seen) == 1
 
 
-async def test_keep_alives_in_a_cluster_are_short_and_name_the_active_consumer_and_are_never_abandoned(
+@pytest.mark.parametrize(("before", "pauses_ms"), [([], []), ([problem(503, "no-quorum")], [2_000])])
+async def test_a_consumer_that_starts_in_an_outage_lets_the_active_one_return_first(
+    clients, before, pauses_ms
+):
+    async with ScriptedNode(*before, CREATED) as node:
+        subscriptions = clients.connect(node, timeout_ms=50).subscriptions
+        async with subscriptions.subscribe("all", None, "s"):
+            assert clients.pauses.ms[-1:] == pauses_ms
+
+
+async def test_keep_alives_in_a_cluster_are_long_and_short_and_are_never_abandoned(
     clients,
 ):
     held, seen = [], []
 
     async def hold(request):
         held.append(request.transport)
+        seen.append(((await request.json())["wait_ms"], None))
         return await never_respond(request)
 
     async def name_the_active(request):
@@ -123,4 +134,5 @@ async def test_keep_alives_in_a_cluster_are_short_and_name_the_active_consumer_a
         async with subscriptions.subscribe("all", None, "s"):
             await until(lambda: (2_000, "other%20one") in seen, poll_s=0.01)
             assert held
+            assert any(wait_ms == 30_000 for wait_ms, _ in seen)
             assert not any(transport.is_closing() for transport in held)

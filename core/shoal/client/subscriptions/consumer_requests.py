@@ -27,8 +27,9 @@ from shoal.types import Delivered
 
 FIRST_KEEP_ALIVE_MS: Final = 1_000
 KEEP_ALIVE_MS: Final = 30_000
+"""This is long, so that a poll stays open even while a handler blocks the event loop."""
 CLUSTER_KEEP_ALIVE_MS: Final = 2_000
-"""With several nodes, a consumer must leave a silent leader within the time for which the next one keeps its turn."""
+"""With several nodes there are short polls too, which leave a silent leader while the next one keeps the turn."""
 OVERLAP_MS: Final = 750
 REFUSED_PAUSE_MS: Final = 100
 ABANDONED_MS: Final = 5_000
@@ -136,16 +137,23 @@ class ConsumerRequests:
                 )
             logged = active if wait_ms and active else logged
 
+        async def until_overlap(wait_ms: int) -> None:
+            await asyncio.wait([polls.create_task(poll(wait_ms))], timeout=(wait_ms - OVERLAP_MS) / 1_000)
+
+        async def follow_the_leader() -> None:
+            while True:
+                await transport.members.wait_for_refresh()
+                while transport.has_several_nodes:
+                    await until_overlap(CLUSTER_KEEP_ALIVE_MS)
+                await asyncio.sleep(KEEP_ALIVE_MS / 1_000)
+
         try:
             async with asyncio.TaskGroup() as polls:
                 polls.create_task(poll(0))
-                wait_ms = FIRST_KEEP_ALIVE_MS
+                await until_overlap(FIRST_KEEP_ALIVE_MS)
+                polls.create_task(follow_the_leader())
                 while True:
-                    current = polls.create_task(poll(wait_ms))
-                    await asyncio.wait([current], timeout=(wait_ms - OVERLAP_MS) / 1_000)
-                    if not transport.has_several_nodes:
-                        await transport.members.wait_for_refresh()
-                    wait_ms = CLUSTER_KEEP_ALIVE_MS if transport.has_several_nodes else KEEP_ALIVE_MS
+                    await until_overlap(KEEP_ALIVE_MS)
         finally:
             if self._running.get((name, consumer)) is known:
                 del self._running[name, consumer]

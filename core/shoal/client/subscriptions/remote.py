@@ -13,7 +13,7 @@ from shoal.base.text import escape_controls
 from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import UNLIMITED, path_segment, require_int
-from shoal.client.subscriptions.consumer_requests import ConsumerRequests
+from shoal.client.subscriptions.consumer_requests import CLUSTER_KEEP_ALIVE_MS, ConsumerRequests
 from shoal.client.support import lacks, lacks_field
 from shoal.client.transport import HttpTransport, Options, Request
 from shoal.errors import (
@@ -66,6 +66,7 @@ class _RetryDelay:
         self._name = name
         self._options = options
         self._failures = 0
+        self._has_started = False
 
     async def on_attempt(self, error: ShoalError | None) -> None:
         """Wait after a failed attempt, or reset the backoff after a successful one (`error` is None)."""
@@ -74,6 +75,11 @@ class _RetryDelay:
                 self._failures = 0
                 _log.warning("subscription %r: the consumer has reached a node again", self._name)
                 self._options.on_tail(None)
+                if (
+                    not self._has_started
+                ):  # The consumer that was active before the outage must be able to return first.
+                    await self._options.sleep(CLUSTER_KEEP_ALIVE_MS / 1000)
+            self._has_started = True
             return
         self._failures += 1
         if self._failures == 1:

@@ -13,10 +13,10 @@ from typing import Any
 import click
 
 from shoal.base.portable.signals import forget_signal, on_signal
-from shoal.errors import LeaseExpired, NotFound, SubscriptionWarning, Unavailable
+from shoal.errors import LeaseExpired, NoLeader, NoQuorum, NotFound, SubscriptionWarning, Unavailable
 from shoal.model.event_json import event_fields
 from shoal.store.api import Consumer, Store
-from shoal.types import Delivered, SubscriptionType
+from shoal.types import Delivered, Subscription, SubscriptionType
 from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, examples, former_option, target_options, with_store
 from shoal_host.arguments.positions import after_option, chosen_start, from_option
@@ -27,6 +27,7 @@ from shoal_host.terminal.output import note, note_connection, print_event, print
 from shoal_host.terminal.risks import showing
 
 Selection = tuple[SubscriptionType, Any]
+_LEADER_POLL_S = 0.5
 
 # Silence the client library's log messages about connection problems, which this command reports itself.
 logging.getLogger("shoal.client.subscriptions").addHandler(logging.NullHandler())
@@ -119,7 +120,7 @@ def subscribe(
     given = {key: value for key, value in options.items() if value is not None}
 
     async def follow(store: Store) -> None:
-        kind, selector = wanted or await _existing(store, name)
+        kind, selector = wanted or await _existing(store, name, as_json=as_json)
         if len(tags) > 1 and not (any_tag or all_tags):
             selector = await _tag_selector(store, name, tags, as_json=as_json)
         subscription = store.subscriptions.subscribe(kind, selector, name, consumer=consumer, **given)
@@ -176,9 +177,22 @@ def _selection(
     return asked[0] if asked else None
 
 
-async def _existing(store: Store, name: str) -> Selection:
+async def _stored(store: Store, name: str, *, as_json: bool) -> Subscription:
+    """Return the subscription, waiting for a leader as its consumer would. Raises NotFound."""
+    is_told = as_json
+    while True:
+        try:
+            return await store.subscriptions.get(name)
+        except (NoLeader, NoQuorum) as error:
+            if not is_told:
+                note_connection(error)
+            is_told = True
+        await asyncio.sleep(_LEADER_POLL_S)
+
+
+async def _existing(store: Store, name: str, *, as_json: bool) -> Selection:
     try:
-        found = await store.subscriptions.get(name)
+        found = await _stored(store, name, as_json=as_json)
     except NotFound as error:
         if "subscription" not in error.facts:  # the store is missing, not the subscription
             raise
@@ -196,7 +210,7 @@ async def _tag_selector(store: Store, name: str, tags: tuple[str, ...], *, as_js
     return an any-tag selector, so that the subscription keeps working.
     """
     try:
-        found = await store.subscriptions.get(name)
+        found = await _stored(store, name, as_json=as_json)
     except NotFound:
         if not as_json:
             note("shoal: only events with all of these tags are delivered; with --any-tag one is enough")

@@ -99,6 +99,21 @@ def test_the_command_starts_although_there_is_no_leader() -> None:
     assert run("subscribe", "sub", "--all", "--count", "1", store=store).exit_code == 0
 
 
+def test_the_command_waits_for_a_leader_to_look_up_the_selector(monkeypatch) -> None:
+    monkeypatch.setattr("shoal_host.commands.subscriptions.subscribe._LEADER_POLL_S", 0)
+    store, errors = Scripted([None, None]), [NoLeader("an election")] * 2
+    get = store.get
+
+    async def get_later(name):
+        if errors:
+            raise errors.pop()
+        return await get(name)
+
+    store.get = get_later
+    result = run("subscribe", "sub", "--count", "1", store=store)
+    assert (result.exit_code, result.stderr.count("an election")) == (0, 1)
+
+
 def test_any_other_ack_error_ends_the_command() -> None:
     result = run("subscribe", "sub", store=Scripted([Unreachable("no board answered")]))
     assert (result.exit_code, "no board answered" in result.stderr) == (5, True)

@@ -43,8 +43,9 @@ async def test_the_end_of_a_program_is_reported_with_its_last_lines(tmp_path, co
     "command",
     [
         "trap '' TERM; sleep 100 & echo $!; wait",
-        "setsid sleep 100 & echo $!; wait",
-        "env -i timeout 100 sleep 100 & echo $!; wait",
+        "(setsid sleep 100 & echo $!); sleep 100",
+        "env -i setsid sleep 100 & echo $!; wait",
+        "(env -i timeout 100 sleep 100 & echo $!); sleep 100",
         "(sleep 100 & echo $!); trap 'exit 9' TERM; sleep 100 & wait",
     ],
 )

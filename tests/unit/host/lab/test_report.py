@@ -58,14 +58,18 @@ def test_the_verdict_has_the_real_duration_and_the_longest_outage_even_under_two
     )
 
 
+def test_an_outage_that_begins_with_a_fault_is_not_charged_to_the_time_before() -> None:
+    assert evaluate(lines(acks_s=(1, 2, 7))).longest_outage_at == "kill at n1"
+
+
 def test_the_verdict_claims_only_the_checks_that_were_made() -> None:
     def said(*more, **parameters) -> str:
         run = RunRecord(7, 3, 10, ("kill",), "proxies", **parameters)
         return " ".join(verdict(evaluate([run, *lines()[1:], *more])))
 
     assert "consumers" not in said()
-    assert "consumers (loop) neither end" in said(consumers=("loop",))
-    assert "`true` does not end with an error" in said(programs=("true",))
+    assert "consumers (loop) keep running" in said(consumers=("loop",))
+    assert "`true` runs without an error" in said(programs=("true",))
     assert "The lab checked" not in said(ViolationRecord("no leader", fatal=True))
 
 
