@@ -119,20 +119,19 @@ async def test_keep_alives_in_a_cluster_are_long_and_short_and_are_never_abandon
 ):
     held, seen = [], []
 
-    async def hold(request):
-        held.append(request.transport)
-        seen.append(((await request.json())["wait_ms"], None))
-        return await never_respond(request)
-
-    async def name_the_active(request):
+    async def hold_the_first(request):
         seen.append(((await request.json())["wait_ms"], request.headers.get(ACTIVE_CONSUMER)))
+        if seen[-1][0] == 0 and not held:
+            held.append(request.transport)
+            await never_respond(request)
+        await asyncio.sleep(0.05)
         return await json_response({"active": "other one"})(request)
 
-    async with ScriptedNode(CREATED) as silent, ScriptedNode(CREATED) as healthy:
-        silent.attended, healthy.attended = hold, name_the_active
-        subscriptions = clients.connect(healthy, silent, attempt_ms=20).subscriptions
+    async with ScriptedNode(CREATED) as one, ScriptedNode(CREATED) as other:
+        one.attended = other.attended = hold_the_first
+        subscriptions = clients.connect(one, other, attempt_ms=20).subscriptions
         async with subscriptions.subscribe("all", None, "s"):
-            await until(lambda: (2_000, "other%20one") in seen, poll_s=0.01)
-            assert held
-            assert any(wait_ms == 30_000 for wait_ms, _ in seen)
-            assert not any(transport.is_closing() for transport in held)
+            await until(lambda: seen.count((2_000, "other%20one")) > 3, poll_s=0.01)
+            assert [wait_ms for wait_ms, _ in seen].count(0) == 2
+            assert (30_000, "other%20one") in seen
+            assert not held[0].is_closing()
