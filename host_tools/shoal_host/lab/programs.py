@@ -93,7 +93,7 @@ async def _stop(session: int, mark: str) -> None:
 
 
 def _processes(session: int, mark: str, known: set[psutil.Process]) -> set[psutil.Process]:
-    found = set()
+    found = set[psutil.Process]()
     for process in psutil.process_iter():
         with suppress(psutil.Error, ProcessLookupError):  # it has just ended, or is another user's
             if process in known or os.getsid(process.pid) == session or process.environ().get(_MARK) == mark:
