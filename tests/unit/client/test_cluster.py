@@ -367,7 +367,7 @@ async def test_a_consumer_continues_on_another_node_when_its_node_hangs(clients,
                 positions.append(event.position)
                 await consumer.ack(event)
                 if len(positions) == 3:
-                    one.script = [never_respond]
+                    one.script, one.attended = [never_respond], never_respond
                     asked = len(one.seen)
                 if not events:
                     break
