@@ -40,8 +40,8 @@ def definition_of(cls: type) -> dict[str, str]:
         elif config:
             stored = zip(names, each.__struct_encode_fields__, strict=True)
             layout |= {f"{path}{name}={key}" for name, key in stored if name != key}
-        elif issubclass(each, tuple) and hasattr(each, "_fields"):
-            layout.add(f"{path}({','.join(each._fields)})")
+        elif issubclass(each, tuple) and hasattr(each, "__match_args__"):
+            layout.add(f"{path}({','.join(each.__match_args__)})")
     digest = sha256(repr(sorted(defaults)).encode()).hexdigest()[:16]
     return {DEFAULTS: digest, LAYOUT: " ".join(sorted(layout))}
 
@@ -56,7 +56,7 @@ def _classes(hint: Any, path: str, outer: tuple[Any, ...]) -> Iterator[tuple[str
         yield from _classes(each, path, outer)
     if isinstance(cls, type):
         yield path, cls
-        for name in getattr(cls, "_fields", ()) if issubclass(cls, tuple) else field_names(cls):
+        for name in getattr(cls, "__match_args__", ()) if issubclass(cls, tuple) else field_names(cls):
             yield from _classes(hints_of(cls).get(name), f"{path}{name}.", outer)
 
 
