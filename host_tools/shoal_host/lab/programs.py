@@ -52,7 +52,7 @@ async def running_program(
 
     async def watch() -> None:
         # `process.wait` would also wait for the children that have inherited the pipe.
-        while process.returncode is None:  # noqa: ASYNC110
+        while process.returncode is None:  # noqa: ASYNC110 - so the exit is polled
             await asyncio.sleep(_POLL_S)
         await asyncio.wait([reading], timeout=0.5)
         ended(process.returncode, tail.decode(errors="replace").splitlines()[-_LAST_LINES:])

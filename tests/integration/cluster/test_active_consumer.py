@@ -55,7 +55,7 @@ async def test_a_busy_consumer_keeps_its_turn(cluster, how):
     async with busy_consumer_and_standby(cluster) as (store, active, event, standby):
         await (cluster.stop("n1") if how == "stop" else leader.change("transfer-leader", node_id="n2"))
         await append(store, 2)
-        while "standby" not in (stats := await store.subscriptions.stats("s")).consumers:  # noqa: ASYNC110
+        while "standby" not in (stats := await store.subscriptions.stats("s")).consumers:  # noqa: ASYNC110 - the node is polled
             await asyncio.sleep(0.02)
         assert stats.consumers == [ACTIVE, "standby"]
         await active.ack(event)

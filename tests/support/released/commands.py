@@ -299,7 +299,7 @@ def _level_six() -> Iterator[list[Command]]:
         return AppendAndSave(MAIN, writes, document=document)
 
     yield [received(1, 2, 70, 71), received(1, 3, 72), received(2, 5)]
-    # A batch with known events, or for a stream that is deleted for ever, is refused together with its receipt.
+    # A batch with known events, or for a stream that is deleted permanently, is refused together with its receipt.
     yield [received(3, 6, 70, 71), received(3, 7, 72), received(4, 8, 73, stream_id="c")]
     promise = b'[{"node_id":"gone","incarnation":"Z29uZQ==","is_remote":true,"every_ms":60000}]'
     expected = SaveSnapshot(MAIN, PRIVATE_PREFIX + "backups", 1, promise)

@@ -37,7 +37,7 @@ async def store():
 def record(form, name, fields, **members):
     """Return a class. Each field is a name, a type, and a default or a factory."""
     if form == "tuple":
-        made = namedtuple(name, [each[0] for each in fields], defaults=[each[2] for each in fields])  # noqa: PYI024
+        made = namedtuple(name, [each[0] for each in fields], defaults=[each[2] for each in fields])  # noqa: PYI024 - its fields vary
         made.__annotations__ = {each[0]: each[1] for each in fields}
         return made
     spec = {"struct": msgspec.field, "array": msgspec.field, "model": pydantic.Field}.get(form, field)
@@ -145,7 +145,7 @@ def this_minute():
         lambda: uuid4().int,
         partial(next, count()),
         lambda: this_minute() + 1,
-        lambda: date.today().toordinal(),  # noqa: DTZ011
+        lambda: date.today().toordinal(),  # noqa: DTZ011 - as users write it
         partial(random.randrange, 2),
     ],
     ids=["id", "counter", "minute", "day", "chance"],

@@ -59,7 +59,7 @@ async def test_each_cart_has_its_own_items(store, state):
 
 async def test_nested_containers_are_copied_before_the_constructor_runs(store):
     class Cart:
-        shelves = defaultdict(list, top=[{1}])  # noqa: RUF012
+        shelves = defaultdict(list, top=[{1}])  # noqa: RUF012 - the trap under test
         top = shelves["top"]
         pair = Pair([])
 

@@ -53,7 +53,7 @@ async def test_stopping_a_program_ends_its_children_and_is_no_failure(tmp_path, 
     monkeypatch.setattr(programs, "STOP_S", 0.5)
     ended, log = [], tmp_path / "log"
     async with running_program(command, os.environ, log, lambda *end: ended.append(end)):
-        while not (said := await asyncio.to_thread(lambda: log.exists() and log.read_text())):  # noqa: ASYNC110
+        while not (said := await asyncio.to_thread(lambda: log.exists() and log.read_text())):  # noqa: ASYNC110 - the file is polled
             await asyncio.sleep(0.01)
         assert await asyncio.to_thread(is_running, int(said))
     assert not await asyncio.to_thread(is_running, int(said))
