@@ -113,7 +113,7 @@ class Backups:
         opened.callback(rest.close)
         async for part in _next_parts(worker, rest):
             yield part
-        yield writer.foot(Foot(exporter.index, exporter.cursor))
+        yield writer.foot(Foot(exporter.index, exporter.cursor, exporter.members))
 
     async def _paced(self, parts: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
         """Yield the parts. While appends are in progress, throttle the backup to a duty cycle of 50%."""

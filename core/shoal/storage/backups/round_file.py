@@ -3,6 +3,7 @@
     "SHOALRND", history           8 bytes, 16 hexadecimal digits
     "SBLK", length, sum, block    4 bytes, u32, 8 bytes of the block's SHA-256, LZ4 of a msgpack list of entries
     ...
+    "SMEMBERS", number            8 bytes, u32: the members after the last entry; 0.6 passes over this
     digest                        32 bytes: SHA-256 of everything before
 
 An entry is `[kind, index, term, payload]`. Each block can be found and checked alone, so damage costs only its block.
@@ -29,6 +30,8 @@ _HEAD_BYTES: Final = len(MAGIC) + 16
 _BLOCK_MAGIC: Final = b"SBLK"
 _BLOCK: Final = struct.Struct("<4sI8s")
 _BLOCK_BYTES: Final = 64 * 1024
+_MEMBERS_MAGIC: Final = b"SMEMBERS"
+_MEMBERS: Final = struct.Struct("<8sI")
 
 Entry = tuple[Kind, int, int, bytes]
 
@@ -40,7 +43,7 @@ class Round(NamedTuple):
     records: list[Record]
 
 
-def encode_round(history: str, entries: Iterable[Entry]) -> bytes:
+def encode_round(history: str, entries: Iterable[Entry], members: int = 0) -> bytes:
     """Return the file that holds `entries`."""
     blocks: list[list[Entry]] = []
     size = _BLOCK_BYTES
@@ -54,7 +57,7 @@ def encode_round(history: str, entries: Iterable[Entry]) -> bytes:
     for block in blocks:
         packed = lz4.block.compress(msgspec.msgpack.encode(block))
         parts += _BLOCK.pack(_BLOCK_MAGIC, len(packed), sha256(packed).digest()), packed
-    content = b"".join(parts)
+    content = b"".join((*parts, _MEMBERS.pack(_MEMBERS_MAGIC, members)))
     return content + sha256(content).digest()
 
 
@@ -65,6 +68,12 @@ def decode_round(content: bytes, name: str) -> Round:
         if records and all(each.index == index for index, each in enumerate(records, records[0].index)):
             return Round(content[len(MAGIC) : _HEAD_BYTES].decode("ascii", "replace"), records)
     raise StorageError(f"{name} is damaged, or was not copied completely. Use another copy of it")
+
+
+def members_in(content: bytes) -> int:
+    """Return the number of members that an intact round states, or 0 for a round of an earlier release."""
+    magic, members = _MEMBERS.unpack_from(content, -DIGEST_BYTES - _MEMBERS.size)
+    return int(members) if magic == _MEMBERS_MAGIC else 0
 
 
 def readable_records(content: bytes) -> Iterator[Record]:

@@ -69,11 +69,12 @@ class Foot(msgspec.Struct, frozen=True, array_like=True):
     """The footer of a backup file.
 
     `index` is the last log entry that the backup includes. `stores` says where the next incremental backup starts in
-    each store.
+    each store. `members` is the size of the Raft group at `index`, or 0 from an earlier release and from JetStream.
     """
 
     index: int
     stores: tuple[StoreAt, ...]
+    members: int = 0
 
 
 class Since(msgspec.Struct, frozen=True, array_like=True):

@@ -84,6 +84,8 @@ class Exporter:
         """Called on the reading thread while SQLite works."""
         self.rechained_index = 0
         """After `begin`, the entry before which copies of events may have other hashes, because of a salvage."""
+        self.members = 0
+        """After `hold`, the number of members, which even an anonymous transfer may tell."""
         self.damage: Damage | None = None
         """The damage that has ended the transfer, if any."""
 
@@ -153,6 +155,7 @@ class Exporter:
         for path in self._held_files.values():
             pin(self._connection(path))
         self._state = state
+        self.members = len(_configuration(engine.catalog.meta, anonymous=False)[0].members)
 
     def rest(self) -> Iterator[bytes]:
         """Yield the remaining chunks, from the SQLite read transactions that `hold` opened.
