@@ -19,6 +19,7 @@ from shoal.errors import DiskFull, InvalidRequest, StorageError
 from shoal.firmware.device import StartRestore
 from shoal.salvage.directory import DamagedDirectory
 from shoal.security.tokens import TokenFile, find
+from shoal.storage.transfer.backup_file import BackupFile, BackupWriter, Foot
 from shoal_device.salvage import job
 from shoal_device.salvage.orders import SalvageOrders
 from shoal_host.admin.data_owner import owner_of
@@ -208,3 +209,20 @@ def test_a_running_card_is_restored_from_a_file_and_from_a_directory(
             assert [store.streams.get_version(name) for name in ("freezer", "door")] == versions
             store.streams.append("after", ANY_VERSION, [NewEvent("restored", {})])
         assert find(TokenFile(board.paths.store).tokens(), limited)
+
+
+@pytest.mark.slow
+def test_a_card_is_not_replaced_by_the_backup_of_a_cluster_in_silence(
+    board: SupervisedBoard, backup: Path, tmp_path: Path
+) -> None:
+    file, writer = BackupFile(backup), BackupWriter()
+    parts = [writer.head(file.head), *map(writer.chunk, file.chunks())]
+    (tmp_path / "three").write_bytes(
+        b"".join(parts) + writer.foot(Foot(file.foot.index, file.foot.stores, 3))
+    )
+    access = ("--url", board.url, "--token", board.token)
+    board.power_on()
+    until(lambda: run("device", "disk", *access).exit_code == 0, board.logs)
+    for options, exit_code in (((), 1), (("--yes",), 0)):
+        result = run("restore", str(tmp_path / "three"), *access, *options)
+        assert (result.exit_code, "shoal cluster invite --replace" in result.stderr) == (exit_code, True)

@@ -8,6 +8,7 @@ from __future__ import annotations
 import asyncio
 import lzma
 import shutil
+import sys
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -222,3 +223,24 @@ async def test_a_release_starts_on_a_backup_from_before_a_confirmation(
         assert list(lost(shown_after, shown)) == []
         assert (await writer.call("GET", "streams/after"))["version"] == 5
         assert (await writer.call("GET", "cluster/level"))["confirmed"] == LATEST_LEVEL
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", kept.commits_from(6), scope="session")
+async def test_a_release_restores_files_that_state_their_members(
+    commit: str, release: Path, tmp_path: Path
+) -> None:
+    (disk := tmp_path / "disk").mkdir()
+    async with running(kept.unpack(commit, kept.BOARD, tmp_path / "board")) as (node, writer):
+        for first in (700, 703):
+            await writer.append("after", readings(first, 3))
+            done = await asyncio.to_thread(run, "backup", str(disk), "--url", node.url)
+            assert done.exit_code == 0, done.output
+    assert await asyncio.to_thread(list, disk.rglob("*-round-*"))
+    for arguments in (("verify", disk), ("restore", disk, "--data-dir", tmp_path / "copy")):
+        process = await asyncio.create_subprocess_exec(
+            sys.executable, "-m", "shoal_host.cli", *arguments, env=environ_of(release)
+        )
+        assert await process.wait() == 0
+    async with running(tmp_path / "copy", release) as (node, writer):
+        assert (await writer.call("GET", "streams/after"))["version"] == 5

@@ -133,6 +133,12 @@ class StartRestore(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     backup_key: Annotated[str, Meta(pattern=KEY_PATTERN)] | msgspec.UnsetType = msgspec.UNSET
 
 
+class LeftOutToken(ShownToken, frozen=True):
+    """A token that a restore has read and not added."""
+
+    reason: str
+
+
 class Restored(msgspec.Struct, frozen=True):
     """The node whose data a restore has replaced, and the directory that has its former data.
 
@@ -144,6 +150,7 @@ class Restored(msgspec.Struct, frozen=True):
     former_data: str
     tokens: list[ShownToken] = []
     set_again: list[str] | None = None
+    left_out: list[LeftOutToken] = []
 
 
 class SalvageStatus(msgspec.Struct, frozen=True):

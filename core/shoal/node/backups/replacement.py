@@ -13,7 +13,7 @@ import msgspec
 from shoal.base.portable.files import NO_FOLLOW, open_file
 from shoal.config import Config
 from shoal.errors import InvalidRequest
-from shoal.firmware.device import Restored
+from shoal.firmware.device import LeftOutToken, Restored
 from shoal.node.backups.restore import changing, restore
 from shoal.node.backups.sealed import Sealed
 from shoal.node.backups.secret_rows import read_documents, write_documents
@@ -30,6 +30,12 @@ from shoal.system.node_files import KEPT_FILES
 from shoal.system.ownership import make_directory_like
 
 _NO_TOKENS: Final = "access tokens that only the backup's node had: create them with `shoal tokens create`"
+_OF_BOARD: Final = (
+    "its name marks it as a board's or a command's own, and those make new ones. If you made it, create another "
+    "with `shoal tokens create`"
+)
+_REVOKED_HERE: Final = "this node has had the backup's tokens, and may have revoked it since"
+_REVOKED_THERE: Final = "another node with this store's backups lacks it, and may have revoked it"
 _AT_FDCWD: Final = -100
 _RENAME_EXCHANGE: Final = 2
 
@@ -102,13 +108,16 @@ class Replacement:
                 write_documents(store.db, changed)
                 set_again += missing_secrets(changed, "" if name == "main" else f" --store {name}")
         added: list[Token] = []
+        left_out: list[LeftOutToken] = []
         if sealed and sealed.current:
             is_own = not {self._origin, *(each.histories[-1] for each in sealed.current)}.isdisjoint(had)
             added, doubtful = _add_tokens(tokens_dir, sealed.current, is_own=is_own, is_related=is_related)
             set_again += (f"the token {each.id} {each.name}, unless you have revoked it" for each in doubtful)
+            left_out = _left_out(tokens_dir, carried, _REVOKED_HERE if is_own else _REVOKED_THERE)
         elif self._origin not in had:
             set_again.insert(0, _NO_TOKENS)
-        return Restored(self._node.node_id, self._node.cluster_id, "", [*map(shown, added)], set_again)
+        node = self._node
+        return Restored(node.node_id, node.cluster_id, "", [*map(shown, added)], set_again, left_out)
 
 
 def _add_tokens(
@@ -126,6 +135,18 @@ def _add_tokens(
         file.keep(*added)
     note_histories(directory, *carried[0].histories)
     return added, [each for each in lacking if each not in added]
+
+
+def _left_out(directory: Path, carried: Sequence[Secrets], doubt: str) -> list[LeftOutToken]:
+    """Return each carried token that the node lacks in the end, whichever rule has kept it out."""
+    tokens = {token.id: token for each in reversed(carried) for token in each.tokens}
+    of_users = without_those_of_boards([*tokens.values()])
+    own = {each.id for each in TokenFile(directory).tokens()}
+    return [
+        LeftOutToken(**msgspec.structs.asdict(shown(each)), reason=doubt if each in of_users else _OF_BOARD)
+        for each in tokens.values()
+        if each.id not in own
+    ]
 
 
 def copy_kept_files(source: Path, target: Path) -> None:

@@ -137,7 +137,8 @@ def restore(
     data directories. The databases are built in TMPDIR (by default /var/tmp) first, which needs space for them.
 
     With --json it prints one document: {"data_dir", "node_id", "cluster_id", "set_again"}. With --nats, the first two
-    are null. With --url or --service, "former_data" takes the place of "data_dir", and "tokens" lists the added ones.
+    are null. With --url or --service, "former_data" takes the place of "data_dir", "tokens" lists the added ones,
+    and "left_out" the others, each with its "reason".
     """
     if root is not None and not service:
         raise click.UsageError("--root needs --service")
@@ -160,12 +161,13 @@ def restore(
     paths, later = chosen_files(files, until)
     folder = paths[0].resolve().parent
     sealed = chosen_secrets(folder, (later or folder).resolve(), key_file)
-    _note_later(later or next((each.path for each in reversed(relatives_of(folder)[1])), None))
+    later = later or next((each.path for each in reversed(relatives_of(folder)[1])), None)
+    _note_later(later)
     if url is None:
-        restored = into_service(paths, sealed, root or Path("/"), yes=yes)
+        restored = into_service(paths, later, sealed, root or Path("/"), yes=yes)
     else:
         target = Target((url,), chosen_token(token, token_file), "main", ca_file)
-        restored = onto_card(paths, sealed, target, yes=yes, quiet=as_json)
+        restored = onto_card(paths, later, sealed, target, yes=yes, quiet=as_json)
     _report_in_place(restored, on_card=url is not None, as_json=as_json)
 
 
@@ -303,6 +305,10 @@ def _report_in_place(restored: Restored, *, on_card: bool, as_json: bool) -> Non
         note("these tokens work again, if the node has its former address and HTTPS authority:")
     for each in restored.tokens:
         note("  - " + one_line(f"{each.id} {each.role} {each.name}"))
+    if restored.left_out:
+        note("these tokens are left out:")
+    for each in restored.left_out:
+        note("  - " + one_line(f"{each.id} {each.role} {each.name}: {each.reason}"))
     _note_next_steps(set_again)
 
 

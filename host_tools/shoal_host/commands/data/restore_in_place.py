@@ -4,15 +4,18 @@ from __future__ import annotations
 
 import secrets
 from collections.abc import Sequence
+from contextlib import suppress
 from pathlib import Path
 
 from msgspec import UNSET
 
+from shoal.errors import ShoalError
 from shoal.firmware.device import Restored, StartRestore
 from shoal.node.backups.sealed import Sealed, find_sealed, versions_in
 from shoal.security.backup_key import read_key
-from shoal.storage.backups.selection import open_files, relatives_of
-from shoal.storage.transfer.backup_file import require_chain
+from shoal.storage.backups.round_file import members_in
+from shoal.storage.backups.selection import open_files, relatives_of, select
+from shoal.storage.transfer.backup_file import BackupFile, require_chain
 from shoal.storage.transfer.pieces import joined_size, open_joined
 from shoal_host.admin.board_restore import AGAIN, check_board, restore_board
 from shoal_host.admin.device_client import with_device
@@ -42,10 +45,16 @@ def chosen_secrets(restored: Path, chosen: Path, key_file: Path | None) -> Seale
 
 
 def onto_card(
-    files: Sequence[Path], sealed: Sealed | None, target: Target, *, yes: bool, quiet: bool
+    files: Sequence[Path],
+    later: Path | None,
+    sealed: Sealed | None,
+    target: Target,
+    *,
+    yes: bool,
+    quiet: bool,
 ) -> Restored:
     """Restore `files` onto the board at `target`."""
-    _check(files)
+    members = _check(files, later)
     files = [*files, *(sealed.files if sealed else ())]
     request = StartRestore(
         secrets.token_hex(8), tuple(map(joined_size, files)), None, sealed.key if sealed else UNSET
@@ -54,14 +63,15 @@ def onto_card(
     with open_joined(*files) as joined, explaining_failure(after_ctrl_c=AGAIN):
         with showing_progress(quiet=quiet) as show:
             name = with_device(target, lambda client: check_board(client, request, show))
-        if not yes:
-            _confirm(f"the board {name} at {target.urls[0]}")
+        _confirm(f"the board {name} at {target.urls[0]}", members, yes=yes)
         with showing_progress(quiet=quiet) as show:
             show("preparing the upload", 0, 0)
             return with_device(target, lambda client: restore_board(client, joined, request, show))
 
 
-def into_service(files: Sequence[Path], sealed: Sealed | None, root: Path, *, yes: bool) -> Restored:
+def into_service(
+    files: Sequence[Path], later: Path | None, sealed: Sealed | None, root: Path, *, yes: bool
+) -> Restored:
     """Restore `files` into the service of the system below `root`."""
     # Imported late, because these modules need Linux.
     from shoal_host.local.service import system_at
@@ -69,9 +79,7 @@ def into_service(files: Sequence[Path], sealed: Sealed | None, root: Path, *, ye
 
     restore = ServiceRestore(system_at(root, dry_run=False))
     restore.check()
-    _check(files)
-    if not yes:
-        _confirm(f"the service in {restore.data_dir}")
+    _confirm(f"the service in {restore.data_dir}", _check(files, later), yes=yes)
     with (
         explaining_failure(after_ctrl_c="the restore is not complete: run the same command again"),
         ProgressBar("restoring", in_bytes=True) as work,
@@ -79,15 +87,34 @@ def into_service(files: Sequence[Path], sealed: Sealed | None, root: Path, *, ye
         return restore.run(files, sealed, work.advance)
 
 
-def _check(files: Sequence[Path]) -> None:
+def _check(files: Sequence[Path], later: Path | None) -> int:
+    """Check the files, and return the number of members at their end, or in the `later` folder if that has more."""
     with ProgressBar("checking the files", in_bytes=True) as work:
-        require_chain(open_files(files, work.advance)[0])
+        backups, rounds = open_files(files, work.advance)
+        require_chain(backups)
+        members = _members(backups, rounds)
+        if later and members <= 1:  # going back to before a node grew leaves its members running
+            with suppress(ShoalError, OSError):  # damage there may be the reason for going back
+                members = _members(*open_files(select(later, None, work.advance).paths, work.advance))
+    return members
 
 
-def _confirm(whose: str) -> None:
+def _members(backups: Sequence[BackupFile], rounds: Sequence[Path]) -> int:
+    return members_in(rounds[-1].read_bytes()) if rounds else backups[-1].foot.members
+
+
+def _confirm(whose: str, members: int, *, yes: bool) -> None:
+    if members > 1:
+        danger = (
+            f"the backup is of a cluster of {members} members. If any of them still runs, the restored node becomes a "
+            "second store beside it, and clients may write to either. To replace a member, restore nothing, and run "
+            "`shoal cluster invite --replace OLD NEW`. Without a quorum, first see `shoal cluster recover`. Restore "
+            "only if all members are off and stay off"
+        )
+        warn([danger])
     question = (
         "If the backup is of another node, that original must be off and stay off, or both would take each other's "
         f"MQTT messages. Set all data of {whose} aside, and replace it with the backup?"
     )
-    if not ask_yes_no(one_line(question)):
+    if not yes and not ask_yes_no(one_line(question)):
         raise Failure("nothing was changed; to restore without this question, pass --yes")
