@@ -255,7 +255,7 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key(
         "backup_key_file",
         to_path,
-        "key with which tokens and secrets are encrypted into backup_dir; generated if the file is missing",
+        "key with which tokens and secrets are encrypted into backup_dir; generated the first time",
         "--backup-key-file",
         "FILE",
     ),

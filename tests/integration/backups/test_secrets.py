@@ -11,7 +11,8 @@ from pathlib import Path
 import pytest
 
 from shoal.node.backups import secrets_writer
-from shoal.security.tokens import TokenFile, find
+from shoal.security.backup_key import read_key
+from shoal.security.tokens import TokenFile, find, token_id
 from shoal.storage.backups.directory import BackupDirectory
 from shoal.types import timestamp
 from shoal_host.local import service, service_restore
@@ -231,7 +232,7 @@ async def test_secrets_are_written_when_they_change_and_only_then(services, monk
         await asyncio.to_thread(first.key.write_text, "my password")
         await poll(node, "/v1/health", lambda health: "backup-secrets" in str(health))
         await backed_up(node)
-        await asyncio.to_thread(first.key.unlink)
+        await asyncio.to_thread(first.key.write_text, "ab" * 32)
         health = await poll(node, "/v1/health", lambda health: "key has changed" in str(health))
         assert "backup-secrets" not in str(health)
 
@@ -320,3 +321,120 @@ async def test_a_successor_revives_no_token_of_an_origin_that_has_continued(serv
     report = await third.restore("--key-file", first.key, source=(await first.files("shoal-1-*"))[0])
     assert await third.admits(first.admin, sensor) == [True, False]
     assert "second, unless you have revoked it" in str(report["set_again"])
+    reasons = {each["id"]: each["reason"] for each in report["left_out"]}
+    assert all("another node" in reasons[token_id(each)] for each in (sensor, second.admin))
+
+
+async def test_a_restore_lists_each_token_that_it_leaves_out(services):
+    first, new, _ = services
+    names = ("agent on nas", "app on nas", "inviting guests", "shoal up", "shoal up, n1")
+    for name in (*names, "freezer"):
+        await asyncio.to_thread(TokenFile(first.data).add, "append", name=name, created_us=1)
+    async with first.running():
+        pass
+    report = await new.restore("--key-file", first.key)
+    assert {each["name"] for each in report["left_out"]} == {*names, "board agent"}
+    assert all("its name" in each["reason"] for each in report["left_out"])
+
+    (freezer,) = (each["id"] for each in report["tokens"] if each["name"] == "freezer")
+    await asyncio.to_thread(TokenFile(new.data).remove, freezer)
+    options = (first.stick, "--service", "--root", new.root, "--yes", "--key-file", first.key)
+    said = (await asyncio.to_thread(run, "restore", *map(str, options))).stderr
+    assert f"{freezer} append freezer: this node has had the backup's tokens" in said
+    assert "append agent on nas: its name" in said
+    assert (await first.restore("--key-file", first.key))["left_out"] == []
+
+
+@pytest.mark.slow
+async def test_going_back_lists_the_tokens_that_only_the_former_folder_has(services):
+    first, second, third = services
+    async with first.running() as node:
+        until = await backed_up(node)
+    await second.restore("--key-file", first.key)
+    await revoke(second.data, first.admin)
+    async with second.running():
+        pass
+    report = await third.restore("--key-file", first.key, "--until", until)
+    assert "revoked" in {each["id"]: each["reason"] for each in report["left_out"]}[token_id(first.admin)]
+
+
+async def key_warning(node, *, shown=True):
+    return str(await poll(node, "/v1/health", lambda health: ("backup-secrets" in str(health)) == shown))
+
+
+async def test_a_missing_key_is_not_replaced_and_is_reported_until_it_is_back(services):
+    first = services[0]
+    saved = first.key.with_name("saved")
+    async with first.running():
+        assert await asyncio.to_thread(first.key.exists), "a new node has its key when it is ready"
+    (file,) = await first.files("*.secrets")
+    await asyncio.to_thread(first.key.rename, saved)
+    async with first.running() as node:
+        assert str(file) in await key_warning(node)
+        assert not await asyncio.to_thread(first.key.exists)
+        await asyncio.to_thread(saved.rename, first.key)
+        await key_warning(node, shown=False)
+    assert await first.files("*.secrets") == [file]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("lost", ["", "db", "token-histories.json"])
+async def test_no_key_is_generated_before_a_late_disk_is_mounted(services, lost):
+    first = services[0]
+    async with first.running():
+        pass
+    await asyncio.to_thread(first.key.unlink)
+    if lost:
+        await asyncio.to_thread((first.data / lost).rename, first.root / "lost")
+    disk = await asyncio.to_thread(first.stick.rename, first.stick.with_name("unmounted"))
+    await asyncio.to_thread(first.stick.mkdir)
+    async with first.running() as node:
+        await poll(node, "/v1/health", lambda health: "backup-failed" in str(health))
+        await asyncio.to_thread(disk.replace, first.stick)
+        await key_warning(node)
+    assert not await asyncio.to_thread(first.key.exists)
+
+
+@pytest.mark.slow
+async def test_the_secrets_of_other_folders_do_not_keep_a_node_from_generating_its_key(services):
+    first, second, _ = services
+    async with first.running():
+        pass
+    (file,) = await first.files("*.secrets")
+    await second.restore()
+    async with second.running() as node:
+        await backed_up(node)
+        await key_warning(node, shown=False)
+    assert await asyncio.to_thread(lambda: read_key(first.key) != read_key(second.key))
+    assert (await first.files("*.secrets"))[:-1] == [file]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("is_service", [False, True])
+async def test_the_ways_of_the_manual_change_the_key(services, is_service, monkeypatch):
+    first, new, _ = services
+    async with first.running() as node:
+        await backed_up(node)
+        former = await asyncio.to_thread(first.key.rename, first.key.with_name("former"))
+        await key_warning(node)
+        if is_service:
+            await asyncio.to_thread(install, first, monkeypatch)
+        else:
+            await asyncio.to_thread((await first.files("*.secrets"))[0].unlink)
+        await key_warning(node, shown=False)
+    assert "does not open" in await new.restore("--key-file", former, fails=True)
+    await new.restore("--key-file", first.key)
+    assert await new.admits(first.admin) == [True]
+
+
+def install(target, monkeypatch):
+    monkeypatch.setattr("shoal_host.commands.cluster.service.require_usable", lambda _: None)
+    programs = target.root.with_name("programs")
+    programs.mkdir()
+    for name in ("systemctl", "systemd-sysusers"):
+        (programs / name).write_text("#!/bin/sh\n")
+        (programs / name).chmod(0o755)
+    monkeypatch.setenv("PATH", str(programs), prepend=":")
+    target.key.with_name("shoald.env").write_text("SHOAL_BACKUP_KEY_FILE=/etc/shoal/backup-key\n")
+    done = run("service", "install", "--root", str(target.root))
+    assert done.exit_code == 0, done.output

@@ -13,13 +13,14 @@ from typing import Final
 import apsw
 
 from shoal.base.findings import Finding
+from shoal.base.installation import fitting
 from shoal.base.polling import sleep_in_step
 from shoal.errors import DatabaseCorrupt, InvalidRequest, ShoalError
 from shoal.node.backups.sealed import NONCE_BYTES, next_version, seal, unseal, versions_in
 from shoal.node.backups.secret_rows import read_documents
 from shoal.node.backups.secrets import Secrets, StoreSecrets, secrets_in
 from shoal.node.backups.token_histories import note_histories
-from shoal.security.backup_key import ensure_key
+from shoal.security.backup_key import ensure_key, read_key
 from shoal.security.tokens import TokenFile
 from shoal.storage.backups.directory import BackupDirectory
 from shoal.storage.backups.layout import Line
@@ -33,7 +34,11 @@ _log: Final = logging.getLogger("shoal.node")
 
 
 class SecretsWriter:
-    """`writer` is the thread of `engine`, and `flush` passes all acknowledged entries to it."""
+    """`writer` is the thread of `engine`, and `flush` passes all acknowledged entries to it.
+
+    A missing key is generated only when the node's folder is known to have no secrets, which a saved key may open.
+    That takes a look at the disk, unless the node begins a history that `is_new`.
+    """
 
     def __init__(
         self,
@@ -44,10 +49,12 @@ class SecretsWriter:
         *,
         flush: Callable[[], None],
         entropy: Callable[[int], bytes],
+        is_new: bool = False,
     ) -> None:
         self._key_file, self._data_dir, self._tokens = key_file, data_dir, TokenFile(data_dir)
         self._engine, self._writer, self._flush, self._entropy = engine, writer, flush, entropy
-        self._seen: tuple[str, Secrets] | None = None
+        self._may_generate = is_new
+        self._seen: tuple[str | None, Secrets] | None = None
         self.failure: Finding | None = None
 
     async def pause(self, seconds: float) -> None:
@@ -62,13 +69,21 @@ class SecretsWriter:
     async def read(self) -> None:
         """Read the key and the secrets, without committing anything."""
         try:
-            key, tokens = await asyncio.to_thread(lambda: (ensure_key(self._key_file), self._tokens.tokens()))
+            key, tokens = await asyncio.to_thread(lambda: (self._key(), self._tokens.tokens()))
             self._flush()
             stores = await run_job(self._writer, self._of_stores)
             self._seen = key, Secrets((), tuple(sorted(tokens, key=lambda each: each.id)), stores)
         except _FAILURES as error:
             self._seen = None
             self._fail(error)
+
+    def _key(self) -> str | None:
+        may_generate, self._may_generate = self._may_generate, False
+        if may_generate:
+            return ensure_key(self._key_file)
+        with suppress(FileNotFoundError):  # `write` decides what follows
+            return read_key(self._key_file)
+        return None
 
     def _of_stores(self) -> dict[str, StoreSecrets]:
         return {
@@ -80,10 +95,15 @@ class SecretsWriter:
         self, directory: BackupDirectory, worker: Worker, warn: Callable[[str], None], line: Line
     ) -> None:
         """Bring the secrets in `line` up to date. The caller holds `directory`, and gets the errors of its disk."""
+        versions = await run_job(worker, partial(versions_in, line.path))
+        self._may_generate = not versions
         await self.read()
         if self._seen is None:
             return
         key, secrets = self._seen
+        if key is None:
+            self._fail(f"the backup key {self._key_file} is missing", _without_key(versions))
+            return
         try:
             histories = await asyncio.to_thread(note_histories, self._data_dir, line.history)
         except OSError as error:
@@ -118,13 +138,17 @@ class SecretsWriter:
         )
         return warning
 
-    def _fail(self, error: Exception) -> None:
-        remedy = (
-            "Check the disk, and that the node's user may use the file" if isinstance(error, OSError) else ""
-        )
+    def _fail(self, error: Exception | str, remedy: str = "") -> None:
+        if isinstance(error, OSError):
+            remedy = "Check the disk, and that the node's user may use the file"
         finding = Finding(
             "backup-secrets", "warning", f"tokens and secrets are not backed up: {error}", remedy
         )
         if finding != self.failure:
             _log.warning("%s", finding)
         self.failure = finding
+
+
+def _without_key(versions: list[Path]) -> str:
+    how = fitting(f"delete {' and '.join(map(str, versions))}", service="run `sudo shoal service install`")
+    return f"Put the saved key back, or that of a member that shares the directory. For a new key, {how}"
