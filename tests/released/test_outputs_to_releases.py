@@ -6,7 +6,7 @@ Sending resumes once that node is updated and its feature level is confirmed. Th
 from __future__ import annotations
 
 import asyncio
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, AsyncExitStack
 from pathlib import Path
 
 import pytest
@@ -16,6 +16,7 @@ from shoal.model.machine.feature_levels import CONNECTORS, LATEST_LEVEL, RECEIPT
 from shoal.model.receipts import PROGRESS, RECEIPTS
 from shoal.storage.transfer.backup_file import BackupFile
 from tests.released.test_alarms_of_releases import released_node
+from tests.support.copied_sites import WAYS, copy_and_restore
 from tests.support.fakes.output_target import set_output, until_status
 from tests.support.fixtures.backups import restored
 from tests.support.fixtures.http_node import HttpNode, running_node
@@ -24,7 +25,7 @@ from tests.support.released import data as kept
 from tests.support.released.build import environ_of
 from tests.support.released.data import commits_below, commits_from
 from tests.support.released.workload import Writer
-from tests.support.sites import readings
+from tests.support.sites import Board, hurry_and_forget, readings
 
 
 @pytest.mark.soak
@@ -115,3 +116,25 @@ async def test_a_receipt_counts_while_one_end_still_runs_the_release(
     commit: str, release: Path, not_updated: str, tmp_path: Path
 ) -> None:
     await refill(commit, tmp_path, **{not_updated: release})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", commits_from(RECEIPTS_KEPT), scope="session")
+@pytest.mark.parametrize("way", WAYS)
+async def test_a_centre_that_runs_a_release_keeps_two_copies_of_a_site_apart(
+    release: Path, way: str, tmp_path: Path, monkeypatch
+) -> None:
+    hurry_and_forget(monkeypatch)
+    async with (
+        AsyncExitStack() as running,
+        Board(tmp_path / "barn") as barn,
+        Board(tmp_path / "shed") as shed,
+    ):
+
+        async def restore(backup: BackupFile) -> HttpNode:
+            await running.aclose()
+            await restored([backup], folder := tmp_path / f"centre-{backup.foot.index}")
+            return await running.enter_async_context(released_node(folder, release))
+
+        centre = await running.enter_async_context(released_node(tmp_path / "centre", release))
+        await copy_and_restore(await barn.start(), shed, centre, restore, way)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 from contextlib import AsyncExitStack
 from itertools import count
 from pathlib import Path
@@ -42,6 +43,17 @@ class Board(AsyncExitStack):
             await restored([backup], self.data_dir)
         self.http = await self.enter_async_context(running_node(self.data_dir, values))
         return self
+
+    async def restart(self, values=None) -> Board:
+        await self.aclose()
+        self.http = await self.enter_async_context(running_node(self.data_dir, values))
+        return self
+
+    async def copy_to(self, other: Board) -> None:
+        """Stop the other board, and give it a copy of this one's card. This one must be stopped or idle."""
+        await other.aclose()
+        other.data_dir = next(other._paths)
+        await asyncio.to_thread(shutil.copytree, self.data_dir, other.data_dir)
 
     async def back_up(self, node: HttpNode | None = None, **settings) -> BackupFile:
         path = next(self._paths)

@@ -8,7 +8,7 @@ added to its stream id on the way.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from functools import partial
 from itertools import groupby
 from operator import attrgetter
@@ -17,12 +17,12 @@ from typing import Any, Final, NamedTuple
 import msgspec
 
 from shoal.base.ids import unpack
-from shoal.errors import EventDeleted, EventIdReused, StreamTombstoned
+from shoal.errors import EventDeleted, EventIdReused, StreamTombstoned, Unavailable
 from shoal.model.machine.commands import AppendSkipping, TimedEvent, TimedWrite
 from shoal.model.machine.feature_levels import COPIES, require_level
 from shoal.model.machine.sizes import proposed_bytes
 from shoal.model.machine.stored_ids import StoredId, digest_of
-from shoal.model.receipts import Progress, document_of, with_receipt
+from shoal.model.receipts import Progress, document_of, is_behind, with_receipt
 from shoal.store.common.ports import Queries
 from shoal.store.documents import RevisedDocuments, Revision
 from shoal.store.pipeline.context import StoreContext
@@ -30,6 +30,8 @@ from shoal.store.streams.streams import EVENT_OVERHEAD
 from shoal.types import ANY_VERSION
 
 KEPT_PREFIXES: Final = 100
+Claim = tuple[str, Progress, Mapping[str, Progress]]
+"""The id and content of a receipt to save, and the receipts that the sender was given, which must not have fallen."""
 
 
 class Copy(NamedTuple):
@@ -78,10 +80,10 @@ class LocalCopies:
             lambda content, _: msgspec.json.decode(content or b"{}", type=dict[str, Progress]),
         )
 
-    async def append(self, copies: list[Copy], receipt: tuple[str, Progress] | None = None) -> dict[int, str]:
+    async def append(self, copies: list[Copy], receipt: Claim | None = None) -> dict[int, str]:
         """Atomically append the copied events that this store does not have yet, and save the `receipt` under its id.
 
-        Return the reason for each refused event, keyed by the event's index in the request.
+        Return the reason for each refused event, keyed by the event's index in the request. Raises Unavailable.
         """
         context = self._context
         level = context.leadership.feature_level
@@ -97,7 +99,7 @@ class LocalCopies:
                 if receipt is None:
                     await self._submit(copies)
                 else:
-                    await self._documents.update(partial(self._submit_with_receipt, copies, *receipt))
+                    await self._documents.update(partial(self._submit_with_receipt, copies, receipt))
                 break
             except (EventIdReused, EventDeleted, StreamTombstoned):
                 sent = len(copies)
@@ -111,8 +113,11 @@ class LocalCopies:
         size = sum(proposed_bytes(copy.event) for copy in copies) + EVENT_OVERHEAD * len(copies)
         await self._context.submit(AppendSkipping(self._context.name, writes), writes[0].stream_id, size)
 
-    async def _submit_with_receipt(self, copies: Sequence[Copy], receipt_id: str, progress: Progress) -> None:
-        document = await self._document_of(receipt_id)
+    async def _submit_with_receipt(self, copies: Sequence[Copy], claim: Claim) -> None:
+        receipt_id, progress, given = claim
+        document = await self._document_of(receipt_id)  # first, so that only one of two rivals is saved
+        if is_behind(await self.receipts([*given]), given):
+            raise Unavailable("the store was rolled back, or the sender was copied: ask for the receipts")
         if copies or document.value.get(receipt_id) != progress:
             content = msgspec.json.encode(with_receipt(document.value, receipt_id, progress))
             await self._documents.save(document, content, writes=_writes(copies))

@@ -10,6 +10,7 @@ import pytest_asyncio
 from shoal.features.connectors import running_connector
 from shoal.features.connectors.outputs import engine
 from shoal.features.connectors.outputs.target import Outage, Suspect, WrongSetup
+from shoal.store.local import LocalStore
 from tests.support.fakes.output_target import FakeTarget, set_output, until_status
 from tests.support.fixtures.alarms import set_alarm, shown
 from tests.support.waiting import until
@@ -36,6 +37,20 @@ async def test_a_backlog_is_sent_in_bounded_batches_without_a_new_event(server, 
     await until_status(server, lag=0, transferred=2_500, state="running")
     assert target.received == list(range(2_500))
     assert max(target.batches) == engine.BATCH_EVENTS
+
+
+async def test_an_output_connects_again_when_its_store_begins_a_new_history(server, target, monkeypatch):
+    """An MQTT input recognises the store's own messages by the history with which the output has connected."""
+    origins = []
+    monkeypatch.setattr(engine, "create_target", lambda _url, origin, *_: origins.append(origin) or target)
+    await server.append("a", 1)
+    await set_output(server)
+    await until_status(server, lag=0, transferred=1)
+    with monkeypatch.context() as patch:
+        patch.setattr(LocalStore, "history", "another")
+        await server.append("a", 2)
+        await until_status(server, lag=0, transferred=2)
+    assert (target.received, origins[-1].history) == ([1, 2], "another")
 
 
 async def test_an_output_that_starts_now_gets_exactly_the_later_matching_events(server, target):

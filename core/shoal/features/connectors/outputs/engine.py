@@ -24,6 +24,7 @@ from shoal.features.connectors.views import Counts, Refusal
 from shoal.model.encoding.names import check_text, check_writable_stream_id
 from shoal.model.machine.sizes import row_bytes
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
+from shoal.model.receipts import Progress
 from shoal.model.rows import POSITION, Row
 from shoal.outbound.attempt import reason_for
 from shoal.store.reads.retention_holds import LOSSES, lost_events
@@ -60,9 +61,9 @@ class Output:
     def __init__(self, definition: OutputDefinition, context: ConnectorContext) -> None:
         self._definition = definition
         self._context = context
-        self._store = context.store
-        self._url = _checked_url(definition, context)
+        self._store, self._history = context.store, context.store.history
         self._place = Place(definition, context)
+        self._url = _checked_url(definition, context)
         self._prepared = asyncio.Event()
         self._batch_events = BATCH_EVENTS
         self._timeout_factor = 1
@@ -76,6 +77,7 @@ class Output:
         """Send events until cancelled. Errors of the local store are raised; errors of the destination are retried."""
         self._failures = 1
         while True:
+            self._history = self._store.history
             await self._place.prepare()
             if not self._place.awaits_target:
                 self._prepared.set()
@@ -85,6 +87,9 @@ class Output:
                     if await self._place.follow(target_id, keeper.found if keeper else {}):
                         self._sent_ahead = set()
                     self._prepared.set()
+                    if keeper:
+                        async with asyncio.timeout(SEND_S):
+                            await self._place.take_lease(keeper)
                     with self._store.output_progress.feed(self._context.name) as feed:
                         await self._send_all(feed, target, keeper)
             except (Outage, WrongSetup, OSError) as error:
@@ -131,8 +136,7 @@ class Output:
 
     @asynccontextmanager
     async def _connected(self) -> AsyncIterator[tuple[Target, str | None]]:
-        receipt_ids = tuple(dict.fromkeys(each.receipt_id for each in self._place.saved.ledger.entries))
-        origin = _origin(self._context)._replace(receipt_ids=receipt_ids)
+        origin = _origin(self._context)._replace(receipt_ids=self._place.saved.ledger.asked())
         target = create_target(self._url, origin, self._place.warnings.add)
         try:
             async with asyncio.timeout(CONNECT_S):
@@ -142,12 +146,12 @@ class Output:
             await target.close()
 
     async def _send_all(self, feed: OutputFeed, target: Target, keeper: KeepsReceipts | None) -> None:
-        """Send batches until the target fails, or the feed must be opened again.
+        """Send batches until the target fails, the feed must be opened again, or the store begins a new history.
 
         Progress is saved while the next batch is being sent.
         """
         activity, place, is_confirmed = self._context.activity, self._place, False
-        while True:
+        while self._history == self._store.history:
             rows = await feed.next(self._batch_events)
             if not rows:
                 await feed.saved()
@@ -188,12 +192,16 @@ class Output:
             self._sent_ahead.difference_update(row[POSITION] for row in rows)
             activity.succeeded(len(rows) - len(refused))
             self._log_refusals(refused)
+        await feed.saved()
 
     async def _confirm(self, keeper: KeepsReceipts) -> None:
-        keeper.ledger = self._place.saved.ledger
+        place, ledger = self._place, self._place.saved.ledger
         async with asyncio.timeout(SEND_S):
-            await keeper.confirm(self._place.reached)
-        await self._place.note(keeper.saved)
+            keeper.saved = await keeper.confirm(ledger.sender, Progress(ledger.round, place.reached))
+            while place.owed:  # The target is refilled, and this store's backups know only the former names.
+                name, former = place.owed.popitem()
+                await keeper.confirm(name.partition(".")[2], Progress(former.round, former.limit or 0))
+        await place.note(keeper.saved)
 
     async def _look_ahead(self, feed: OutputFeed, target: Target, first: Row) -> None:
         """Offer each later event once, to learn whether the target refuses everything. Return when it accepts one.

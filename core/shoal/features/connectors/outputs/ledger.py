@@ -27,6 +27,8 @@ class Ledger(msgspec.Struct, frozen=True):
 
     Another history or selection of events gets another name, because a position then means something else.
     `ahead` has the positions of receipts that cover events which this store may have lost in its own restore.
+    A lease is the round of a second receipt. Each run lowers it at random, and the target then refuses former runs.
+    `leases` maps those that the target may have to this store's head after their run, or None while that lasts.
     """
 
     sender: str = ""
@@ -34,6 +36,13 @@ class Ledger(msgspec.Struct, frozen=True):
     round: int = 0
     entries: tuple[Entry, ...] = ()
     ahead: dict[str, int] = {}
+    leases: dict[int, int | None] = {}
+
+    def asked(self) -> tuple[str, ...]:
+        """Return the ids of the receipts, and then that of the last one's lease, in which the name is reversed."""
+        ids = [each.receipt_id for each in self.entries]
+        lease = [f"{token}.{name[::-1]}" for token, name in (each.split(".") for each in ids[-1:])]
+        return (*dict.fromkeys(ids), *lease)[-MAX_ASKED:]
 
     def compared_with(self, receipts: Mapping[str, Progress]) -> Ledger:
         """Note which of the target's receipts reach beyond a former history of this store."""
@@ -44,9 +53,16 @@ class Ledger(msgspec.Struct, frozen=True):
         }
         return replace(self, ahead=ahead)
 
-    def after_gap(self, random_name: str) -> Ledger:
-        """Take another name, so that the former receipt stays before the gap, which this store's backup may fill."""
-        return replace(self, sender=self.sender[:_STEM] + random_name[_STEM:]) if self.entries else self
+    def leased(self, receipts: Mapping[str, Progress], reached: int, random_name: str) -> Ledger:
+        """Draw a lease for this run. Take another name too, unless `receipts` show that no copy has used this one."""
+        step = 1 + int(random_name[:7], 16)
+        if self.entries and (lease := receipts.get(self.asked()[-1])) and lease.round in self.leases:
+            head, found = self.leases[lease.round], receipts.get(self.entries[-1].receipt_id)
+            if head is None or (found and found <= (self.round, head)):
+                leases = {lease.round: head, min(self.leases) - step: None}
+                return self if None in self.leases.values() else replace(self, leases=leases)
+        sender = self.sender[:_STEM] + random_name[_STEM:]
+        return replace(self.next_round(reached), sender=sender, leases={10**18 - step: None})
 
     def noted(self, receipt_ids: Iterable[str]) -> Ledger:
         """Add the receipts that the target has just saved."""
@@ -54,7 +70,7 @@ class Ledger(msgspec.Struct, frozen=True):
         return replace(self, entries=(*entries,)[-MAX_ASKED:])
 
     def next_round(self, reached: int, retried: int | None = None) -> Ledger:
-        """End the round at the position that the output has `reached`.
+        """End the round at the position that the output has `reached`. The next connection takes another name.
 
         `retried` is the first event that is about to be unparked. Earlier receipts have passed over it.
         """
@@ -62,7 +78,7 @@ class Ledger(msgspec.Struct, frozen=True):
         for each in self.entries:
             limit = reached if each.limit is None else each.limit
             entries.append(each._replace(limit=limit if retried is None else min(limit, retried - 1)))
-        return replace(self, round=self.round + 1, entries=(*entries,))
+        return replace(self, round=self.round + 1, entries=(*entries,), leases={})
 
     def held(self, receipts: Mapping[str, Progress], reached: int) -> int | None:
         """Return the position through which a target with `receipts` needs nothing, or None if it has none."""

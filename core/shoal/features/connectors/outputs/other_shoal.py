@@ -64,6 +64,7 @@ class OtherShoal:
         self.ledger: Ledger | None = None
         self.found: Mapping[str, Progress] = {}
         self.saved: Mapping[str, Progress] = {}
+        self._given: Mapping[str, Progress] = {}
 
     async def connect(self) -> str:
         """Send an empty batch, and return the target store's history id, which changes when a backup is restored."""
@@ -94,9 +95,10 @@ class OtherShoal:
         denied = {each.position: why for each in events if (why := self._denied.get(each.stream_id))}
         if denied and len(denied) == len(events):
             raise Suspect(denied[events[0].position], denied)
+        claim = self._claim(it.sender, Progress(it.round, events[-1].position)) if (it := self.ledger) else {}
         try:
-            refused, _, saved = await self._post(events, self._claim(events[-1].position))
-            self.saved = saved or self.saved
+            refused, _, saved = await self._post(events, claim)
+            self.saved, self._given = saved or self.saved, {**self._given, **saved}
         except Suspect as error:
             if len(events) == 1 and len(self._denied) < DENIED_STREAMS:
                 self._denied[events[0].stream_id] = str(error)
@@ -107,15 +109,14 @@ class OtherShoal:
             if place in refused or event.lost
         }
 
-    async def confirm(self, position: int) -> None:
+    async def confirm(self, sender: str, progress: Progress) -> Mapping[str, Progress]:
         """Send an empty batch that asks for a receipt. A store that was restored meanwhile refuses it."""
-        _, _, self.saved = await self._post([], self._claim(position))
+        _, _, saved = await self._post([], self._claim(sender, progress))
+        self._given = {**self._given, **saved}
+        return saved
 
-    def _claim(self, position: int) -> dict[str, str]:
-        if self.ledger is None:
-            return {}
-        claim = {self.ledger.sender: Progress(self.ledger.round, position)}
-        return {PROGRESS: encode_progress(claim), RECEIPTS: encode_progress(self.saved)}
+    def _claim(self, sender: str, at: Progress) -> dict[str, str]:
+        return {PROGRESS: encode_progress({sender: at}), RECEIPTS: encode_progress(self._given or self.found)}
 
     async def _post(
         self, events: Sequence[Event], headers: dict[str, str]

@@ -13,7 +13,8 @@ from msgspec.structs import replace
 from shoal.features.connectors.connector import ConnectorContext
 from shoal.features.connectors.definitions import OutputDefinition
 from shoal.features.connectors.outputs.changes import Saved
-from shoal.features.connectors.outputs.ledger import Ledger
+from shoal.features.connectors.outputs.ledger import Entry
+from shoal.features.connectors.outputs.target import KeepsReceipts
 from shoal.features.connectors.outputs.target_warnings import TargetWarnings
 from shoal.model.receipts import Progress, is_behind
 
@@ -37,6 +38,8 @@ class Place:
         self.saved = msgspec.json.decode(context.saved, type=Saved | None) or initial
         self.warnings = TargetWarnings(self.saved.warnings, context.activity, context.clock)
         self._given: Mapping[str, Progress] = {}
+        self.owed: dict[str, Entry] = {}
+        self._ended = {lease: head for lease, end in self.saved.ledger.leases.items() if end is None}
 
     @property
     def is_prepared(self) -> bool:
@@ -59,14 +62,14 @@ class Place:
         definition, store, ledger = self._definition, self._context.store, self.saved.ledger
         if definition.is_to_shoal:
             await store.copies.expect_echoes(definition.prefix or "")
+            ledger = replace(ledger, leases={k: self._ended.get(k, v) for k, v in ledger.leases.items()})
             # After this store's restore, positions beyond the output's own may stand for other events than before.
             if ledger.history != store.history:
-                ledger = replace(
-                    ledger.next_round(self.reached), sender=secrets.token_hex(8), history=store.history
-                )
+                ledger = replace(ledger, sender=secrets.token_hex(8), history=store.history)
+                ledger = ledger.next_round(self.reached)
         if not self.is_prepared:
             self.warnings.forget(_MAY_LACK)
-            ledger = await self._note_gap(ledger, self.saved.after)
+            await self._note_gap(self.saved.after)
         if self.saved.restart:
             await self._progress.remove(self._name)
         await self._save(replace(self.saved, restart=False, ledger=ledger))
@@ -88,6 +91,8 @@ class Place:
             await self._save(replace(self.saved, target_id=target_id))
             return False
         await self.next_round(await self._progress.first_parked(self._name, held or 0))
+        entries = self.saved.ledger.entries if target_id != self.saved.target_id else ()
+        self.owed = {each.receipt_id: each for each in entries if (each.limit or 0) > (held or 0)}
         what = "sends all events again" if held is None else f"continues after position {held}"
         _log.warning("output %r %s: its target was restored, moved or replaced", self._name, what)
         if held is None:
@@ -95,10 +100,16 @@ class Place:
             await self.prepare()
         else:
             await self._progress.move(self._name, held)
-            ledger, since = await self._note_gap(self.saved.ledger, held), min(self.saved.since, held)
-            await self._save(replace(self.saved, target_id=target_id, since=since, ledger=ledger))
+            await self._note_gap(held)
+            await self._save(replace(self.saved, target_id=target_id, since=min(self.saved.since, held)))
         self._given = {}
         return True
+
+    async def take_lease(self, keeper: KeepsReceipts) -> None:
+        """Become the only run that writes under the output's name. Raises Outage if a copy was faster."""
+        ledger = self.saved.ledger.leased(keeper.found, self.reached, secrets.token_hex(8))
+        await self._save(replace(self.saved, ledger=ledger))
+        await keeper.confirm(ledger.sender[::-1], Progress(min(ledger.leases), 0))
 
     async def next_round(self, retried: int | None) -> None:
         """Call this before the output goes back or unparks events. `retried` is the first event that it unparks."""
@@ -110,8 +121,8 @@ class Place:
         self._given = receipts or self._given
         await self._save(replace(self.saved, ledger=self.saved.ledger.noted(receipts)))
 
-    async def _note_gap(self, ledger: Ledger, after: int) -> Ledger:
-        """Warn if events after this position were removed, and return the ledger with which to continue."""
+    async def _note_gap(self, after: int) -> None:
+        """Warn if events after this position were removed."""
         if found := await self._progress.cut_streams(
             self._definition.stream_pattern, after, STREAMS_NAMED + 1
         ):
@@ -122,7 +133,7 @@ class Place:
                 f"{_MAY_LACK}{f' after position {after}' if after else ''}, in {streams}. The rest is sent, but no "
                 "snapshots or roll-ups, so totals there may be wrong. An archive or a backup may have the events"
             )
-        return ledger.after_gap(secrets.token_hex(8)) if found else ledger
+            self.owed = {}  # The former receipts stay before the gap, which this store's backup may fill.
 
     async def _save(self, saved: Saved) -> None:
         if (saved := replace(saved, warnings=self.warnings.days)) != self.saved:

@@ -93,8 +93,8 @@ class KeepsReceipts(Protocol):
     found: Mapping[str, Progress]
     saved: Mapping[str, Progress]
 
-    async def confirm(self, position: int) -> None:
-        """Ask for a receipt through `position`, without sending an event. Raises Outage, WrongSetup."""
+    async def confirm(self, sender: str, progress: Progress) -> Mapping[str, Progress]:
+        """Ask for a receipt without sending an event, and return it. Raises Outage, WrongSetup."""
 
 
 def url_options(url: str, known: Sequence[str]) -> dict[str, str]:

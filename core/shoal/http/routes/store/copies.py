@@ -7,7 +7,7 @@ from typing import Final, cast
 from aiohttp import web
 from msgspec import UNSET
 
-from shoal.errors import BodyTooLarge, InvalidRequest, Unavailable
+from shoal.errors import BodyTooLarge, InvalidRequest
 from shoal.http.protocol import bodies
 from shoal.http.protocol.auth import Access
 from shoal.http.protocol.context import Call
@@ -25,7 +25,6 @@ from shoal.model.receipts import (
     PROGRESS,
     RECEIPTS,
     encode_progress,
-    is_behind,
     parse_ids,
     parse_progress,
     parse_receipts,
@@ -61,14 +60,12 @@ async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
     header, named = call.header(PROGRESS), call.header(RECEIPTS) or ""
     asked, given = (parse_ids(named), {}) if header is None else ([], parse_receipts(named))
     if header is not None and call.store.feature_level >= RECEIPTS_KEPT:
-        receipt = parse_progress(header, call.access.token_id)
+        receipt = (*parse_progress(header, call.access.token_id), given)
     raw = await context.bodies.read(call.request, call.share, inflate=True)
     copies, invalid = await context.bodies.parse(_validate, raw, context.limits, call.access)
     del raw
-    if is_behind(await call.store.copies.receipts([*given]), given):
-        raise Unavailable("the store's files were rolled back: ask for the receipt, and continue from there")
     refused = invalid | await call.store.copies.append(copies, receipt)
-    shown = dict([receipt]) if receipt else await call.store.copies.receipts(asked)
+    shown = dict([receipt[:2]]) if receipt else await call.store.copies.receipts(asked)
     return call.respond(Received(refused), headers={RECEIPTS: encode_progress(shown)} if shown else None)
 
 
