@@ -74,6 +74,7 @@ class LabNode:
         self._watching: asyncio.Task[None] | None = None
         self._exit_expected = False
         self._log = place.data_dir.with_name(f"{place.node_id}.log")
+        self._image = place.data_dir.with_name(f"{place.node_id}.image")
 
     @property
     def node_id(self) -> str:
@@ -138,6 +139,18 @@ class LabNode:
         """Kill the node and delete its data directory."""
         await self.kill()
         await asyncio.to_thread(shutil.rmtree, self.place.data_dir)
+
+    async def take_image(self) -> None:
+        """Copy the data directory while the process is paused, as a hypervisor does."""
+        self.pause()
+        await asyncio.sleep(0.05)  # for the system calls that have begun
+        await asyncio.to_thread(shutil.copytree, self.place.data_dir, self._image)
+        self.resume()
+
+    async def roll_back(self) -> None:
+        """Kill the node, and replace its data directory with the image."""
+        await self.wipe()
+        await asyncio.to_thread(self._image.rename, self.place.data_dir)
 
     async def stop(self) -> None:
         """Send SIGTERM, and SIGKILL if the process does not exit."""
@@ -224,6 +237,7 @@ class LabCluster:
         self._died = died
         self.network = network
         self.nodes: list[LabNode] = []
+        self._terms: set[int] = set()
         self._session: aiohttp.ClientSession
 
     async def __aenter__(self) -> Self:
@@ -315,9 +329,15 @@ class LabCluster:
         """Return the highest term that any node reports."""
         return max((info["node"]["term"] for info in await self.infos() if info), default=0)
 
+    def elections_since(self, term: int) -> int:
+        """Return how many later terms `infos` has seen, so call that often. A candidate skips terms at random."""
+        return sum(each > term for each in self._terms)
+
     async def infos(self) -> list[dict[str, Any] | None]:
         """Return each node's `/v1/info` response, with None for a node that does not respond."""
-        return await asyncio.gather(*(node.get_json("/v1/info") for node in self.nodes))
+        infos = await asyncio.gather(*(node.get_json("/v1/info") for node in self.nodes))
+        self._terms.update(info["node"]["term"] for info in infos if info)
+        return infos
 
     def _options(self, number: int) -> list[str]:
         options = self.nats.node_options if self.nats else cluster_options

@@ -1,4 +1,4 @@
-"""Reads every node's events after all faults are healed, and compares them."""
+"""Reads every node's events after all faults are healed, compares them, and asks the nodes for forks."""
 
 from __future__ import annotations
 
@@ -12,6 +12,7 @@ from shoal.errors import Unavailable
 from shoal.testing.history import HistoryEvent
 from shoal_host.lab.calls import placed_event
 from shoal_host.lab.cluster import LabNode
+from shoal_host.lab.recorder import Recorder, ViolationRecord
 from shoal_host.local.children import poll
 
 CONVERGE_S: Final = 60.0
@@ -30,6 +31,15 @@ async def read_final(
         if store != stores[0]:
             found.append(_difference(nodes[0], stores[0], node, store))
     return stores[0], found
+
+
+async def note_forks(nodes: Sequence[LabNode], recorder: Recorder) -> None:
+    """Record one violation for each node that has the finding `history-forked`, which no fault of the lab justifies."""
+    for node in nodes:
+        findings = (await node.get_json("/v1/health") or {}).get("findings", ())
+        violation = ViolationRecord(f"{node.node_id} has the finding history-forked: see {node.node_id}.log")
+        if any(each["kind"] == "history-forked" for each in findings) and violation not in recorder.lines:
+            recorder.add(violation)
 
 
 async def _converge(nodes: Sequence[LabNode], path: str) -> list[str]:

@@ -51,11 +51,12 @@ class Injector:
             if self._cluster.nats is not None and fault.kind in NATS_KINDS:
                 await self._begin_at_server(fault, self._cluster.nats)
                 continue
-            target = fault.target
-            if target is None:
-                target = await self._leader_or_free_node(taken)
-            self._active.append((fault, target))
+            target = await self._leader_or_free_node(taken) if fault.target is None else fault.target
+            if fault.kind == "rollback":
+                await self._cluster.until_serving("the fault before a rollback")
+                target = (target + (target == await self._cluster.leader())) % len(self._cluster.nodes)
             await self._begin(fault, target)
+            self._active.append((fault, target))
         if faults[0].until_failover:
             await self._cluster.until_serving(f"{faults[0].kind} at one of the NATS servers")
         nodes = [self._cluster.nodes[target].node_id for _, target in self._active]
@@ -65,7 +66,9 @@ class Injector:
         """Revert all faults, restart the nodes that are down, and wait until they are ready. Raises Unavailable."""
         active, self._active = self._active, []
         await self._cluster.network.heal()
-        for _, target in active:
+        for fault, target in active:
+            if fault.kind == "rollback":
+                await self._cluster.nodes[target].roll_back()
             self._cluster.nodes[target].resume()
             await self._cluster.nodes[target].set_disk_faults(DiskFaults())
         servers, self._faulty_servers = self._faulty_servers, []
@@ -78,8 +81,8 @@ class Injector:
         for node in down:
             await node.start()
         await asyncio.gather(*(node.ready() for node in down))
-        if self._cluster.nats is not None:
-            await self._cluster.until_serving("all faults were reverted")
+        if self._cluster.nats is not None or any(fault.kind == "rollback" for fault, _ in active):
+            await self._cluster.until_serving(f"the end of the {self.last}")
 
     async def _begin_at_server(self, fault: Fault, nats: NatsServers) -> None:
         from shoal.jetstream.names import Names
@@ -115,6 +118,8 @@ class Injector:
                 await node.stop()
             case "wipe":
                 await node.wipe()
+            case "rollback":
+                await node.take_image()
             case "pause":
                 node.pause()
             case "cut":

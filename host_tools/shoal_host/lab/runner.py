@@ -18,7 +18,7 @@ from shoal.security.certificates import Authority, make_ca
 from shoal.security.identity import issue
 from shoal_host.lab import namespaces
 from shoal_host.lab.cluster import LabCluster
-from shoal_host.lab.final import read_final
+from shoal_host.lab.final import note_forks, read_final
 from shoal_host.lab.guide_consumers import KINDS, GuideConsumers
 from shoal_host.lab.injector import Injector
 from shoal_host.lab.network import Network, Proxies
@@ -86,13 +86,13 @@ async def run(plan: Plan, log: Callable[[str], None]) -> Report:
         async with LabCluster(places, network, died, nats, whole_journal=whole_journal) as cluster:
             first_term = await cluster.term()
             elections = None
-            watching = asyncio.create_task(watch_removals(cluster.nodes, recorder))
+            watching = asyncio.gather(watch_removals(cluster.nodes, recorder), _watch(cluster, recorder))
             try:
                 steps = _Run(plan, cluster, authority, recorder, log)
                 await steps.prepare()
                 async with steps.consumers.running(plan.data_dir / "consumers.log"):
                     await steps.inject(episodes)
-                    elections = await cluster.term() - first_term
+                    elections = cluster.elections_since(first_term)
                     await steps.finish()
             except Unavailable as error:  # a node that fails to recover is reported as a violation
                 recorder.add(ViolationRecord(f"the run could not continue: {error}", fatal=True))
@@ -102,6 +102,12 @@ async def run(plan: Plan, log: Callable[[str], None]) -> Report:
                     await watching
     log(f"checking {len(recorder.lines):,} lines of history")
     return evaluate(recorder.lines, elections=elections, history=str(path))
+
+
+async def _watch(cluster: LabCluster, recorder: Recorder) -> None:
+    """Let the cluster see each term, and look for forks. Runs until cancelled."""
+    while True:
+        await asyncio.gather(cluster.infos(), note_forks(cluster.nodes, recorder), asyncio.sleep(0.5))
 
 
 class _Run:
@@ -212,6 +218,7 @@ class _Run:
             await drain_all(self._plan.seed, nodes, recorder, STORE)
         except Unavailable as error:  # Record the failure, and continue with other checks.
             found.append(str(error))
+        await note_forks(nodes, recorder)
         for what in found + await self.consumers.missed([event.position for event in final]):
             recorder.add(ViolationRecord(what))
         for event in final:

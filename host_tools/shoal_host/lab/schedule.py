@@ -12,7 +12,7 @@ from shoal.errors import ConfigError
 from shoal.raft.membership import MEMBERS_MAX
 
 _CommonKind = Literal[
-    "kill", "pause", "cut", "one-way", "delay", "slow-disk", "full-disk", "replace", "restart"
+    "kill", "pause", "cut", "one-way", "delay", "slow-disk", "full-disk", "replace", "restart", "rollback"
 ]
 Kind = Literal[_CommonKind, "wipe", "nats-kill", "nats-pause", "nats-kill-all"]
 KINDS: Final[tuple[Kind, ...]] = get_args(_CommonKind)
@@ -32,6 +32,8 @@ _SECOND_FAULT_PROBABILITY: Final = 0.2
 """The probability that a second fault is injected together with the first."""
 _WARM_UP_S: Final = 2.0
 _SHORT_PAUSES: Final = 2
+_ALONE: Final = frozenset[Kind]({"replace", "rollback"})
+"""These never come with a second fault, because the two together could cost the quorum, or acknowledged events."""
 
 
 class Fault(msgspec.Struct, frozen=True):
@@ -46,7 +48,7 @@ class Fault(msgspec.Struct, frozen=True):
 
     A replacement always hits the oldest node, which on Raft is first made the leader if `target` is None. If
     `removed_first` is set, that node is removed while it runs. Otherwise it is killed, and stays a member until its
-    `successor` is added.
+    `successor` is added. A rollback spares the leader, and hits the next node instead.
     """
 
     kind: Kind
@@ -90,6 +92,7 @@ def choose_kinds(wanted: Sequence[str], nodes: int, *, jetstream: bool = False) 
     """Validate the fault kinds in `wanted`. If it is empty, return all possible kinds. Raises ConfigError."""
     known = JETSTREAM_KINDS if jetstream else KINDS
     possible = [kind for kind in known if jetstream or nodes > 1 or kind not in {*NETWORK_KINDS, "replace"}]
+    possible = [kind for kind in possible if jetstream or nodes > 2 or kind != "rollback"]
     for kind in wanted:
         if kind not in JETSTREAM_KINDS:
             raise ConfigError("--faults", f"{kind!r} is not one of {', '.join(known)}")
@@ -109,8 +112,8 @@ def make_schedule(
     """
     rng = random.Random(seed)  # noqa: S311 - the same seed must give the same run
     shortest = (seconds - _WARM_UP_S) / len(kinds)
-    # A replacement and a restart take as long as they need, so they set no lower limit.
-    needed_s = 3.0 * max(1, len(set(kinds) - {"replace", "restart"})) + _WARM_UP_S
+    # A replacement, a rollback and a restart take as long as they need, so they set no lower limit.
+    needed_s = 3.0 * max(1, len(set(kinds) - {*_ALONE, "restart"})) + _WARM_UP_S
     if seconds < needed_s:
         needed = needed_s / 60
         raise ConfigError("--minutes", f"{len(kinds)} kinds of faults need at least {needed:.2g} minutes")
@@ -128,7 +131,6 @@ def make_schedule(
         short = tuple(round(rng.uniform(0.7, 1.3), 2) for _ in range(_SHORT_PAUSES if kind == "pause" else 0))
         if len(episodes) >= len(kinds):  # The first round has no time to spare, so it may run late instead.
             end_s = min(end_s + 2 * sum(short), seconds)
-        # A replacement never comes with a second fault, because the two together could cost the quorum.
         faults = (
             (_replacement(rng, nodes, jetstream=jetstream),)
             if kind == "replace"
@@ -141,7 +143,7 @@ def make_schedule(
 def _faults(rng: random.Random, nodes: int, kind: Kind, kinds: Sequence[Kind]) -> tuple[Fault, ...]:
     """Choose one fault, or sometimes two of different kinds at different nodes."""
     targets: list[int | None] = list(rng.sample(range(nodes), min(nodes, 2)))
-    others = [other for other in kinds if other not in {kind, "replace"}]
+    others = [other for other in kinds if other != kind and not {kind, other} & _ALONE]
     if nodes > 2 and others and rng.random() < _SECOND_FAULT_PROBABILITY:
         return tuple(
             _fault(rng, each, target)

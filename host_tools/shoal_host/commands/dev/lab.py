@@ -57,8 +57,8 @@ if TYPE_CHECKING:
     "--faults",
     metavar="LIST",
     default="",
-    help="kill,pause,cut,one-way,delay,slow-disk,full-disk,replace,restart, or some of them. With --jetstream "
-    "also wipe,nats-kill,nats-pause,nats-kill-all. [default: all that apply]",
+    help="kill,pause,cut,one-way,delay,slow-disk,full-disk,replace,restart,rollback, or some of them. With "
+    "--jetstream also wipe,nats-kill,nats-pause,nats-kill-all. [default: all that apply]",
 )
 @click.option(
     "--run",
@@ -111,14 +111,14 @@ def lab(
     """Run real nodes under faults, and check that the store keeps its promises.
 
     Nodes are killed, restarted, paused, disconnected in one or both directions, delayed, given slow or full disks, and
-    replaced by empty nodes. Meanwhile clients of all nodes append with expected versions, read with each consistency,
-    and consume subscriptions. Finally all nodes are killed at once and restarted. With --jetstream, nodes also lose
-    their data directories, and NATS servers are killed and paused.
+    replaced by empty nodes. A follower is rolled back to a copy of its directory. Meanwhile clients of all nodes append
+    with expected versions, read with each consistency, and consume subscriptions. Finally all nodes are killed at once
+    and restarted. With --jetstream, nodes also lose their data directories, and NATS servers are killed and paused.
 
     The command then checks the results. No acknowledged event may be lost or stored twice. Versions and positions
     must have no gaps, and reads must be linearizable. Every event must be delivered, and must not be delivered
-    again after its consumer acknowledged it. Consumers that are written as in the guide must not end. Every new node
-    must catch up and vote, and no member may say that it was removed.
+    again after its consumer acknowledged it. Consumers that are written as in the guide must not end. Every new or
+    rolled-back node must catch up, a new one must vote, and none may say that it was removed or its history has forked.
 
     The shell starts each command of --run once the nodes are ready. The store `main` is empty, and only these programs
     use it. A program may end with exit code 0. Otherwise it must run until the lab stops it and its children, which

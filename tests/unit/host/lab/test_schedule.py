@@ -60,6 +60,12 @@ def test_nodes_are_replaced_by_default_in_every_way_and_without_a_second_fault()
     assert {fault.successor for (fault,) in replacements(3, jetstream=True)} == {"new name", "old name"}
 
 
+@pytest.mark.parametrize("kinds", [KINDS, JETSTREAM_KINDS])
+def test_a_rollback_never_comes_with_another_fault(kinds) -> None:
+    together = [[fault.kind for fault in each.faults] for each in make_schedule(1, 3, 7_200, kinds)]
+    assert {len(each) for each in together if "rollback" in each} == {1}
+
+
 @pytest.mark.parametrize("nodes", [2, 9])
 def test_a_member_is_removed_first_if_the_cluster_can_neither_lose_nor_gain_one(nodes) -> None:
     assert {fault.removed_first for (fault,) in replacements(nodes)} == {True}
@@ -97,14 +103,19 @@ def test_a_failover_is_demanded_only_while_a_single_nats_server_is_faulty() -> N
 
 
 def test_one_node_has_no_network() -> None:
-    assert set(choose_kinds((), 1)) == set(KINDS) - NETWORK_KINDS - {"replace"}
+    assert set(choose_kinds((), 1)) == set(KINDS) - NETWORK_KINDS - {"replace", "rollback"}
     assert choose_kinds((), 3) == KINDS
     assert choose_kinds(("pause", "kill"), 1) == ("kill", "pause")
 
 
 @pytest.mark.parametrize(
     ("wanted", "nodes", "advice"),
-    [("fire", 3, "not one of kill, pause"), ("cut", 1, "--nodes 3"), ("wipe", 3, "needs --jetstream")],
+    [
+        ("fire", 3, "not one of kill, pause"),
+        ("cut", 1, "--nodes 3"),
+        ("rollback", 2, "--nodes 3"),
+        ("wipe", 3, "needs --jetstream"),
+    ],
 )
 def test_unknown_or_inapplicable_faults_are_refused(wanted, nodes, advice) -> None:
     with pytest.raises(ConfigError, match=advice):
@@ -112,7 +123,7 @@ def test_unknown_or_inapplicable_faults_are_refused(wanted, nodes, advice) -> No
 
 
 def test_a_run_too_short_for_its_faults_is_refused() -> None:
-    with pytest.raises(ConfigError, match="9 kinds of faults need at least 0"):
+    with pytest.raises(ConfigError, match="10 kinds of faults need at least 0"):
         make_schedule(1, 3, 20, KINDS)
     assert make_schedule(1, 3, 0.39 * 60, KINDS)
 

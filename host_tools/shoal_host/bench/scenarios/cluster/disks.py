@@ -38,13 +38,13 @@ async def slow(bench: Bench) -> list[Row]:
         began = time.monotonic()
         stalls = await _stall_periodically(lab, (leader + 1) % len(lab.nodes), bench.sizes.slow_disk_s)
         ended = time.monotonic()
-        elections = await lab.term() - term
+        elections = lab.elections_since(term)
     acknowledged, longest_s = watched.acknowledged(began, ended), watched.longest_outage(began, ended)
     return [slow_row(elections, ended - began, stalls, acknowledged, longest_s)]
 
 
 def slow_row(elections: int, seconds: float, stalls: int, acknowledged: int, longest_s: float) -> Row:
-    """Build the result row. Every new term counts as an election, even if no leader was elected in it."""
+    """Build the result row. Every term that was seen counts as an election, even if no leader was elected in it."""
     what = f"{_SYNC_DELAY_MS} ms more per sync, {stalls} stalls of {_STALL_MS / 1000:g} s on a follower"
     what += f", {seconds:.0f} s"
     details = {"rate": acknowledged / seconds, "stalls": stalls, "longest_outage_s": longest_s}
@@ -56,12 +56,17 @@ async def _stall_periodically(lab: LabCluster, follower: int, seconds: float) ->
     end, stalls = time.monotonic() + seconds, 0
     while (left := end - time.monotonic()) > 0:
         turn = min(_MINUTE_S, left)
-        await asyncio.sleep(turn / 2)
+        await _watch_terms(lab, turn / 2)
         stalls += 1
         faults = DiskFaults(sync_delay_ms=_SYNC_DELAY_MS, stall=stalls, stall_ms=_STALL_MS)
         await lab.nodes[follower].set_disk_faults(faults)
-        await asyncio.sleep(turn / 2)
+        await _watch_terms(lab, turn / 2)
     return stalls
+
+
+async def _watch_terms(lab: LabCluster, seconds: float) -> None:
+    for _ in range(looks := 1 + int(4 * seconds)):
+        await asyncio.gather(lab.infos(), asyncio.sleep(seconds / looks))
 
 
 async def hung(bench: Bench) -> list[Row]:
