@@ -11,7 +11,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from shoal.cluster.announcement import Announcement, announce, decode_announcement
+from shoal.cluster.announcement import Announcement, decode_announcement
 from shoal.peers.hello import NOT_A_MEMBER, NOT_KNOWN, OLD_KEY, OLD_RELEASE, PeerSeen, Refusal
 from shoal.raft.history import mark_of
 from shoal.raft.log import Configuration, Member
@@ -57,10 +57,6 @@ class Admission:
         self._leaderless_since_ms: int | None = None
         self.superseded_by = ""
         """A node that has proved that this node, the only voter in its own log, runs from an old copy of its data."""
-
-    def announcement(self) -> bytes:
-        """Return what this node announces in its hello message."""
-        return announce(self._core())
 
     def observe(self, now_ms: int) -> None:
         """Take note of the time, and of whether this node has a leader."""

@@ -26,6 +26,8 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
     - `committed` is the latest configuration that the node knows to be committed, and `committed_index` is its index.
     - `latest` is the configuration in force. It may still be discarded.
     - `leads_in` is the term in which the node is the leader, or 0.
+    - `mark` is the last entry that it knows to be committed, and `proofs` are those of `shoal.node.forks.Forks`.
+      Earlier releases send neither.
     """
 
     last_term: _Number
@@ -34,6 +36,8 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
     committed: Configuration
     latest: Configuration
     leads_in: _Number
+    mark: tuple[_Number, _Number] | None = None
+    proofs: tuple[bytes, ...] = ()
 
     @property
     def position(self) -> tuple[int, int]:
@@ -41,7 +45,7 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
         return self.last_term, self.last_index
 
 
-def announce(core: RaftNode) -> bytes:
+def announce(core: RaftNode, proofs: tuple[bytes, ...] = ()) -> bytes:
     """Return this node's encoded `Announcement`."""
     log = core.log
     return msgspec.msgpack.encode(
@@ -52,6 +56,8 @@ def announce(core: RaftNode) -> bytes:
             _shortened(log.committed_configuration),
             _shortened(log.configuration),
             core.term if core.serves else 0,
+            (log.commit, log.term_at(log.commit) or 0),
+            proofs,
         )
     )
 

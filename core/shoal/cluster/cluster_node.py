@@ -18,10 +18,12 @@ import msgspec
 from shoal.base.address import split_address
 from shoal.base.clock import Clock
 from shoal.base.futures import BackgroundTasks
+from shoal.cluster.announcement import announce
 from shoal.cluster.bootstrap_driver import BootstrapDriver
 from shoal.cluster.catch_up import CatchUp, CopyMessage
 from shoal.cluster.codec import decode_message, encode_message
 from shoal.cluster.enrolment.signer import Enroller, can_enrol
+from shoal.cluster.forked_members import ForkedMembers
 from shoal.cluster.identity_conflicts import DuplicateIdentities
 from shoal.cluster.members import Membership
 from shoal.cluster.monitor import ClusterMonitor
@@ -30,6 +32,7 @@ from shoal.cluster.token_sync import TokenMessage, TokenSync
 from shoal.config import Config
 from shoal.errors import ConfigError, NoLeader, Unavailable
 from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.node.forks import Forks
 from shoal.node.node import Dependencies, Node
 from shoal.node.others import Others
 from shoal.peers.addresses import Advertised, find_advertised
@@ -76,6 +79,7 @@ class ClusterNode(Others):
         self.config = config
         self.node = node
         self._driver = node.driver
+        self._forks = cast("Forks", node.jobs.forks)
         self._tasks = BackgroundTasks(node.fail)
         self._moved = asyncio.Event()
         self.must_reopen = asyncio.Event()
@@ -99,7 +103,7 @@ class ClusterNode(Others):
         self.transport = PeerTransport(
             identity,
             self._hello,
-            refusal=lambda seen: self.members.admission.refusal(seen) or self.stale_members.objection(seen),
+            refusal=self._refusal,
             received=self._received,
             seen=self._on_seen,
             lost=self._on_lost,
@@ -121,6 +125,7 @@ class ClusterNode(Others):
             self._tokens.revoke_those_of_former_members,
         )
         self.stale_members = StaleMemberDetector(node, self.members, self.transport)
+        self._forked = ForkedMembers(node.driver, self._forks, self.members)
         self._bootstrap = BootstrapDriver(node, self.transport, self._begin_group)
         self.monitor = ClusterMonitor(
             node,
@@ -128,6 +133,7 @@ class ClusterNode(Others):
             self.members,
             bootstrap=self._bootstrap,
             stale_members=self.stale_members,
+            forked=self._forked,
             duplicates=duplicates,
             copies=self._copies,
         )
@@ -196,7 +202,12 @@ class ClusterNode(Others):
         driver, node = self._driver, self.node
         driver.peers = _Wire(self.transport)
         driver.behind = self._copies.fetch
-        node.leadership.on_change += [self._on_change, self._on_moved]
+        driver.forked = self._on_forked
+        node.leadership.on_change += [
+            self._on_change,
+            self._on_moved,
+            self.stale_members.update_vote_eligibility,
+        ]
         if not self.members.configuration.members:
             await self._bootstrap.begin(self._hello(), self.config.initial_cluster_size)
         self._on_change()
@@ -253,7 +264,7 @@ class ClusterNode(Others):
             self.members.known_addresses(),
             self.stale_members.instance,
             tuple(self.config.archives),
-            self.members.admission.announcement(),
+            announce(self._driver.core, self._forks.proofs),
         )
 
     def _on_duplicate(self, duplicates: DuplicateIdentities, seen: PeerSeen) -> None:
@@ -262,11 +273,22 @@ class ClusterNode(Others):
         if not (has_own_data and self.members.configuration.members):
             duplicates.receive(seen)
 
+    def _refusal(self, seen: PeerSeen) -> Refusal | None:
+        admission = self.members.admission
+        return self._forked.objection(seen) or admission.refusal(seen) or self.stale_members.objection(seen)
+
+    def _on_forked(self, leader: str) -> None:
+        self._forked.contradicted_by(leader)
+        self.transport.recheck()
+
     def _on_refused(self, node_id: str, refusal: Refusal) -> None:
         self.monitor.refused(node_id, refusal.reason)
         self.stale_members.refused(node_id, refusal)
 
     def _on_seen(self, seen: PeerSeen) -> None:
+        self._forked.hear(seen)
+        if self._forked.objection(seen) is not None:
+            return  # What it says about the members is not true of this history.
         admission = self.members.admission
         admission.observe(self.node.dependencies.clock.monotonic_ms())
         admission.hear(seen)
@@ -364,6 +386,7 @@ class ClusterNode(Others):
             self._copies.tick()
             self.monitor.tick()
             self.stale_members.tick()
+            self._forks.committed()  # A witness has no databases, whose commits would do this.
             if self.members.configuration.members:
                 # This node has a member list, either from its own bootstrap or from a leader. Stop bootstrapping.
                 self._bootstrap.stop()
@@ -383,6 +406,7 @@ class ClusterNode(Others):
             if self._driver.serves:
                 # Does nothing while a membership change is in progress.
                 self._tasks.start(self.members.reconcile())
+                self._tasks.start(self._forked.settle())
 
     def _measure(self) -> None:
         trips = [self.transport.rtt_ms(m.node_id) for m in self.members.configuration.members]
@@ -422,7 +446,7 @@ class ClusterNode(Others):
                 self.on_moved(place.addresses)
 
     def _announce_changes(self) -> None:
-        """Reconnect to the leader if this node's key or addresses have changed, so that the leader records them."""
+        """Reconnect to the leader if it must record this node's new key or addresses, or its proof of a fork."""
         own, place = self.members.find(self._driver.own.node_id), self.members.advertised
         leader = self._driver.leader
         if own is None or leader is None:
@@ -430,6 +454,7 @@ class ClusterNode(Others):
         if (
             not holds_key(own, self.transport.identity.key_hash)
             or Advertised(own.addresses, own.url) != place
+            or self._forks.is_unsettled(self._forks.proofs)
         ):
             address = self.transport.address_of(leader)
             self.transport.probe([] if address is None else [address])

@@ -41,6 +41,7 @@ class StartsRecord(msgspec.Struct, frozen=True):
     - `processes`: the latest process of each member.
     - `starts`: the boot number and the random run id of each recent start of this node.
     - `accepted`: hashes of the hardware that an operator has approved for this node.
+    - `connected`: the other voters to which this node is connected. An orderly stop clears it.
     """
 
     format: int = _FORMAT
@@ -48,6 +49,7 @@ class StartsRecord(msgspec.Struct, frozen=True):
     processes: tuple[KnownProcess, ...] = msgspec.field(default=(), name="lives")
     starts: tuple[tuple[int, bytes], ...] = ()
     accepted: tuple[bytes, ...] = ()
+    connected: tuple[str, ...] = ()
 
 
 class MemberProcesses:

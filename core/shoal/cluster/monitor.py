@@ -13,13 +13,15 @@ from shoal import telemetry
 from shoal.base.installation import fitting, is_service
 from shoal.cluster.bootstrap_driver import BootstrapDriver
 from shoal.cluster.catch_up import CatchUp
+from shoal.cluster.forked_members import ForkedMembers
 from shoal.cluster.identity_conflicts import DuplicateIdentities
 from shoal.cluster.member_progress import MemberProgress
 from shoal.cluster.members import CAUGHT_UP_ENTRIES, Membership
-from shoal.cluster.stale_members import StaleMemberDetector
+from shoal.cluster.stale_members import RETURN_S, StaleMemberDetector
 from shoal.errors import NoLeader, NoQuorum, Unavailable
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node.node import Node
+from shoal.observe import fork_findings
 from shoal.peers.hello import NOT_A_MEMBER, NOT_KNOWN, OLD_KEY, OLD_RELEASE
 from shoal.peers.transport import PeerTransport
 from shoal.raft.history import history_id
@@ -29,11 +31,6 @@ from shoal.system.node_files import MEMBER_DIR
 
 LAG_MS_MAX: Final = 5_000
 """A node whose replication lag exceeds this refuses requests until it has caught up."""
-LONG_MS: Final = 60_000
-_STUCK: Final = (
-    ". If it makes no progress, it may run from an old copy of its card. Then run `shoal cluster transfer-leader`, "
-    "because a new leader checks again which entries this node has"
-)
 _REFUSAL_MS: Final = 10_000
 """How long a refusal counts. The leader connects again at least every two seconds."""
 _TWO: Final = 2
@@ -52,6 +49,7 @@ class ClusterMonitor:
         *,
         bootstrap: BootstrapDriver,
         stale_members: StaleMemberDetector,
+        forked: ForkedMembers,
         duplicates: DuplicateIdentities,
         copies: CatchUp,
     ) -> None:
@@ -61,6 +59,7 @@ class ClusterMonitor:
         self._members = members
         self._bootstrap = bootstrap
         self._stale_members = stale_members
+        self._forked = forked
         self._duplicates = duplicates
         self._copies = copies
         self._clock = clock = node.dependencies.clock
@@ -248,6 +247,8 @@ class ClusterMonitor:
         members = self._members
         if not members.configuration.members:
             return NoLeader(self._conflict() or self._why_not_joined())
+        if members.own_id in (outside := self._forked.outside()):
+            return NoQuorum(str(fork_findings.of_members(outside)))
         if why := self._why_removed() or self._stale_members.problem():
             return Unavailable(why)
         return self._why_leaderless() if self._driver.leader is None else self._why_lagging()
@@ -266,14 +267,16 @@ class ClusterMonitor:
             )
         if self._members.margin < 0:
             return NoQuorum(self._no_quorum())
+        if awaited := ", ".join(self._stale_members.awaited()):
+            return NoLeader(
+                f"after a crash, the election waits up to {RETURN_S:.0f} s for {awaited}: try again"
+            )
         return NoLeader("no leader is known; an election takes a second or two: try again")
 
     def _why_lagging(self) -> Unavailable | None:
         if (lag_ms := self.lag_ms) > LAG_MS_MAX:
             late = f"this node is catching up with the leader and is {lag_ms / 1000:.0f} s behind"
-            return Unavailable(
-                late + (_STUCK if lag_ms > LONG_MS and not self._copies.source else ""), lag_ms=lag_ms
-            )
+            return Unavailable(late, lag_ms=lag_ms)
         if not self.has_caught_up():
             return Unavailable("this node is catching up with the leader")
         if not (self._node.stores or self._driver.is_witness):
@@ -340,8 +343,10 @@ class ClusterMonitor:
         members = self._members
         voting = voters(members.configuration)
         down = ", ".join(node_id for node_id in voting if not members.alive(node_id))
+        stale = ", ".join(filter(members.has_forgotten, voting))
         counted = (
-            f"no quorum: {down} cannot be reached. {members.reachable_voters()} of {len(voting)} voters are reachable, "
+            f"no quorum: {f'{down} cannot be reached' if down else f'old copies of their cards run on {stale}'}. "
+            f"{members.reachable_voters()} of {len(voting)} voters are reachable, "
             f"and {members.configuration.quorum} are needed. "
         )
         if running := members.running():
@@ -386,6 +391,7 @@ class ClusterMonitor:
         - `match_index`, `lag`: a member's replication progress, in entries. Null unless this node is the leader.
         - `margin`: how many more voters may fail while writes still work. Negative without a quorum.
         - `conflict`: a description of other nodes that share this node's identity, or "".
+        - `forked`: the members that keep a history which the cluster has left.
         - `joining`: whether this node has a leader, but has not received the list of members yet.
         - `plain_http`: whether other machines reach this node's API without HTTPS.
         - `status`: a description of what is wrong with this node, or "".
@@ -413,6 +419,7 @@ class ClusterMonitor:
             "joining": core.leader is not None and not core.configuration.members,
             "removed": self.removed,
             "conflict": self._conflict(),
+            "forked": self._forked.outside(),
             "plain_http": config.plain_http,
             "authorities": self._transport.identity.authorities,
             "invites": is_service() or config.tls_dir == config.data_dir / MEMBER_DIR,

@@ -18,6 +18,7 @@ from typing import Any, Final
 
 import msgspec
 
+from shoal.cluster.announcement import decode_announcement
 from shoal.cluster.identity_conflicts import (
     DUPLICATES_MAX,
     SILENT_MS,
@@ -54,6 +55,12 @@ GRACE_S: Final = 1.0
 The member may have started from an old copy of its data, and the delay gives the other voters time to report that. The
 delay ends early once all other voters have accepted the member's connection.
 """
+RETURN_S: Final = 15.0
+"""For how long after a crash a member without a leader waits for the voters that it was connected to.
+
+The crash may have set disks back, and then only the longest log has all acknowledged entries. So until this time is
+over, the member also supports no candidate whose log is shorter than that of a connected voter.
+"""
 ALIVE_TICKS: Final = 2
 """How many ticks to wait before deciding whether a member was cloned or has only restarted.
 
@@ -84,7 +91,9 @@ class StaleMemberDetector:
         self._processes = MemberProcesses()
         self._saved = StartsRecord()
         self._grace_over = False
-        self._grace_timer: asyncio.TimerHandle | None = None
+        self._timers: list[asyncio.TimerHandle] = []
+        self._before_crash: tuple[str, ...] = ()
+        """The voters that were connected before a crash, for as long as they are given time to return."""
         self._deferred_votes: dict[str, AskVote] = {}
         self._work: asyncio.Task[None] | None = None
         self._first_seen_ticks: dict[bytes, int] = {}
@@ -106,12 +115,14 @@ class StaleMemberDetector:
         helper, data_dir = self._node.helper, self._node.config.data_dir
         self._saved = await run_job(helper, partial(load_record, data_dir))
         self._processes.restore(self._saved.processes)
+        self._before_crash = self._saved.connected
         boot = await run_job(helper, partial(next_boot, data_dir))
         self._record_start(boot, self._saved.starts, forgot=self._saved.forgot)
         self._check_hardware(await run_job(helper, self._node.dependencies.serials))
         await self._save(forgot=self._saved.forgot)
-        self._grace_timer = asyncio.get_running_loop().call_later(GRACE_S, self._end_grace_period)
-        self._update_vote_eligibility()
+        later = asyncio.get_running_loop().call_later
+        self._timers = [later(GRACE_S, self._end_grace_period), later(RETURN_S, self._stop_waiting)]
+        self.update_vote_eligibility()
 
     def _record_start(self, boot: int, before: tuple[tuple[int, bytes], ...], *, forgot: bool) -> None:
         starts = (*before, (boot, self.instance.run))[-STARTS_MAX:]
@@ -211,14 +222,14 @@ class StaleMemberDetector:
         """Return whether a Raft message may be processed now. The result is False in any of these cases.
 
         - This node has new hardware, which an operator has not yet approved.
-        - The message is a vote request, and this node started less than `GRACE_S` ago. The request is deferred.
+        - The message is a vote request, and this node still waits after its start. The request is deferred.
         - This node has lost log entries, and the sender runs an old release that would still count this node for a
           quorum.
         - The sender has lost log entries, and is still a voter.
         """
         if self.instance.hardware.waits:
             return False
-        if not self._grace_over and isinstance(message, AskVote):
+        if isinstance(message, AskVote) and (not self._grace_over or self.awaited()):
             self._deferred_votes[sender] = message
             return False
         seen = self._members.discovered.get(sender)
@@ -246,7 +257,7 @@ class StaleMemberDetector:
         if not self.instance.forgot:
             self._reported_by = node_id
             self._later_boot = max(refusal.number, self._later_boot or 0)
-            self._update_vote_eligibility()
+            self.update_vote_eligibility()
             self._start(self._record_data_loss)
 
     def _is_known(self, node_id: str) -> bool:
@@ -256,7 +267,7 @@ class StaleMemberDetector:
         """Start waiting for an operator to accept this node's move to new hardware, and tell all peers."""
         if not (self.instance.hardware.waits or self.instance.hardware.accepted):
             self._update_hardware(waits=True)
-            self._update_vote_eligibility()
+            self.update_vote_eligibility()
             asyncio.get_running_loop().call_soon(self._transport.resend_hello)
 
     async def _accept_own(self) -> None:
@@ -265,7 +276,7 @@ class StaleMemberDetector:
         self._processes.keep(*_key(self._driver.own), self.instance)
         await self._save(forgot=self.instance.forgot)
         self._update_hardware(waits=False, accepted=True)
-        self._update_vote_eligibility()
+        self.update_vote_eligibility()
         _log.warning("this node's move to different hardware was accepted")
         self._transport.resend_hello()
 
@@ -387,7 +398,7 @@ class StaleMemberDetector:
                 self._processes.remember(seen)
         if len(self._processes.all()) > MEMBERS_MAX:
             self._processes.keep_only({member.node_id for member in members.configuration.members})
-        self._update_vote_eligibility()
+        self.update_vote_eligibility()
         if self._later_boot is not None:
             self._start(self._record_data_loss)
         elif self.instance.hardware.waits and self._driver.core.is_alone:
@@ -396,27 +407,56 @@ class StaleMemberDetector:
             self._start(self._accept_own)
         elif self.instance.forgot and self._driver.leader is not None and self._may_rejoin():
             self._start(self._clear_data_loss)
-        elif self._processes.all() != self._saved.processes:
+        elif (self._processes.all(), self._connected()) != (self._saved.processes, self._saved.connected):
             self._start(partial(self._save, forgot=self.instance.forgot))
 
-    def _update_vote_eligibility(self) -> None:
-        """Decide whether this node may vote now, and tell the Raft core."""
+    def _other_voters(self) -> list[str]:
+        return [name for name in voters(self._members.configuration) if name != self._members.own_id]
+
+    def _connected(self) -> tuple[str, ...]:
+        """Return the voters to wait for if this node crashes now."""
+        return self._before_crash or tuple(filter(self._members.alive, self._other_voters()))
+
+    def awaited(self) -> list[str]:
+        """Return the voters that this node still waits for after a crash."""
+        return [
+            name
+            for name in self._other_voters()
+            if name in self._before_crash and not self._members.alive(name)
+        ]
+
+    def _longest_log(self) -> tuple[int, int]:
+        """Return the most up-to-date position among the connected voters that can campaign."""
+        seen = (
+            self._members.discovered.get(name) for name in self._other_voters() if self._members.alive(name)
+        )
+        hellos = (each.hello for each in seen if each is not None and not each.hello.process.forgot)
+        announced = filter(None, (decode_announcement(hello.members) for hello in hellos))
+        return max((each.position for each in announced), default=(0, 0))
+
+    def update_vote_eligibility(self) -> None:
+        """Decide whether and for whom this node may vote now, and tell the Raft core."""
         core = self._driver.core
-        others = [n for n in voters(self._members.configuration) if n != self._members.own_id]
-        if not self._grace_over and all(map(self._members.alive, others)):
-            self._end_grace_period()
+        if core.leader is not None:
+            self._before_crash = ()
+        self._grace_over = self._grace_over or all(map(self._members.alive, self._other_voters()))
+        waits = not self._grace_over or bool(self.awaited())
         forgot = self.instance.forgot or self._later_boot is not None
-        core.abstains = not core.is_alone and (forgot or self.instance.hardware.waits or not self._grace_over)
+        core.abstains = not core.is_alone and (forgot or self.instance.hardware.waits or waits)
+        core.require_log(*self._longest_log() if self._before_crash else (0, 0))
         if self._members.admission.superseded_by:
             core.abstains = True
             self._driver.step_down()
+        while self._deferred_votes and not waits:
+            self._driver.receive(*self._deferred_votes.popitem())
 
     def _end_grace_period(self) -> None:
-        """End the period after startup in which this node does not vote, and process the deferred vote requests."""
         self._grace_over = True
-        self._update_vote_eligibility()
-        while self._deferred_votes:
-            self._driver.receive(*self._deferred_votes.popitem())
+        self.update_vote_eligibility()
+
+    def _stop_waiting(self) -> None:
+        self._before_crash = ()
+        self.update_vote_eligibility()
 
     def _start(self, work: Callable[[], Coroutine[None, None, None]]) -> None:
         """Run `work` as a task, unless another task is running. Skipped work is started again by a later `tick`."""
@@ -435,19 +475,24 @@ class StaleMemberDetector:
             failures.clear(job)
 
     async def close(self) -> None:
-        """Cancel the running task."""
-        if self._grace_timer is not None:
-            self._grace_timer.cancel()
+        """Cancel the running task, and record that this is no crash."""
+        for timer in self._timers:
+            timer.cancel()
         if self._work is not None:
             self._work.cancel()
             await asyncio.wait((self._work,))
+        if self._timers:
+            await self._try(
+                partial(self._save, forgot=self._saved.forgot or self.instance.forgot, stops=True)
+            )
 
-    async def _save(self, *, forgot: bool) -> None:
+    async def _save(self, *, forgot: bool, stops: bool = False) -> None:
         record = StartsRecord(
             forgot=forgot,
             processes=self._processes.all(),
             starts=self.instance.starts,
             accepted=self._accepted,
+            connected=() if stops else self._connected(),
         )
         await run_job(self._node.helper, partial(save_record, self._node.config.data_dir, record))
         self._saved = record

@@ -29,7 +29,7 @@ from shoal.consensus.pending import Proposals, ReadRequests
 from shoal.consensus.ports import Log, LogWorker, NoPeers, Peers
 from shoal.errors import DiskFull, NoLeader
 from shoal.raft.entries import LogStart
-from shoal.raft.errors import ChangeRefused, NotLeader
+from shoal.raft.errors import ChangeRefused, Forked, NotLeader, ProtocolViolation
 from shoal.raft.history import MARK_BYTES
 from shoal.raft.log import Configuration, Member
 from shoal.raft.messages import Append, Entry, Message, Ready, Role
@@ -89,7 +89,9 @@ class RaftDriver:
         self.accepts: Callable[[Sequence[Entry]], bool] = lambda _: True
         self.changed: Callable[[], None] = lambda: None
         self.behind: Callable[[str], None] = lambda _: None
+        self.forked: Callable[[str], None] = lambda _: None
         self.response_time = ResponseTime()
+        self._last_command = (0, 0)
         self._proposals = Proposals()
         self._reads = ReadRequests(self._ask_read)
         self._timer: asyncio.TimerHandle | None = None
@@ -177,7 +179,7 @@ class RaftDriver:
     def propose(
         self, payload: bytes, done: Callable[[Proposed | BaseException], None], *, use_reserve: bool = False
     ) -> None:
-        """Propose one entry, and call `done` with the outcome.
+        """Propose one entry, and call `done` with the outcome. Only then may the next one be proposed.
 
         If the entry does not fit into the current journal segment, disk space is reserved before the entry is proposed.
         """
@@ -198,12 +200,17 @@ class RaftDriver:
         )
 
     def _propose(self, payload: bytes, done: Callable[[Proposed | BaseException], None]) -> None:
-        try:
-            index = self.core.propose(payload, self._clock.monotonic_ms())
-        except NotLeader:
+        core = self.core
+        if not core.serves:
             self._loop.call_soon(done, Superseded(0))
             return
-        self._proposals.add(index, self.core.term, done)
+        term = core.term
+        if self._last_command > (term, core.log.commit):  # `read_start` relies on this.
+            self._fail(ProtocolViolation("a command was proposed before the previous one was committed"))
+            return
+        index = core.propose(payload, self._clock.monotonic_ms())
+        self._last_command = term, index
+        self._proposals.add(index, term, done)
         self._process_ready()
 
     # -- messages --------------------------------------------------------------------------------
@@ -214,6 +221,9 @@ class RaftDriver:
             return
         try:
             self.core.step(node_id, message, self._clock.monotonic_ms())
+        except Forked:
+            self.core.step_down()
+            self.forked(node_id)
         except AssertionError as error:
             self._fail(error)
             return
@@ -321,11 +331,10 @@ class RaftDriver:
         if isinstance(outcome, BaseException):
             raise outcome
         if outcome and not self._stopped:
-            now_ms = self._clock.monotonic_ms()
             kind, index, term, data = configuration_record(Configuration(tuple(members)))
             entry = Entry(index, term, int(kind), data)
             start = LogStart(1, 0, self._log.terms, 1, [entry], self._log.configurations, 0)
-            self.core = RaftNode(self.own, start, self._log.hard_state, random=random, now_ms=now_ms)
+            self._replace_core(start, random)
             self._process_ready()
 
     async def become_sole_voter(self, random: RandomSource) -> None:
@@ -345,10 +354,13 @@ class RaftDriver:
         if isinstance(outcome, BaseException):
             self._fail(outcome)
             raise outcome
-        now_ms = self._clock.monotonic_ms()
-        self.core = RaftNode(self.own, outcome, self._log.hard_state, random=random, now_ms=now_ms)
+        self._replace_core(outcome, random)
         self._reads.fail_all()
         self._process_ready()
+
+    def _replace_core(self, start: LogStart, random: RandomSource) -> None:
+        state, now_ms, next_term = self._log.hard_state, self._clock.monotonic_ms(), self.core.next_term
+        self.core = RaftNode(self.own, start, state, random=random, now_ms=now_ms, next_term=next_term)
 
     def _write_sole_voter(self, term: int, delivered: int, random_bytes: bytes) -> LogStart:
         """Write the single-voter configuration, and return the log state for the new Raft core.

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
+from itertools import pairwise
 from pathlib import Path
 from typing import Final
 
@@ -19,17 +20,32 @@ from shoal.raft.state import Own
 
 FETCH_BYTES: Final = 1024 * 1024
 IDLE_TICKS_MAX: Final = 16
+TAIL: Final = 8
+"""How many of its last entries a node without databases reads at its start, to learn which are committed."""
 
 
 def read_start(log: Log, applied: int | None) -> LogStart:
     """Return the Raft core's initial state, including the log entries after index `applied`. Blocks.
 
-    `applied` is None on a node without databases. Such a node never applies entries, so none are loaded.
+    `applied` is None on a node without databases. Such a node never applies entries, so none are kept.
     """
-    first = log.first_index
-    entries = [] if applied is None else [_entry(record) for record in log.read(applied)]
-    known = first - 1 if applied is None else applied
-    return LogStart(first, log.previous_term, log.terms, log.last_index, entries, log.configurations, known)
+    first, last = log.first_index, log.last_index
+    tail = [
+        _entry(record) for record in log.read(max(first - 1, last - TAIL) if applied is None else applied)
+    ]
+    entries, known = ([], first - 1) if applied is None else (tail, applied)
+    return LogStart(
+        first, log.previous_term, log.terms, last, entries, log.configurations, known, _proven_commit(tail)
+    )
+
+
+def _proven_commit(entries: Sequence[Entry]) -> int:
+    """Return the last entry that must be committed, because a command follows it.
+
+    A leader proposes a command only when its previous command, or else the entry that began its term, is committed.
+    """
+    others = [entry for entry in entries if entry.kind != Kind.CONFIGURATION]
+    return max((before.index for before, entry in pairwise(others) if entry.kind == Kind.NORMAL), default=0)
 
 
 def _entry(record: LoggedEntry) -> Entry:

@@ -51,6 +51,7 @@ async def collect(context: Context, access: Access, board: Health | None = None)
 def _is_shared(finding: Finding) -> bool:
     """Return whether a finding is the same problem whichever member reports it."""
     is_of_cluster = finding.kind in KINDS and finding.kind != "disk-full"
+    is_of_cluster |= finding.kind == "history-forked" and not finding.subject
     # With a subject, it is about the backups of an absent member, which all others miss.
     is_of_cluster |= finding.kind == "backup-stopped" and bool(finding.subject)
     return is_of_cluster or finding.kind.startswith("nats") or "store" in finding.data

@@ -13,13 +13,17 @@ from typing import TYPE_CHECKING
 from shoal.base.findings import Finding
 from shoal.base.jobs import Job
 from shoal.config import Config
+from shoal.consensus.driver import RaftDriver
+from shoal.consensus.membership_changes import MembershipChanges
 from shoal.model.machine.feature_levels import ROLL_UPS
 from shoal.node.archives import NodeArchives
 from shoal.node.backups.ports import BackedUpNode
 from shoal.node.backups.regular import RegularBackups
+from shoal.node.backups.source import NodeSource
 from shoal.node.clock_watch import ClockWatch
 from shoal.node.erasure import Erasure
 from shoal.node.forecast.watch import GrowthWatch, NodeState, StoreState
+from shoal.node.forks import Forks
 from shoal.node.node_damage import NodeDamage
 from shoal.node.others import Others
 from shoal.node.scrub import Scrub
@@ -53,6 +57,7 @@ class Parts:
     workplace: Workplace
     threads: Threads
     consensus: Consensus
+    changes: MembershipChanges
     sequencer: Sequencer
     journal: Journal
     cache: JournalCache
@@ -88,8 +93,14 @@ class Jobs:
             needed=self._archives_of_policies,
             backup_dir=parts.config.backup_dir,
         )
+        self.forks: Forks | None = None
+        """None on JetStream, whose records have ids of their own."""
+        if isinstance(parts.consensus, RaftDriver):
+            cluster_id = parts.journal.identity.cluster_id
+            self.forks = Forks(parts.consensus, parts.changes, cluster_id, dependencies, parts.workplace)
+        source = NodeSource(parts.node, parts.journal, self.forks)
         self.backups = RegularBackups(
-            parts.node, parts.workplace, parts.journal, parts.closes_in_order, _secrets_writer(parts)
+            parts.node, parts.workplace, source, parts.closes_in_order, _secrets_writer(parts)
         )
         self._growth = GrowthWatch(
             parts.config,
@@ -139,6 +150,7 @@ class Jobs:
         self._all: Sequence[Job] = (
             self.clock_watch,
             self.archives,
+            *filter(None, [self.forks]),
             self.backups,
             self._growth,
             self.compaction,
@@ -168,6 +180,10 @@ class Jobs:
         async with AsyncExitStack() as stack:
             while self._started:
                 stack.push_async_callback(self._started.pop().close)
+
+    def accept_fork(self) -> bool:
+        """End the finding about backups that have forked from this node, and return whether there was one."""
+        return self.forks is not None and self.forks.accept_backups()
 
     @property
     def verified_us(self) -> int | None:
@@ -219,4 +235,5 @@ def _secrets_writer(parts: Parts) -> SecretsWriter | None:
         parts.threads.writer,
         flush=parts.sequencer.decider.flush,
         entropy=parts.dependencies.entropy,
+        is_new=config.mode == "single" and parts.engine.is_new,
     )

@@ -184,6 +184,7 @@ class Node:
                 self.fail,
             )
         )
+        self.changes = MembershipChanges(self.consensus)
         self._make_pipeline(opened)
         self.jobs = Jobs(self._parts())
         self._make_stores()
@@ -288,7 +289,6 @@ class Node:
 
     def _make_stores(self) -> None:
         wanted, cluster_id = [store.name for store in self.config.stores], self._journal.identity.cluster_id
-        self.changes = MembershipChanges(self.consensus)
         self.feature_level = FeatureLevel(
             self.changes,
             lambda: self.consensus.configuration,
@@ -335,6 +335,7 @@ class Node:
             workplace=self.workplace,
             threads=self._threads,
             consensus=self.consensus,
+            changes=self.changes,
             sequencer=self.sequencer,
             journal=self._journal,
             cache=self._cache,

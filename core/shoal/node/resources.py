@@ -19,6 +19,7 @@ from shoal.consensus.log_io import (
 from shoal.errors import ConfigError
 from shoal.raft.history import MARK_BYTES
 from shoal.raft.log import Member
+from shoal.raft.marks import next_term
 from shoal.raft.node import RaftNode
 from shoal.raft.state import Own
 from shoal.storage.dependencies import Dependencies
@@ -65,7 +66,15 @@ async def open_raft(resources: Resources) -> RaftDriver:
         mark = resources.dependencies.entropy(MARK_BYTES)
         await run_job(worker, partial(write_sole_voter, journal, own, journal.last_term, mark))
     start = await run_job(worker, partial(read_start, journal, opened.applied))
-    core = RaftNode(own, start, journal.hard_state, random=resources.random, now_ms=clock.monotonic_ms())
+    core = RaftNode(
+        own,
+        start,
+        journal.hard_state,
+        random=resources.random,
+        now_ms=clock.monotonic_ms(),
+        # A seeded generator would repeat itself in a virtual machine that is rolled back with its memory.
+        next_term=lambda term: next_term(term, resources.dependencies.entropy(2)),
+    )
     if config.mode == "single":
         require_only_member(own.node_id, core.configuration, config.data_dir)
     core.rebuilding = opened.rebuilding

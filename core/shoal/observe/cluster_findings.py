@@ -6,6 +6,7 @@ from collections.abc import Container, Iterator, Mapping
 from typing import Any
 
 from shoal.base.findings import Finding
+from shoal.observe import fork_findings
 from shoal.observe.released_texts import of_text
 
 View = Mapping[str, Any]
@@ -15,7 +16,7 @@ KINDS = {
     *("member-down", "member-removed", "member-learning", "member-behind"),
     *("member-catching-up", "non-member"),
 }
-"""The kinds of `of_own_view`."""
+"""The kinds of `of_own_view`, except for that of a fork, which backups can prove too."""
 MAX_LAG_ENTRIES = 1_000
 """A member that lags by more entries than this is reported."""
 _BOOTSTRAP_ADVICE = (
@@ -48,6 +49,13 @@ def is_down(member: View) -> bool:
     return not (member["alive"] or (progress and progress["step"] == "check" and not progress["stalled"]))
 
 
+def unreachable(view: View) -> list[View]:
+    """Return the members that are down, without those that are only kept apart by a fork."""
+    outside = view.get("forked", ())
+    own_side = (each for each in view["members"] if (each["id"] in outside) == (view["node_id"] in outside))
+    return [*filter(is_down, own_side)]
+
+
 def of_own_view(view: View) -> Iterator[Finding]:
     """Yield what a node can tell without asking the others."""
     yield from (each.due_to(each.kind) if each.kind == "disk-full" else each for each in of_node(view))
@@ -58,15 +66,17 @@ def of_own_view(view: View) -> Iterator[Finding]:
         )
         return
     yield from of_quorum(view)
-    for name in (each["id"] for each in view["members"] if is_down(each)):
+    for name in (each["id"] for each in unreachable(view)):
         remedy = "check that the board has power and a network, and that shoald is running"
         yield Finding("member-down", "warning", f"{name} does not respond", remedy, name)
     yield from of_members(view)
 
 
 def of_node(view: View) -> Iterator[Finding]:
-    """Yield the identity conflict and the full disk of the node that reported `view`."""
+    """Yield the fork, the identity conflict and the full disk of the node that reported `view`."""
     name = view["node_id"]
+    if outside := view.get("forked"):
+        yield fork_findings.of_members(outside)
     if conflict := view.get("conflict"):
         yield of_text("identity-conflict", "warning" if view["members"] else "critical", conflict, name)
     if view["disk_full"]:
@@ -80,7 +90,10 @@ def of_quorum(view: View, responding: Container[str] = ()) -> Iterator[Finding]:
     """Say if writes are impossible or at risk. `responding` has the nodes that are known to run."""
     quorum = view["quorum"]
     voting = [m for m in view["members"] if m["role"] != "learner"]
-    if view.get("joining"):
+    if view["node_id"] in view.get("forked", ()):
+        what = f"{view['node_id']} serves only local reads, because its history has forked"
+        yield Finding("no-quorum", "critical", what, "ask the other members")
+    elif view.get("joining"):
         yield Finding("member-catching-up", "info", view["status"], "", view["node_id"])
     elif not view["members"]:
         yield Finding(
@@ -109,6 +122,7 @@ def of_quorum(view: View, responding: Container[str] = ()) -> Iterator[Finding]:
     elif quorum["margin"] == 0 and len(voting) > 1:
         what = "no node may fail now: after one more failure, nothing can be written"
         cause = next((f"member-down {m['id']}" for m in voting if is_down(m)), None)
+        cause = fork_findings.KIND if view.get("forked") else cause
         yield Finding("no-margin", "warning", what, _how_to_gain_a_voter(view)).due_to(cause)
 
 

@@ -32,6 +32,8 @@ OLD_RELEASE: Final = "old-release"
 
 FORGOTTEN: Final = "forgotten"
 """Refusal reason: the member has lost log entries that it had already acknowledged."""
+FORKED: Final = "forked"
+"""Refusal reason: the two nodes have different committed entries."""
 COPIED: Final = "copied"
 """Refusal reason: another process with the member's identity is connected."""
 MOVED: Final = "other-hardware"

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from shoal.raft.membership import has_quorum
 from shoal.raft.messages import AskVote, TimeoutNow, Vote
 from shoal.raft.state import State
@@ -13,8 +15,11 @@ LOST_MS = 100
 class Election:
     """Runs this node's campaigns and responds to other candidates."""
 
-    def __init__(self, state: State) -> None:
+    def __init__(self, state: State, next_term: Callable[[int], int]) -> None:
         self._state = state
+        self._next_term = next_term
+        self.least_log = (0, 0)
+        """The last term and index that a candidate's log must reach, because another voter is known to have them."""
         self._granted: set[str] = set()
         self.transfer = False
         """Whether the leader requested the current campaign, to transfer its leadership."""
@@ -27,7 +32,7 @@ class Election:
         state.leader = None
         self.transfer = transfer
         state.wait_for_leader()
-        if not state.votes:
+        if not state.votes or (state.log.last_term, state.log.last_index) < self.least_log:
             return
         self._granted = set()
         if transfer:
@@ -40,7 +45,7 @@ class Election:
     def _ask_for_votes(self) -> None:
         state = self._state
         state.role = "candidate"
-        state.term += 1
+        state.term = self._next_term(state.term)
         state.voted_for = state.own.node_id
         self._granted = set()
         self._ask(state.term, pre=False)
@@ -96,6 +101,7 @@ class Election:
             and ask.incarnation == state.own.incarnation
             and not state.abstains
             and state.log.is_no_newer_than(ask.last_index, ask.last_term)
+            and (ask.last_term, ask.last_index) >= self.least_log
         )
         if ask.pre:
             granted = sound and ask.term > state.term

@@ -8,11 +8,13 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
+from itertools import pairwise
 
 import msgspec
 
 from shoal.raft.errors import ProtocolViolation
 from shoal.raft.log import Configuration
+from shoal.raft.marks import Mark, exclude
 from shoal.raft.messages import CONFIGURATION, Entry
 
 CACHE_BYTES = 8 * 1024 * 1024
@@ -32,6 +34,7 @@ class LogStart(msgspec.Struct):
     - `configurations` lists (index, configuration) pairs, starting with the configuration in force at `applied`.
     - `entries` are the latest entries, without gaps.
     - `applied` is the last index applied to the databases, so it is known to be committed.
+    - `committed` is the last index that the entries themselves prove to be committed.
 
     On a node without a state machine, `applied` is the last index dropped from the journal, and there may be a gap
     between `applied` and `entries`.
@@ -44,6 +47,7 @@ class LogStart(msgspec.Struct):
     entries: Sequence[Entry] = ()
     configurations: Sequence[tuple[int, Configuration]] = ()
     applied: int = 0
+    committed: int = 0
 
 
 class LogView:
@@ -62,7 +66,7 @@ class LogView:
         self._bytes = sum(len(entry.data) for entry in self._entries)
         self._configurations = list(start.configurations)
         self.durable = start.last_index
-        self.commit = start.applied
+        self.commit = max(start.applied, start.committed)
         self.delivered = max(start.applied, start.last_index - len(self._entries))
         self._to_disk = start.last_index
 
@@ -78,6 +82,21 @@ class LogView:
         if not self.first_index - 1 <= index <= self.last_index:
             return None
         return self._terms[bisect_right(self._starts, index) - 1]
+
+    def contradicts(self, index: int, term: int) -> bool:
+        """Return whether no log can have both this entry and the committed entries here."""
+        nearest = max(min(index, self.commit), self.first_index - 1)
+        return exclude((index, term), (nearest, self._terms[bisect_right(self._starts, nearest) - 1]))
+
+    def term_bounds(self) -> list[Mark]:
+        """Return the committed entries on both sides of each change of term, in order."""
+        changes = zip(self._starts[1:], pairwise(self._terms), strict=True)
+        return [
+            mark
+            for start, (before, term) in changes
+            if start <= self.commit
+            for mark in ((start - 1, before), (start, term))
+        ]
 
     def last_of_term_at_most(self, index: int, term: int) -> int:
         """Return the highest index up to `index` with a term of at most `term`. Used to find where two logs match."""

@@ -7,6 +7,10 @@ class ProtocolViolation(AssertionError):
     """A state that Raft rules out, caused by a bug or a modified log. The node must stop."""
 
 
+class Forked(Exception):
+    """The leader lacks an entry that is committed here, so disks have lost it. Its message was not carried out."""
+
+
 class NotLeader(Exception):
     """The operation was refused because only the leader can perform it. `leader` is the leader's id, if known."""
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shoal.raft.errors import ProtocolViolation
+from shoal.raft.errors import Forked, ProtocolViolation
 from shoal.raft.messages import Append, Appended, Behind
 from shoal.raft.state import State
 
@@ -26,25 +26,25 @@ class Following:
     def on_append(self, sender: str, append: Append) -> None:
         """Handle entries or a heartbeat from the leader of the current term."""
         state, log = self._state, self._state.log
+        prev_index, prev_term, entries = append.prev_index, append.prev_term, append.entries
+        if entries and prev_index < log.commit:  # If the last of the committed entries matches, all do.
+            last = entries[min(log.commit - prev_index, len(entries)) - 1]
+            self.require_same_history(last.index, last.term)
+        else:
+            self.require_same_history(prev_index, prev_term)
         self._accept_leader(sender, append.timeout_ms)
         self._read_round = append.read_round
         self.replicated = append.replicated
         self.announced_commit = append.commit
-        prev_index, prev_term, entries = append.prev_index, append.prev_term, append.entries
+        verified = prev_index + len(entries)
         unknown = log.first_index - 1 - prev_index
         if unknown > 0:  # skip the leading entries that this log has already compacted
             prev_index, prev_term = log.first_index - 1, log.term_at(log.first_index - 1) or 0
             entries = entries[unknown:]
         if log.term_at(prev_index) != prev_term:
-            if prev_index <= log.commit:
-                raise ProtocolViolation(
-                    f"{sender} has a different entry at {prev_index}, which is committed here"
-                )
             self._reject(sender, prev_index, prev_term)
             return
         log.merge(prev_index, entries)
-        # This node's committed entries always match the leader's log, since every leader has them (Raft paper 5.4.3).
-        verified = max(prev_index + len(entries), log.commit)
         if self._verified_term != state.term:
             self._verified, self._verified_term = 0, state.term
         self._verified = max(self._verified, verified)
@@ -52,6 +52,11 @@ class Following:
         self._acknowledgement_due = self._verified > log.durable
         if not self._acknowledgement_due or not append.entries:
             self._acknowledge()
+
+    def require_same_history(self, index: int, term: int) -> None:
+        """Check an entry of the leader, which has all committed entries (paper 5.4.3) unless disks have lost some."""
+        if self._state.log.contradicts(index, term):
+            raise Forked(f"the leader's entry {index} of term {term} contradicts the committed entries here")
 
     def learn_commit(self, index: int) -> None:
         """Advance the commit index towards `index`, which the leader sent in response to a read index request."""
@@ -79,6 +84,7 @@ class Following:
 
     def on_behind(self, sender: str, behind: Behind) -> None:
         """Handle a `Behind` message: the leader has dropped the entries that this node needs next."""
+        self.require_same_history(behind.first_index - 1, behind.previous_term)
         self._accept_leader(sender, behind.timeout_ms)
         self._read_round = behind.read_round
         self.announced_commit = max(self.announced_commit, behind.first_index)

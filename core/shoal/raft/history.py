@@ -2,6 +2,7 @@
 
 A restored or recovered cluster may have lost acknowledged events, and reuses their positions. It therefore starts a new
 history, by adding a *history mark* to its Raft configuration. The mark is four zero bytes and four random bytes.
+A cluster that has lost events in a fork keeps its members, so it keeps that mark too, and adds a second one.
 
 The mark is stored in the existing field `retired_keys`, for compatibility with shoal's first release. That release
 would drop a new field, and so compute a wrong checksum for journal segment headers, which include the configuration.
@@ -9,6 +10,7 @@ would drop a new field, and so compute a wrong checksum for journal segment head
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterable
 from functools import lru_cache
 from hashlib import blake2b
 from typing import Final
@@ -40,8 +42,13 @@ def is_mark(prefix: bytes) -> bool:
 
 
 def mark_of(configuration: Configuration) -> bytes:
-    """Return the history mark of a configuration, or b"" if it has none, as in clusters of the first release."""
-    return _mark_in(configuration.retired_keys)
+    """Return the first history mark of a configuration, or b"" if it has none, as in clusters of the first release."""
+    return _mark_in(configuration.retired_keys)[:KEY_PREFIX_BYTES]
+
+
+def began_with_fork(configuration: Configuration) -> bool:
+    """Return whether `after_fork` has begun the history of a configuration."""
+    return len(_mark_in(configuration.retired_keys)) > KEY_PREFIX_BYTES
 
 
 def _mark_in(retired: bytes) -> bytes:
@@ -58,6 +65,16 @@ def with_new_history(configuration: Configuration, random_bytes: bytes) -> Confi
         raise ValueError(f"a history mark needs {MARK_BYTES} random bytes, not {len(random_bytes)}")
     keys = [prefix for prefix in prefixes(configuration.retired_keys) if not is_mark(prefix)]
     return structs.replace(configuration, retired_keys=b"".join((_LEAD + random_bytes, *keys)))
+
+
+def after_fork(
+    before: Configuration, others: Iterable[bytes], entropy: Callable[[int], bytes]
+) -> Configuration:
+    """Return the configuration with a new history, which retires the incarnations of the members on the other side."""
+    marks = mark_of(before) or _LEAD + entropy(MARK_BYTES), _LEAD + entropy(MARK_BYTES)
+    keys = [prefix for prefix in prefixes(before.retired_keys) if not is_mark(prefix)]
+    retired = (each[:KEY_PREFIX_BYTES] for each in others)
+    return structs.replace(before, retired_keys=b"".join((*marks, *keys, *retired)))
 
 
 def history_id(configuration: Configuration, cluster_id: str, created_index: int) -> str:

@@ -66,8 +66,8 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     retired_keys: bytes = b""
     """The node keys that are never accepted again, because they were replaced or their members were removed.
 
-    Each key is stored as the first 8 bytes of its hash, and these items are concatenated. One item may instead be the
-    history mark, which identifies the cluster's timeline of events (see shoal.raft.history).
+    Each key is stored as the first 8 bytes of its hash, and these items are concatenated. An item may instead be a
+    history mark, or begin the incarnation of a member whose history has forked (see shoal.raft.history).
     """
 
     @property

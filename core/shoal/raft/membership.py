@@ -121,7 +121,10 @@ def holds_key(member: Member, key_hash: bytes) -> bool:
 
 
 def is_retired(configuration: Configuration, key_hash: bytes) -> bool:
-    """Whether this key was replaced by a newer one, or belonged to a member that was removed."""
+    """Whether this key was replaced by a newer one, or belonged to a member that was removed.
+
+    In place of a key, pass a member's incarnation to learn whether the member has forked from this history.
+    """
     return key_hash[:KEY_PREFIX_BYTES] in prefixes(configuration.retired_keys)
 
 
@@ -134,7 +137,7 @@ def after_change(before: Configuration, after: Configuration) -> Configuration:
     marks = [prefix for prefix in prefixes(after.retired_keys) if is_mark(prefix)]
     used = {member.key_hash[:KEY_PREFIX_BYTES] for member in after.members}
     had = (member.key_hash[:KEY_PREFIX_BYTES] for member in before.members)
-    known = (prefix for prefix in prefixes(before.retired_keys) if not is_mark(prefix))
+    known = (prefix for prefix in prefixes(before.retired_keys + after.retired_keys) if not is_mark(prefix))
     retired = [key for key in (*known, *had) if key and key not in used]
     newest_first = list(dict.fromkeys(reversed(retired)))[: RETIRED_MAX - len(marks)]
     return structs.replace(after, retired_keys=b"".join((*marks, *reversed(newest_first))))

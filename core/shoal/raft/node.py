@@ -11,7 +11,7 @@ Sources: "paper" is Ongaro and Ousterhout, In Search of an Understandable Consen
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from shoal.raft.election import Election
 from shoal.raft.entries import LogStart, LogView
@@ -47,13 +47,21 @@ It is below a request's default timeout, so that a successor can still respond t
 
 
 class RaftNode:
-    """The Raft state and behaviour of one member."""
+    """The Raft state and behaviour of one member. `next_term` chooses the term of a campaign, given the current one."""
 
     def __init__(
-        self, own: Own, start: LogStart, hard_state: HardState, *, random: RandomSource, now_ms: int
+        self,
+        own: Own,
+        start: LogStart,
+        hard_state: HardState,
+        *,
+        random: RandomSource,
+        now_ms: int,
+        next_term: Callable[[int], int] = lambda term: term + 1,
     ) -> None:
+        self.next_term = next_term
         self._state = State(own, LogView(start), hard_state, random, now_ms)
-        self._election = Election(self._state)
+        self._election = Election(self._state, next_term)
         self._following = Following(self._state)
         self._reads = Reads(self._state)
         self._leading: Replication | None = None
@@ -122,6 +130,10 @@ class RaftNode:
     def abstains(self, abstains: bool) -> None:
         self._state.abstains = abstains
 
+    def require_log(self, last_term: int, last_index: int) -> None:
+        """Support no candidate, not even this node, whose log is less up to date than one that ends like this."""
+        self._election.least_log = last_term, last_index
+
     @property
     def is_witness(self) -> bool:
         """Whether the configuration in force makes this node a witness, which keeps only the log."""
@@ -171,7 +183,8 @@ class RaftNode:
     def step(self, sender: str, message: Message, now_ms: int) -> None:
         """Process a message from a member that the transport has authenticated.
 
-        Raises ProtocolViolation if the log or the protocol can no longer be trusted.
+        Raises ProtocolViolation if the log or the protocol can no longer be trusted. Raises Forked if the sender leads
+        another history, after which the caller must call `step_down`.
         """
         state = self._state
         state.now_ms = now_ms
@@ -222,6 +235,8 @@ class RaftNode:
         elif isinstance(message, AskRead):
             self._reads.on_ask_read(sender, message, self._leading)
         elif isinstance(message, ReadAt):
+            if message.index >= 0:  # A leader gives out only indexes of its own term.
+                self._following.require_same_history(message.index, message.term)
             if self._reads.on_read_at(sender, message):
                 self._following.learn_commit(message.index)
         else:
@@ -344,7 +359,7 @@ class RaftNode:
         return chosen
 
     def step_down(self) -> None:
-        """Give up leadership without choosing a successor."""
+        """Give up leadership without choosing a successor, or stop following the leader."""
         self._follow(self._state.term)
         self._update()
 

@@ -34,6 +34,8 @@ class Progress:
         self.next_index = next_index
         self.probing = False
         """Whether a probe is in flight or is waiting for its entries to be read from the journal."""
+        self.denied = False
+        """Whether the member's latest response has rejected the entry `matched`."""
         self.last_seen_ms = now_ms
         self.moved_ms = now_ms
         """When replication last made progress: `matched` advanced, or sending resumed after being idle."""

@@ -211,7 +211,10 @@ class Replication:
         if response.read_round > progress.read_round:
             progress.read_round = response.read_round
             self.count_round()
-        if response.rejected:
+        denied, progress.denied = progress.denied, 0 < response.rejected == progress.matched
+        if denied and progress.denied:  # One such response may be late, but two mean that its disk went back.
+            self.forget(sender)
+        elif response.rejected:
             self._rejected(progress, response)
         elif progress.match(response.matched, self._state.now_ms):
             self.count_commit()

@@ -19,11 +19,13 @@ from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.model.machine.commands import AppendAndSave, DeleteSnapshots, SaveSnapshot, TimedWrite
 from shoal.model.machine.feature_levels import APPEND_AND_SAVE, require_level
 from shoal.model.machine.sizes import proposed_bytes
+from shoal.raft.marks import TERM_IDS
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.streams import EVENT_OVERHEAD
 
 T = TypeVar("T")
 
+_LARGE: Final = 2**52
 _NOT_LEADER: Final = "this node is no longer the leader: try again"
 
 
@@ -62,7 +64,11 @@ class PrivateDocument:
         self._outdated = [snapshot.version for snapshot in saved]
         # Each new leader must save the document under a higher version than any earlier leader. So add the Raft term to
         # the highest saved version. The term alone would not do, because restoring a backup resets it.
-        self._version = max(self._outdated, default=0) + self._term
+        saved_version = max(self._outdated, default=0)
+        step = self._term if context.leadership.has_others else 1  # A lone node's writes are never late.
+        # Earlier releases add whole terms, and must be outdone. Those sums would leave the range of versions after
+        # half a million elections, so from `_LARGE` on, only the part of the term that counts elections is added.
+        self._version = min(saved_version + step, max(saved_version, _LARGE) + self._term // TERM_IDS + 1)
         return (saved[-1].data_raw, saved[-1].metadata_raw) if saved else (None, None)
 
     async def save(self, content: bytes, secrets: bytes) -> None:

@@ -42,6 +42,10 @@ BACKUP_FILE: Final = _declare("last-backup.json", "history", "copy")
 """When the node was last backed up, and how often another machine does that."""
 OUTAGES_FILE: Final = _declare("outages.json", "history", "rebuild")
 """When the server last worked, and its latest outages."""
+TERMS_FILE: Final = _declare("terms.history", "history", "rebuild")
+"""Where the latest terms began and ended."""
+FORKS_FILE: Final = _declare("forks.json", "history", "copy")
+"""The members and backups whose history has forked from this node's."""
 CLOCK_FILE: Final = _declare("steady-clock.json", "machine", "copy")
 """For how long the clock has been synchronised."""
 TIME_FILE: Final = _declare("time.json", "membership", "copy")

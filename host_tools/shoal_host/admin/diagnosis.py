@@ -176,7 +176,7 @@ def _nats(view: View) -> Iterator[Finding]:
 def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
     responding = {each["node_id"]: each for each in reported_views(responses)}
     clusters = {each.url: each.error.facts.get("cluster_id") for each in responses if each.error}
-    for member in filter(cluster_findings.is_down, view["members"]):
+    for member in cluster_findings.unreachable(view):
         name, url = member["id"], member["url"].rstrip("/")
         if name not in responding:
             verb = "invite NEW --replace" if view.get("invites") else "remove"

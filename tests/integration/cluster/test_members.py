@@ -61,14 +61,12 @@ async def test_a_member_refuses_to_start_in_single_mode(cluster: InProcessCluste
     await cluster.ready("n2")
 
 
-async def test_a_node_that_lags_for_long_reports_a_possible_cause(
+async def test_a_node_that_lags_says_by_how_much(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monitor = (await cluster.grow(1)).node.monitor
-    for lag_ms, explained in ((6_000, False), (61_000, True)):
-        monkeypatch.setattr(ClusterMonitor, "lag_ms", lag_ms)
-        assert f"{lag_ms // 1000} s behind" in str(monitor.why_unavailable())
-        assert ("an old copy of its card" in str(monitor.why_unavailable())) is explained
+    monkeypatch.setattr(ClusterMonitor, "lag_ms", 6_000)
+    assert "6 s behind" in str(monitor.why_unavailable())
 
 
 @pytest.mark.slow

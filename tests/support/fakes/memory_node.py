@@ -42,6 +42,7 @@ class MemoryNode:
         self._limits = limits
         self.leads = True
         self.jobs = SimpleNamespace(
+            accept_fork=lambda: False,
             verified_us=None,
             days_until_full=None,
             backups=SimpleNamespace(last_us=None, made=lambda every_ms=None: None),

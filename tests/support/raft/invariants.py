@@ -74,6 +74,10 @@ class Invariants:
             self._count(name, node, boards)
         if node.role != "leader":
             self._leading.pop(name, None)
+        # A hello may be of any age, so an old mark must pass as well as the latest.
+        for index in (self.last, self.last // 2, node.log.commit):
+            if (entry := self.committed.get(index)) is not None:
+                assert not node.log.contradicts(index, entry.term), f"false fork: {name} at entry {index}"
 
     def _count(self, name: str, node: RaftNode, boards: Mapping[str, Disk]) -> None:
         """Record the entries that a leader has newly committed, even if it stepped down directly afterwards."""

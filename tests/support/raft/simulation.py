@@ -16,6 +16,7 @@ from msgspec import structs
 
 from shoal.raft.errors import ChangeRefused, NotLeader
 from shoal.raft.log import Configuration, HardState, Kind
+from shoal.raft.marks import next_term
 from shoal.raft.membership import with_learner, with_voter, without
 from shoal.raft.messages import Entry, Message, Ready
 from shoal.raft.node import RaftNode
@@ -118,8 +119,12 @@ class Simulation:
         own = Own(board.name, incarnation(board.name, board.generation))
         random = Random(self.random.getrandbits(32))
         begin = board.journal.start(board.applied)
+        # One board in four runs an earlier release, which counts its terms.
+        terms = (
+            {"next_term": lambda term: next_term(term, random.randbytes(2))} if random.randrange(4) else {}
+        )
         board.node = RaftNode(
-            own, begin, board.journal.hard_state, random=random, now_ms=board.clock(self.now_ms)
+            own, begin, board.journal.hard_state, random=random, now_ms=board.clock(self.now_ms), **terms
         )
         board.node.set_preferred_timeout(self.preferred_timeout_ms)
         self.note(f"{board.name} starts: log to {board.journal.last_index}, applied {board.applied}")

@@ -65,7 +65,7 @@ class Peer:
 
     def hello(self, *, earlier_release=False):
         own, empty = self.member, not self.core.configuration.members
-        members = b"" if earlier_release else self.admission.announcement()
+        members = b"" if earlier_release else announce(self.core)
         hello = Hello(
             PROTOCOL_VERSION, "reef", own.node_id, own.incarnation, (), "", empty, 3, members=members
         )
@@ -229,7 +229,7 @@ def test_the_announcement_of_the_largest_cluster_fits_into_a_hello():
 
 
 def test_an_announcement_with_control_characters_is_ignored():
-    announced = decode_announcement(Peer("a", AGED).admission.announcement())
+    announced = decode_announcement(announce(Peer("a", AGED).core))
     wrong = structs.replace(announced, latest=Configuration((Member("\x1b[2J", b"1"),)))
     assert decode_announcement(msgspec.msgpack.encode(wrong)) is None
 

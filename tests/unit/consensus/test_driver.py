@@ -12,6 +12,7 @@ import pytest
 
 from shoal.consensus.driver import RaftDriver
 from shoal.errors import DiskFull, NoLeader
+from shoal.raft.errors import ProtocolViolation
 from shoal.raft.log import HardState, Kind
 from shoal.raft.messages import NORMAL, Append, Appended, AskVote, Entry, TimeoutNow, Vote
 from shoal.raft.node import RaftNode
@@ -159,20 +160,38 @@ async def test_committed_entries_are_delivered_in_log_order() -> None:
     """State-machine safety: local proposals and the entries of other leaders are applied in one order."""
     node = FakeNode(terms=[3, 3])
     assert await node.lead() == 4
-    node.propose()
+    await node.acknowledge(4)
+    changing = asyncio.create_task(node.driver.change(configuration("ABC", learners="D")))
+    await asyncio.sleep(0)
     node.propose()
     node.disk()
     node.disk()
-    assert [action for action in node.actions if action[0] in ("take", "done")] == []
     await node.acknowledge(6)
+    assert await changing == 5
     order = [action for action in node.actions if action[0] in ("take", "done")]
-    assert order == [
-        ("take", 2),
-        ("take", 3),
-        ("take", 4),
-        ("done", Proposed(5, 4)),
-        ("done", Proposed(6, 4)),
-    ]
+    assert order == [("take", 2), ("take", 3), ("take", 4), ("take", 5), ("done", Proposed(6, 4))]
+
+
+async def test_a_command_follows_only_committed_ones() -> None:
+    """A restarted node takes each command in its journal as proof that the one before is committed."""
+    node = FakeNode()
+    began = await node.lead()
+    node.propose()
+    await node.acknowledge(began)
+    assert [type(action[1]) for action in node.actions if action[0] == "done"] == [Superseded]
+    node.propose()
+    assert not node.failures
+    node.propose()
+    assert [type(each) for each in node.failures] == [ProtocolViolation]
+    assert node.driver.core.log.last_index == began + 1
+
+
+async def test_a_leader_of_another_history_is_reported_and_not_followed() -> None:
+    node, reported = FakeNode("B"), []
+    node.driver.forked = reported.append
+    await node.receive("A", append(4, (1, 1), (2, 4), commit=2))
+    await node.receive("A", append(4, (1, 1), (2, 3)))
+    assert (reported, node.driver.leader, node.failures) == (["A"], None, [])
 
 
 async def test_no_proposal_is_accepted_before_earlier_commits_are_delivered() -> None:
@@ -192,7 +211,8 @@ async def test_a_proposal_overwritten_by_another_leader_is_superseded() -> None:
     """An entry is identified by its index and its term, not by its index alone (paper 5.3)."""
     node = FakeNode()
     await node.acknowledge(await node.lead())
-    node.propose()
+    changing = asyncio.create_task(node.driver.change(configuration("ABC", learners="D")))
+    await asyncio.sleep(0)
     node.propose()
     node.disk()
     node.disk()
@@ -200,7 +220,9 @@ async def test_a_proposal_overwritten_by_another_leader_is_superseded() -> None:
     await node.receive("C", append(6, (2, 4), (3, 6), commit=3))
     node.disk()
     outcomes = [action[1] for action in node.actions if action[0] == "done"]
-    assert [(type(outcome), outcome.term) for outcome in outcomes] == [(Superseded, 6), (Superseded, 6)]
+    assert [(type(outcome), outcome.term) for outcome in outcomes] == [(Superseded, 6)]
+    with pytest.raises(Superseded):
+        await changing
     assert ("take", 3) in node.actions
 
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from shoal.raft.errors import ProtocolViolation
+from shoal.raft.errors import Forked, ProtocolViolation
 from shoal.raft.messages import NO_OP, NORMAL, Append, Appended, Behind, Entry
 from shoal.raft.progress import IN_FLIGHT_BYTES, IN_FLIGHT_MESSAGES
 from tests.support.raft.cluster import Cluster, configuration, incarnation, led_by_a
@@ -54,8 +54,10 @@ def test_what_is_committed_is_never_replaced() -> None:
     cluster.inject("B", "A", append(2, (4, 2), commit=3))
     assert cluster["B"].log.commit == 3
     for message in (append(3, (2, 2), (3, 3)), append(3, (3, 3), (4, 3)), append(3, (1, 1), (2, 3))):
-        with pytest.raises(ProtocolViolation):
+        with pytest.raises(Forked):
             cluster.inject("B", "A", message)
+    with pytest.raises(ProtocolViolation):
+        cluster["B"].log.merge(2, append(3, (2, 2), (3, 3)).entries)
     assert cluster.terms("B") == [1, 2, 2, 2]
 
 

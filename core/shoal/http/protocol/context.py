@@ -124,6 +124,9 @@ class ServedJobs(Protocol):
     def backups(self) -> ServedBackups:
         """The node's backups."""
 
+    def accept_fork(self) -> bool:
+        """End the finding about backups that have forked from the node, and return whether there was one."""
+
     @property
     def verified_us(self) -> int | None:
         """When the background verification last finished, or None if it never has."""

@@ -23,7 +23,6 @@ from shoal.node.backups.ports import BackedUpNode
 from shoal.node.backups.promises import Promises
 from shoal.node.backups.source import NodeSource
 from shoal.node.state_file import StateFile, Workplace
-from shoal.storage.journal.journal import Journal
 from shoal.storage.transfer.archive_files import ArchiveDirectory
 from shoal.system.node_files import BACKUP_FILE
 from shoal.types import timestamp
@@ -69,7 +68,7 @@ class RegularBackups(Job):
         self,
         node: BackedUpNode,
         workplace: Workplace,
-        journal: Journal,
+        source: NodeSource,
         closes_in_order: Callable[[], bool],
         secrets: SecretsWriter | None,
     ) -> None:
@@ -79,7 +78,7 @@ class RegularBackups(Job):
         self._runs = node.backup_runs
         self._promises = Promises(node)
         self._present_ms: dict[bool, int] = {}
-        self.source = NodeSource(node, journal)
+        self.source = source
         self._secrets = secrets
         self._file = StateFile(workplace, BACKUP_FILE, _State)
         self._state = self._saved = _State()
@@ -97,7 +96,7 @@ class RegularBackups(Job):
         silent_ms = self._clock.epoch_ms() - self._state.remote_us // 1_000 - SAVE_MS
         self._remote_ms -= max(0, min(silent_ms, MISSED_ROUNDS * self._state.every_ms - RETRY_MS))
         if self._secrets:
-            await self._secrets.read()  # so that the owner finds the key as soon as the node is ready
+            await self._secrets.read()  # so that a new node has its key as soon as it is ready
         self._tasks.append(asyncio.create_task(self._watch()))
         if self._config.backup_dir is not None:
             self._tasks.append(asyncio.create_task(self._keep(self._config.backup_dir)))
@@ -115,7 +114,7 @@ class RegularBackups(Job):
 
     async def changes(self, cursor: Cursor) -> Changes:
         """Return what follows `cursor`, for a keeper on another machine."""
-        return await self.source.changes(cursor)
+        return await self.source.changes(cursor, is_remote=True)
 
     async def reported(self, every_ms: int | None, *, is_busy: bool) -> None:
         """Note another machine's backup, or with `is_busy` that its round is still advancing."""

@@ -1,11 +1,12 @@
-"""Tells the keeper of a directory of backups what has changed. It neither commits nor writes to the card."""
+"""Tells the keeper of a directory of backups what has changed. Only a fork makes it commit or write to the card."""
 
 from __future__ import annotations
 
+import asyncio
 import logging
 from collections.abc import AsyncGenerator
+from contextlib import suppress
 from functools import partial
-from itertools import islice
 from typing import Final
 
 from msgspec.structs import replace
@@ -14,12 +15,17 @@ from shoal.errors import Unavailable
 from shoal.model.backup_rounds import Changes, Cursor
 from shoal.node.backups.files import Backups, origins_of
 from shoal.node.backups.ports import BackedUpNode
+from shoal.node.forks import Forks
 from shoal.raft.history import history_id
+from shoal.raft.marks import TERM_IDS
 from shoal.storage.disk.workers import run_job
 from shoal.storage.journal.journal import Journal
 from shoal.storage.journal.segment import SegmentError
 from shoal.storage.journal.tail import Tail
 from shoal.storage.tables.schema import RESTORED_FROM, SALVAGED
+
+NEW_HISTORY_S: Final = 4.0
+"""How long a round waits for the leader to begin a new history after a fork."""
 
 _log: Final = logging.getLogger("shoal.node")
 
@@ -27,9 +33,10 @@ _log: Final = logging.getLogger("shoal.node")
 class NodeSource:
     """Implements `shoal.storage.backups.keeper.Source`."""
 
-    def __init__(self, node: BackedUpNode, journal: Journal) -> None:
+    def __init__(self, node: BackedUpNode, journal: Journal, forks: Forks | None) -> None:
         self._node = node
         self._journal = journal
+        self._forks = forks
         self._tail = Tail(journal)
 
     def parts(self, since: str | None) -> AsyncGenerator[bytes, None]:
@@ -37,10 +44,21 @@ class NodeSource:
         self._require_stores()
         return Backups(self._node, is_own=True).parts(since)
 
-    async def changes(self, cursor: Cursor) -> Changes:
+    async def changes(self, cursor: Cursor, *, is_remote: bool = False) -> Changes:
         """Return what follows `cursor`. Raises Unavailable."""
+        node = self._node
         self._require_stores()
-        return replace(await self._changes(cursor), damaged=bool(self._node.engine.damage))
+        changes = await self._changes(cursor)
+        if changes.verdict == "other" and cursor.history == self._history() and self._forks:
+            await self._forks.note_backups(cursor.history, "" if is_remote else str(node.config.backup_dir))
+            with suppress(TimeoutError):  # Under the former id, the new backups would need a third folder.
+                async with asyncio.timeout(NEW_HISTORY_S):
+                    while cursor.history == self._history():  # noqa: ASYNC110 - another node may be the leader
+                        await asyncio.sleep(NEW_HISTORY_S / 100)
+        return replace(changes, damaged=bool(node.engine.damage))
+
+    def _history(self) -> str:
+        return history_id(self._node.consensus.configuration, self._journal.identity.cluster_id, 0)
 
     def _require_stores(self) -> None:
         self._node.journal_only.require_stores()
@@ -50,15 +68,18 @@ class NodeSource:
     async def _changes(self, cursor: Cursor) -> Changes:
         node, decider = self._node, self._node.sequencer.decider
         if cursor.index > decider.applied_index:  # a member that merely lags is not an older store
-            for store in islice(node.stores.values(), 1):
-                await store.read_barrier("linearizable")
+            committed = await node.consensus.read_index(confirmed=True)
+            await node.sequencer.wait_applied(committed, node.config.timeout_ms)
         meta = node.engine.catalog.meta
-        if cursor.history != history_id(node.consensus.configuration, self._journal.identity.cluster_id, 0):
+        if cursor.history != self._history():
             is_origin = cursor.history in (meta.get(RESTORED_FROM), *origins_of(node))
             return Changes("successor" if is_origin else "other")
         if cursor.index < int(meta.get(SALVAGED, -1)):
             return Changes("successor")
-        if cursor.index > decider.applied_index:
+        term = self._forks.term_at(cursor.index) if self._forks and cursor.mark else None
+        if cursor.index > decider.applied_index or (
+            term and not cursor.mark.startswith(f"{term % TERM_IDS:04x}")
+        ):
             return Changes("other")
         self._journal.backed_up_index = cursor.index
         return await run_job(node.helper, partial(self._read, cursor, decider.applied_index))

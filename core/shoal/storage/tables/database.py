@@ -15,7 +15,7 @@ import apsw
 from msgspec import msgpack
 
 from shoal.errors import DatabaseCorrupt, StorageError
-from shoal.raft.history import history_id, mark_of
+from shoal.raft.history import began_with_fork, history_id, mark_of
 from shoal.raft.log import Configuration
 from shoal.storage.disk.files import inode_of
 from shoal.storage.tables.hash_chain import row_digest
@@ -301,9 +301,11 @@ def with_origins(meta: dict[str, Any], added: dict[str, int]) -> dict[str, bytes
 def ended_by(later: Configuration, meta: dict[str, Any], cluster_id: str, index: int) -> dict[str, int]:
     """Return the catalogue's own history as an origin, if a configuration after entry `index` begins another."""
     own = msgpack.decode(meta.get("configuration", msgpack.encode(later)), type=Configuration)
+    history = history_id(own, cluster_id, 0)
     # A configuration from a backup has neither members nor a mark, and so names no history.
-    has_ended = (own.members or mark_of(own)) and mark_of(own) != mark_of(later)
-    return {history_id(own, cluster_id, 0): index} if has_ended else {}
+    has_ended = (own.members or mark_of(own)) and history != history_id(later, cluster_id, 0)
+    # Nobody knows how far the two sides of a fork agree, so neither may pass for a continuation of the other.
+    return {history: 0 if began_with_fork(later) else index} if has_ended else {}
 
 
 def open_connection(

@@ -238,14 +238,17 @@ def promote(node: str, *, target: Target, as_json: bool) -> None:
 @click.argument("node", metavar="NODE", type=NAME)
 @target_options
 def accept(node: str, *, target: Target, as_json: bool) -> None:
-    """Accept that a member runs on other hardware.
+    """Accept a member's other hardware, or a node's forked backups.
 
     When a member's card is moved to another board, the member neither votes nor acknowledges events until you run this
     command. The previous board must never run again with its old data. You can use any node for this command, even
     while there is no leader.
+
+    This also ends the finding `history-forked` about a node's backups, once you have imported the missing events. For
+    that, pass the --url of the node that has the finding, which may be a single node.
     """
     view = _change(target, "accept", {"node_id": node}, lambda view: node in _names(view))
-    text = f"{node} is an active member again. Its previous board must never run again with the old data"
+    text = f"{node} is accepted. No other board may run with its data, or with an old copy of it"
     print_result(view, text, as_json=as_json)
 
 

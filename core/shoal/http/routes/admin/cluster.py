@@ -122,6 +122,7 @@ class Cluster(msgspec.Struct, frozen=True):
     - `removed`: true if this node is no longer a member.
     - `status`: what is wrong with the node; empty if nothing is.
     - `conflict`: an identity conflict and its remedy. The cause is a cloned memory card or a move to other hardware.
+    - `forked`: the members that have acknowledged events which the cluster lacks, and so no longer take part.
     - `mode`: `single`, `cluster` or `jetstream`. With `jetstream`, the members are the nodes that are running.
     - `nats`: with `jetstream`, the NATS servers that store the log, and how many more of them may fail.
     - `latest_level`: the latest feature level that the responding node supports.
@@ -147,6 +148,7 @@ class Cluster(msgspec.Struct, frozen=True):
     removed: bool
     status: str
     conflict: str = ""
+    forked: list[str] = []
     mode: str = ""
     nats: NatsReplicas | None = None
     latest_level: int = 0
@@ -257,11 +259,15 @@ async def recover(call: Call, query: NoQuery) -> web.StreamResponse:
     return _view(call)
 
 
-@_change("accept", MemberRequest, "Accept a member that has moved to other hardware", by_leader=False)
+@_change("accept", MemberRequest, "Accept other hardware, or backups that have forked", by_leader=False)
 async def accept(call: Call, query: NoQuery) -> web.StreamResponse:
-    """Approve the move of a member to different hardware. The old board must never run again with its old data."""
-    sent = await call.decoded(MemberRequest)
-    await call.context.cluster.accept(sent.node_id)
+    """Approve the move of a member to different hardware. The old board must never run again with its old data.
+
+    With the responding node's own id, this ends its finding `history-forked` about backups, if it has one.
+    """
+    sent, node = await call.decoded(MemberRequest), call.context.node
+    if not (sent.node_id == node.info()["node_id"] and node.jobs.accept_fork()):
+        await call.context.cluster.accept(sent.node_id)
     return _view(call)
 
 

@@ -1,0 +1,85 @@
+"""Keeps members apart whose committed entries differ, which happens only after disks have lost acknowledged writes.
+
+Each hello names the sender's last committed entry and the proofs that it has. Two members of different histories refuse
+each other for good, so neither overwrites the other. The leader of the side with a quorum then lists the other side in
+its configuration, which also informs the members that join later. See `shoal.node.forks`.
+"""
+
+from __future__ import annotations
+
+import logging
+from typing import Final
+
+from shoal.cluster.announcement import Announcement, decode_announcement
+from shoal.cluster.members import Membership
+from shoal.consensus.driver import RaftDriver
+from shoal.node.forks import Forks
+from shoal.peers.hello import FORKED, PeerSeen, Refusal
+from shoal.raft.membership import has_quorum, is_retired
+
+_log: Final = logging.getLogger("shoal.cluster")
+
+
+class ForkedMembers:
+    """Compares the histories of the other members with this node's."""
+
+    def __init__(self, driver: RaftDriver, forks: Forks, members: Membership) -> None:
+        self._driver = driver
+        self._forks = forks
+        self._members = members
+
+    def hear(self, seen: PeerSeen) -> None:
+        """Look for a proof in a hello."""
+        hello, own = seen.hello, self._driver.own
+        announced = decode_announcement(hello.members)
+        # After a restore or a recovery, the nodes are not each other's members, and the rules of admission apply.
+        if announced is None or not announced.latest.lists(own.node_id, own.incarnation):
+            return
+        if is_retired(announced.latest, own.incarnation):
+            others = (each.incarnation for each in announced.latest.members)
+            self._note(hello.node_id, [each for each in others if not is_retired(announced.latest, each)])
+        elif self._members.is_member(hello.node_id, hello.incarnation) and self._proves_fork(announced):
+            self._note(hello.node_id, [hello.incarnation])
+
+    def _proves_fork(self, announced: Announcement) -> bool:
+        core, mark = self._driver.core, announced.mark
+        if self._driver.own.incarnation in announced.proofs:
+            return True
+        if mark is None:
+            return False
+        # A leader that was rolled back together with its memory continues its term.
+        has_forgotten = core.role == "leader" and mark[1] == core.term and mark[0] > core.log.last_index
+        return has_forgotten or self._forks.contradicts(mark)
+
+    def contradicted_by(self, leader: str) -> None:
+        """Record that a leader has sent entries that contradict the committed ones here."""
+        if (member := self._members.newest.find(leader)) is not None:
+            self._note(leader, [member.incarnation])
+
+    def _note(self, node_id: str, incarnations: list[bytes]) -> None:
+        if not all(map(self._forks.has_forked, incarnations)):
+            _log.error("%s and this node have different acknowledged events: see `shoal status`", node_id)
+            self._forks.note_members(incarnations)
+
+    def objection(self, seen: PeerSeen) -> Refusal | None:
+        """Return a refusal if a node has another history."""
+        if not self._forks.has_forked(seen.hello.incarnation):
+            return None
+        return Refusal(
+            FORKED, f"{seen.hello.node_id} and {self._members.own_id} have different acknowledged events"
+        )
+
+    def outside(self) -> list[str]:
+        """Return the members on the side of a fork that has no quorum, as far as this node can tell."""
+        configuration = self._driver.configuration
+        names = {each.node_id for each in configuration.members}
+        others = {each.node_id for each in configuration.members if self._forks.has_forked(each.incarnation)}
+        return sorted(names - others if others and not has_quorum(configuration, names - others) else others)
+
+    async def settle(self) -> None:
+        """On the leader, begin a new history if any member of this one has a proof."""
+        # A member that has acknowledged nothing may itself be on the other side.
+        followers = [name for name, (matched, _) in self._driver.core.followers().items() if matched]
+        hellos = (seen.hello for name in followers if (seen := self._members.discovered.get(name)))
+        announced = filter(None, (decode_announcement(hello.members) for hello in hellos))
+        await self._forks.settle([proof for each in announced for proof in each.proofs])

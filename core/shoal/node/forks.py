@@ -1,0 +1,165 @@
+"""Notices that this node's history has forked, because a disk was rolled back or copied, or has lost writes.
+
+Whoever holds a committed entry that this history lacks has proof of a fork. Members and backups both name their last
+entry, and it is compared with the terms of this node's log (see `shoal.raft.marks`). A proof is saved, and stays until
+the owner has dealt with it. The leader responds to it with a new history id, so that saved positions are refused.
+"""
+
+from __future__ import annotations
+
+import logging
+from collections.abc import Collection, Iterable
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from shoal.base.findings import Finding
+from shoal.base.jobs import Job
+from shoal.consensus.driver import RaftDriver
+from shoal.consensus.membership_changes import MembershipChanges
+from shoal.errors import Unavailable
+from shoal.node.state_file import StateFile, Workplace
+from shoal.observe.fork_findings import of_backups
+from shoal.raft.history import after_fork, history_id
+from shoal.raft.log import Configuration
+from shoal.raft.marks import Mark, exclude, term_between
+from shoal.raft.membership import is_retired
+from shoal.storage.dependencies import Dependencies
+from shoal.storage.disk.workers import run_job
+from shoal.system.node_files import FORKS_FILE, TERMS_FILE
+
+BOUNDS_MAX: Final = 2_000
+"""Each term has two bounds: its first entry and its last."""
+MEMBERS_KEPT: Final = 32
+
+_log: Final = logging.getLogger("shoal.node")
+
+
+class _Proofs(msgspec.Struct, frozen=True):
+    """What the data directory `incarnation` knows to have forked from it.
+
+    `members` has the incarnations of other nodes. `history` is this node's id at the time when backups in `directory`
+    proved to have other entries under that id.
+    """
+
+    incarnation: bytes
+    members: tuple[bytes, ...] = ()
+    history: str = ""
+    directory: str = ""
+
+
+class Forks(Job):
+    """The proofs of forks that one node has, and the terms that its journal has forgotten."""
+
+    def __init__(
+        self,
+        driver: RaftDriver,
+        changes: MembershipChanges,
+        cluster_id: str,
+        dependencies: Dependencies,
+        workplace: Workplace,
+    ) -> None:
+        self._driver = driver
+        self._changes = changes
+        self._cluster_id = cluster_id
+        self._entropy = dependencies.entropy
+        self._helper = workplace.helper
+        self._bounds_file = StateFile(workplace, TERMS_FILE, tuple[bytes, list[Mark]])
+        self._proofs_file = StateFile(workplace, FORKS_FILE, _Proofs)
+        self._bounds: list[Mark] = []
+        self._proofs = _Proofs(driver.own.incarnation)
+
+    async def start(self) -> None:
+        own, log = self._driver.own.incarnation, self._driver.core.log
+        saved = await self._bounds_file.load(if_lost="a fork before the journal's first entry goes unnoticed")
+        if saved is not None and saved[0] == own:
+            # A card may keep this file, and lose the entries that it describes.
+            self._bounds = [each for each in saved[1] if each[0] <= log.commit and not log.contradicts(*each)]
+        proofs = await self._proofs_file.load(if_lost="a fork that was found earlier may not be reported")
+        if proofs is not None and proofs.incarnation == own:
+            self._proofs = proofs
+
+    def committed(self) -> None:
+        """Save the bounds of new terms, before the journal drops them."""
+        bounds = self._driver.core.log.term_bounds()
+        if bounds and bounds[-1:] != self._bounds[-1:]:
+            self._bounds = sorted({*self._bounds, *bounds})[-BOUNDS_MAX:]
+            self._bounds_file.save((self._driver.own.incarnation, self._bounds))
+
+    def contradicts(self, mark: Mark) -> bool:
+        """Return whether no history has both this entry and the committed entries of this node."""
+        return self._driver.core.log.contradicts(*mark) or any(exclude(mark, each) for each in self._bounds)
+
+    def term_at(self, index: int) -> int | None:
+        """Return the term of a committed entry, if this node knows it."""
+        log = self._driver.core.log
+        if (term := log.term_at(index)) is not None:
+            return term
+        first = (log.first_index - 1, log.term_at(log.first_index - 1) or 0)
+        return term_between(sorted({*self._bounds, first}), index)
+
+    # -- proofs ----------------------------------------------------------------------------------
+
+    def has_forked(self, incarnation: bytes) -> bool:
+        """Return whether this node, or a leader of its history, has proof against another node."""
+        return incarnation in self._proofs.members or is_retired(self._driver.configuration, incarnation)
+
+    def note_members(self, incarnations: Iterable[bytes]) -> None:
+        """Record that other nodes have another history."""
+        members = tuple(dict.fromkeys((*self._proofs.members, *incarnations)))
+        self._save(replace(self._proofs, members=members[-MEMBERS_KEPT:]))
+
+    async def note_backups(self, history: str, directory: str) -> None:
+        """Record that backups of this node's `history` have other entries, and begin a new one if this node leads."""
+        if self._save(replace(self._proofs, history=history, directory=directory)):
+            _log.error("%s", *await self.findings(names=True))
+        await run_job(self._helper, lambda: None)  # Under a new id, the backups would prove nothing any more.
+        await self.settle()
+
+    def accept_backups(self) -> bool:
+        """Forget the proof of the backups at the owner's request, and return whether there was one."""
+        return self._save(replace(self._proofs, history="", directory=""))
+
+    def _save(self, proofs: _Proofs) -> bool:
+        if is_new := proofs != self._proofs:
+            self._proofs = proofs
+            self._proofs_file.save(proofs)
+        return is_new
+
+    async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
+        proofs = self._proofs
+        return (
+            [of_backups(self._driver.own.node_id, proofs.history, proofs.directory)] if proofs.history else []
+        )
+
+    # -- a new history ---------------------------------------------------------------------------
+
+    @property
+    def proofs(self) -> tuple[bytes, ...]:
+        """The incarnations and the history id against which this node has proof, for its hello."""
+        return (*self._proofs.members, *filter(None, [self._proofs.history.encode()]))
+
+    def is_unsettled(self, proofs: Collection[bytes]) -> bool:
+        """Return whether any of `proofs` concerns the present history, which must then end."""
+        now = self._driver.configuration
+        return bool(_unlisted(now, proofs)) or history_id(now, self._cluster_id, 0).encode() in proofs
+
+    async def settle(self, reported: Collection[bytes] = ()) -> None:
+        """On the leader, begin a new history if this node's proofs or the `reported` ones of followers call for it."""
+        proofs = {*self.proofs, *reported}
+
+        def change(before: Configuration) -> Configuration:
+            is_due = self.is_unsettled(proofs)  # Another call may have come first.
+            return after_fork(before, _unlisted(before, proofs), self._entropy) if is_due else before
+
+        if self._driver.serves and self.is_unsettled(proofs):
+            with suppress(Unavailable):  # The proof stays, and so the next call tries again.
+                await self._changes.make(change)
+
+
+def _unlisted(configuration: Configuration, proofs: Collection[bytes]) -> list[bytes]:
+    """Return the members in `proofs` that the configuration does not list as forked yet."""
+    members = (each.incarnation for each in configuration.members)
+    return [each for each in members if each in proofs and not is_retired(configuration, each)]
