@@ -227,6 +227,7 @@ class Simulation:
         while True:
             await asyncio.sleep(0.1)
             self.members.check_removals()
+            self._check_forks()
             for node in self.boards.all:
                 if node.failure is not None and not isinstance(node.failure, DiskFull):
                     raise AssertionError(f"{node.name} exited unexpectedly") from node.failure
@@ -296,6 +297,11 @@ class Simulation:
 
         driver.changed, driver.take, driver.propose = on_change, on_take, on_propose  # type: ignore[method-assign]
 
+    def _check_forks(self) -> None:
+        """No disk goes back in these runs, so each proof of a fork is a false alarm."""
+        for host in self.boards.all:
+            assert not reports_fork(host), f"{host.board} reports a fork, but no disk was rolled back"
+
     def _committed(self, host: SimNode, index: int, term: int, entry: Entry) -> None:
         report = (term, entry.data)
         if self._entries.setdefault(index, report) != report:
@@ -309,6 +315,7 @@ class Simulation:
         await self._eventually(self._all_vote, RECOVERY_S)
         await self._eventually(self._none_complains, RECOVERY_S)
         await self._eventually(self._all_have_applied, RECOVERY_S)
+        self._check_forks()
         final = [await self._everything(node) for node in self.nodes]
         tables = [await self._tables(node) for node in self.nodes]
         for node, events, rows in zip(self.nodes, final, tables, strict=True):
@@ -367,6 +374,13 @@ class Simulation:
 
         found: dict[str, Any] = await self.client_network.call(host, dump)
         return found
+
+
+def reports_fork(host: SimNode) -> bool:
+    """Whether a node runs, and has a proof of a fork or the finding `history-forked`."""
+    if host.node is None or host.cluster is None or (forks := host.node.jobs.forks) is None:
+        return False
+    return bool(forks.proofs or host.cluster.view()["forked"])
 
 
 def _rows(connection: Any, state: StoreState) -> dict[str, Any]:
