@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import asyncio
+import threading
 
 import pytest
 
+from shoal.features.connectors import running_connector
 from shoal.model.receipts import MAX_ASKED, PROGRESS, RECEIPTS
 from shoal.store.local import LocalStore
 from tests.support.copied_sites import WAYS, copy_and_restore
@@ -64,6 +66,22 @@ async def test_a_copy_that_first_starts_after_the_centres_restore_hides_nothing(
     await start(barn)
     await barn.measure(4)
     assert await readings(centre.http) == [1, 2, 3, 4]
+
+
+async def test_events_that_a_copy_gets_before_its_output_starts_are_not_taken_for_the_originals(
+    barn, shed, centre, monkeypatch
+):
+    await barn.send_to(centre.http)
+    await barn.measure(1)
+    await barn.copy_to(shed)
+    await barn.measure(2, 3)
+    backup, appended, create = await centre.back_up(), threading.Event(), running_connector.create
+    monkeypatch.setattr(running_connector, "create", lambda *given: appended.wait(10) and create(*given))
+    await (await shed.restart()).http.append("shed", 1, 2, 3)
+    appended.set()
+    await shed.measure(4, stream="shed")
+    await shed.send_to((await centre.start(backup)).http)
+    assert await readings(centre.http, "shed") == [1, 2, 3, 4]
 
 
 @pytest.mark.parametrize("change", ["token", "prefix"])

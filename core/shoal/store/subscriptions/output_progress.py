@@ -166,6 +166,8 @@ class OutputProgress:
         self._context = context
         self._wakeups = wakeups
         self._feeds: dict[OutputFeed, str] = {}
+        self.inherited = context.memory.state.position
+        """The store's head when this node began to lead. No former leader can have sent a later event."""
 
     def is_prepared(self, name: str, pattern: str | None, after: int) -> bool:
         """Whether the output has the subscription that `prepare` creates for these arguments."""

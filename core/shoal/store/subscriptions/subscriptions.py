@@ -522,6 +522,7 @@ class LocalSubscriptions(Subscriptions):
         self._waiters.wake_all()
         if leading:
             self._resumed = set(self._context.memory.subscriptions)
+            self.outputs.inherited = self._context.memory.state.position
 
     async def _dispatcher(self, name: str, *, delivering: bool = True) -> Dispatcher:
         """The subscription's dispatcher, which is created if necessary. Raises NoLeader on a follower."""

@@ -39,7 +39,8 @@ class Place:
         self.warnings = TargetWarnings(self.saved.warnings, context.activity, context.clock)
         self._given: Mapping[str, Progress] = {}
         self.owed: dict[str, Entry] = {}
-        self._ended = {lease: head for lease, end in self.saved.ledger.leases.items() if end is None}
+        sent = max(self._progress.inherited, self.reached)  # not the head, to which clients may have added
+        self._ended = {lease: sent for lease, end in self.saved.ledger.leases.items() if end is None}
 
     @property
     def is_prepared(self) -> bool:
