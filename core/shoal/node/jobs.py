@@ -93,15 +93,8 @@ class Jobs:
             needed=self._archives_of_policies,
             backup_dir=parts.config.backup_dir,
         )
-        self.forks: Forks | None = None
-        """None on JetStream, whose records have ids of their own."""
-        if isinstance(parts.consensus, RaftDriver):
-            cluster_id = parts.journal.identity.cluster_id
-            self.forks = Forks(parts.consensus, parts.changes, cluster_id, dependencies, parts.workplace)
-        source = NodeSource(parts.node, parts.journal, self.forks)
-        self.backups = RegularBackups(
-            parts.node, parts.workplace, source, parts.closes_in_order, _secrets_writer(parts)
-        )
+        self.forks = _forks(parts)
+        self.backups = _backups(parts, self.forks)
         self._growth = GrowthWatch(
             parts.config,
             dependencies,
@@ -220,6 +213,18 @@ class Jobs:
             is_full=parts.sequencer.disk_full is not None,
             can_roll_up=parts.consensus.configuration.feature_level >= ROLL_UPS,
         )
+
+
+def _forks(parts: Parts) -> Forks | None:
+    if not isinstance(parts.consensus, RaftDriver):
+        return None  # The records in JetStream have ids of their own.
+    cluster_id = parts.journal.identity.cluster_id
+    return Forks(parts.consensus, parts.changes, cluster_id, parts.dependencies, parts.workplace)
+
+
+def _backups(parts: Parts, forks: Forks | None) -> RegularBackups:
+    source = NodeSource(parts.node, parts.journal, forks)
+    return RegularBackups(parts.node, parts.workplace, source, parts.closes_in_order, _secrets_writer(parts))
 
 
 def _secrets_writer(parts: Parts) -> SecretsWriter | None:

@@ -76,7 +76,8 @@ def of_node(view: View) -> Iterator[Finding]:
     """Yield the fork, the identity conflict and the full disk of the node that reported `view`."""
     name = view["node_id"]
     if outside := view.get("forked"):
-        yield fork_findings.of_members(outside)
+        url = next(each["url"] for each in view["members"] if each["id"] == outside[0])
+        yield fork_findings.of_members(outside, url or "URL")
     if conflict := view.get("conflict"):
         yield of_text("identity-conflict", "warning" if view["members"] else "critical", conflict, name)
     if view["disk_full"]:

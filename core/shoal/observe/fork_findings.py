@@ -10,23 +10,23 @@ from shoal.base.findings import Finding
 
 KIND: Final = "history-forked"
 _COPY_EVENTS: Final = (
-    "start the result with `shoald --data-dir rescued --listen 127.0.0.1:4599`, and run "
+    "start that copy with `shoald --data-dir rescued --listen 127.0.0.1:4599`, and for each store run "
     "`shoal export missing.jsonl --url http://127.0.0.1:4599` and `shoal import missing.jsonl`"
 )
-_MANUAL: Final = "See 'A card that went back in time' in docs/operate/backup.md"
+_MANUAL: Final = "See 'A disk that went back in time' in docs/operate/backup.md"
 
 
-def of_members(names: Sequence[str]) -> Finding:
-    """Report the members that keep a history which the cluster has left."""
-    who = " and ".join(names)
+def of_members(names: Sequence[str], url: str = "URL") -> Finding:
+    """Report the members that keep a history which the cluster has left. `url` is that of the first."""
     what = (
-        f"the history of {who} has acknowledged events that the other members lack, because their disks were rolled "
-        "back or have lost writes. Only the side with a quorum serves requests"
+        f"the history of {' and '.join(names)} has acknowledged events that the other members lack, because their "
+        "disks were rolled back or have lost writes. Only the side with a quorum serves requests"
     )
     remedy = (
-        f"To get the events back, stop {who}, run `shoal salvage --data-dir DIR --to rescued` there, {_COPY_EVENTS}. "
-        f"Then move DIR aside, start the node with --bootstrap-expect 0, and run `shoal cluster add {names[0]}`, "
-        f"which ends this finding. {_MANUAL}"
+        f"To get the events back, run `shoal backup rescued.shoal --local --url {shlex.quote(url)}` and "
+        f"`shoal restore rescued.shoal --data-dir rescued`, {_COPY_EVENTS}. Then stop {names[0]}, and run "
+        f"`shoal cluster remove {names[0]}`, which ends this finding. Add it again with an empty data directory. "
+        f"{_MANUAL}"
     )
     return Finding(KIND, "critical", what, remedy, data={"members": [*names]}).due_to(KIND)
 

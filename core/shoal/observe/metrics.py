@@ -107,7 +107,7 @@ _FROM_NODE: Final = {
     "problems": Metric("gauge", "Findings in the health report, by kind and level.", ("kind", "level")),
     "stores": Metric("gauge", "Number of stores on the node."),
     "is_leader": Metric("gauge", "1 if this node is the leader, otherwise 0."),
-    "term": Metric("gauge", "The current Raft term."),
+    "term": Metric("gauge", "The current Raft term, which rises by about 65,536 with each election."),
     "commit_index": Metric("gauge", "Index of the last log entry known to be committed."),
     "applied_index": Metric("gauge", "Index of the last log entry that was applied."),
     "lag_seconds": Metric("gauge", "How long this node has been behind the committed log."),

@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 from shoal.errors import StateDiverged
+from shoal.raft.marks import TERM_IDS
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.recovery import mark_damaged, mark_diverged
 from shoal.store.pipeline import proposal
@@ -177,6 +178,6 @@ async def test_two_members_without_databases_say_so_and_hold_few_elections(clust
     await until(lambda: member.node._driver.leader)
     term = member.node._driver.term
     await asyncio.sleep(2)
-    assert member.node._driver.term - term < 8
+    assert member.node._driver.term // TERM_IDS - term // TERM_IDS < 8
     assert "databases-missing" in await kinds(member)
     assert await cluster.start("n1", **SMALL) is await cluster.leader()

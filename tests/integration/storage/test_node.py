@@ -25,6 +25,7 @@ from shoal.errors import (
 )
 from shoal.model.machine.commands import CreateStore, DropStore
 from shoal.node.node import Node
+from shoal.raft.marks import TERM_IDS
 from shoal.store.reads import stream_reads
 from shoal.types import ANY_VERSION, NO_STREAM, CaughtUp, EventFilter, NewEvent, StreamWrite
 from tests.support.fixtures.cluster import until
@@ -346,7 +347,7 @@ async def test_stats_and_info_reflect_the_appends(tmp_path):
         assert (info["role"], info["disk_full"]) == ("leader", False)
         term = info["term"]
     async with opened(small(tmp_path)) as node:
-        assert node.info()["term"] == term + 1
+        assert node.info()["term"] // TERM_IDS == term // TERM_IDS + 1
         assert node.info()["incarnation"] == info["incarnation"]
 
 

@@ -5,10 +5,14 @@ Items that were saved together in a single document must be migrated without los
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from shoal.errors import OutcomeUnknown
+from shoal.raft.marks import TERM_IDS
 from shoal.store.documents import Item, PrivateCollection, PrivateDocument
+from shoal.types import MAX_VERSION
 from tests.support.fixtures.http_node import configured
 from tests.support.fixtures.nodes import opened
 
@@ -80,3 +84,29 @@ async def test_an_interrupted_migration_loses_nothing(load, monkeypatch, saved):
     assert items == ITEMS
     await collection.save({"a": None})
     assert (await load())[1] == {name: ITEMS[name] for name in "bc"}
+
+
+@pytest.mark.parametrize("has_others", [False, True])
+async def test_versions_rise_with_each_leader_and_last_for_years_of_elections(has_others):
+    async def version(saved, term):
+        async def read_applied(*_):
+            return [SimpleNamespace(version=saved, data_raw=b"", metadata_raw=b"")]
+
+        leadership = SimpleNamespace(term=term, has_others=has_others)
+        queries = SimpleNamespace(snapshots=print)
+        context = SimpleNamespace(leadership=leadership, read_applied=read_applied, queries=queries)
+        document = PrivateDocument(context, "things")
+        await document.load()
+        return document._version
+
+    # An election every three seconds for two years, of which every thousandth stands for the others.
+    saved = 0
+    for election in range(1_000, 21_000_000, 1_000):
+        earlier, later = [await version(saved, each * TERM_IDS + 7) for each in (election - 1, election)]
+        assert saved < earlier <= later - has_others, "a former leader's late write must lose"
+        jump = later - saved
+        saved = min(saved + 1_000 * jump, 2**52) if later < 2**52 else later + 999 * min(jump, election + 1)
+    assert saved <= MAX_VERSION
+    assert await version(5, 9) == 5 + (9 if has_others else 1), (
+        "as an earlier release that leads next expects"
+    )

@@ -238,7 +238,7 @@ def promote(node: str, *, target: Target, as_json: bool) -> None:
 @click.argument("node", metavar="NODE", type=NAME)
 @target_options
 def accept(node: str, *, target: Target, as_json: bool) -> None:
-    """Accept a member's other hardware, or a node's forked backups.
+    """Accept other hardware, or backups that have forked.
 
     When a member's card is moved to another board, the member neither votes nor acknowledges events until you run this
     command. The previous board must never run again with its old data. You can use any node for this command, even
