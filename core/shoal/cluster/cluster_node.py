@@ -98,7 +98,7 @@ class ClusterNode(Others):
         """Called when the addresses of this node have changed."""
         self._enroller = self._make_enroller(tls_dir) if enrols else None
         duplicates = DuplicateIdentities(
-            f"this one, {identity.node_id}", node.dependencies.clock.monotonic_ms
+            f"this one, {identity.node_id}", node.dependencies.clock.monotonic_ms, self._is_copy
         )
         self.transport = PeerTransport(
             identity,
@@ -109,7 +109,7 @@ class ClusterNode(Others):
             lost=self._on_lost,
             broken=self._on_broken,
             refused=self._on_refused,
-            duplicate=partial(self._on_duplicate, duplicates),
+            duplicate=duplicates.receive,
             clock=node.dependencies.clock,
             random=node.random,
             enrol=None if self._enroller is None else self._enroller.protocol,
@@ -267,11 +267,10 @@ class ClusterNode(Others):
             announce(self._driver.core, self._forks.proofs),
         )
 
-    def _on_duplicate(self, duplicates: DuplicateIdentities, seen: PeerSeen) -> None:
-        """Report a node with this node's name as a copy, unless one of the two has replaced the other as a member."""
-        has_own_data = not seen.hello.empty and seen.hello.incarnation != self._driver.own.incarnation
-        if not (has_own_data and self.members.configuration.members):
-            duplicates.receive(seen)
+    def _is_copy(self, hello: Hello) -> bool:
+        """Take a node with this node's name for a copy, unless one of the two has replaced the other as a member."""
+        has_own_data = not hello.empty and hello.incarnation != self._driver.own.incarnation
+        return not (has_own_data and self.members.configuration.members)
 
     def _refusal(self, seen: PeerSeen) -> Refusal | None:
         admission = self.members.admission

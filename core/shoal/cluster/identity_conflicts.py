@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Final
 
-from shoal.peers.hello import MOVED, PeerSeen, Refusal
+from shoal.peers.hello import MOVED, Hello, PeerSeen, Refusal
 
 DUPLICATES_MAX: Final = 8
 SILENT_MS: Final = 30_000
@@ -23,26 +23,33 @@ Such a node reconnects every second or two while it is running.
 class DuplicateIdentities:
     """Tracks recent connections from nodes that claim the same identity, as happens when an SD card is cloned.
 
-    `description` names the node with that identity in messages.
+    `description` names the node with that identity in messages. `is_copy` may later withdraw a contact.
     """
 
-    def __init__(self, description: str, now_ms: Callable[[], int]) -> None:
+    def __init__(
+        self, description: str, now_ms: Callable[[], int], is_copy: Callable[[Hello], bool] = lambda _: True
+    ) -> None:
+        self._is_copy = is_copy
         self._description = description
         self._now_ms = now_ms
-        self._contacts: dict[bytes, tuple[str, int]] = {}
+        self._contacts: dict[bytes, tuple[str, int, Hello]] = {}
 
     def receive(self, seen: PeerSeen) -> None:
         """Record that another node with the same identity has connected."""
         run = seen.hello.process.run
         announced = self._contacts.get(run, (next(iter(seen.hello.addresses), seen.address), 0))[0]
         if run in self._contacts or len(self._contacts) < DUPLICATES_MAX:
-            self._contacts[run] = (seen.reached or announced, self._now_ms())
+            self._contacts[run] = (seen.reached or announced, self._now_ms(), seen.hello)
 
     def addresses(self) -> list[str]:
         """The addresses of the duplicates."""
         oldest_ms = self._now_ms() - SILENT_MS
-        self._contacts = {run: contact for run, contact in self._contacts.items() if contact[1] >= oldest_ms}
-        return sorted({address for address, _ in self._contacts.values()})
+        self._contacts = {
+            run: each
+            for run, each in self._contacts.items()
+            if each[1] >= oldest_ms and self._is_copy(each[2])
+        }
+        return sorted({address for address, *_ in self._contacts.values()})
 
     def conflict(self) -> str:
         """Return a message for the operator about the nodes that duplicate this identity, or "" if there are none."""
