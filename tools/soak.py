@@ -60,6 +60,12 @@ SETS: Final = (
         {"SHOAL_SIM_SEEDS": "24"},
     ),
     LongSet(
+        "rollbacks",
+        2,
+        "32 simulated clusters whose disks are rolled back",
+        ("tests/sim/test_nodes.py", "-k", "in_silence"),
+    ),
+    LongSet(
         "properties",
         4,
         "every property test with new examples",

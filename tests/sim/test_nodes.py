@@ -15,11 +15,13 @@ from concurrent.futures import ProcessPoolExecutor
 import pytest
 
 from tests.support import ROOT
-from tests.support.simulation import node_sim
-from tests.support.simulation.node_sim_mutants import MUTANTS, SLOW
-from tests.support.simulation.seeds import FIRST_SEED
+from tests.support.simulation import node_sim, node_sim_rollbacks
+from tests.support.simulation.node_sim_mutants import MUTANTS, OF_ROLLBACKS, SLOW
+from tests.support.simulation.node_sim_rollbacks import RollbackSimulation
+from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
 SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or "2")
+ROLLBACK_SEEDS = int(os.environ.get("SHOAL_SIM_SEEDS") or in_soak(node_sim_rollbacks.ROUND))
 VARIED = 100
 """The number of seeds that is enough to produce every kind of fault and every kind of response."""
 PROCESSES = 2
@@ -28,11 +30,16 @@ ENOUGH = 3
 """A process stops running seeds after this many have failed."""
 
 
-def _in_processes(count: int) -> list[node_sim.Outcome]:
+def _in_processes(
+    count: int, kind: type[node_sim.Simulation] = node_sim.Simulation
+) -> list[node_sim.Outcome]:
     with ProcessPoolExecutor(PROCESSES, mp_context=multiprocessing.get_context("spawn")) as pool:
         parts = [
             pool.submit(
-                node_sim.outcomes, range(FIRST_SEED + first, FIRST_SEED + count, PROCESSES), enough=ENOUGH
+                node_sim.outcomes,
+                range(FIRST_SEED + first, FIRST_SEED + count, PROCESSES),
+                enough=ENOUGH,
+                kind=kind,
             )
             for first in range(PROCESSES)
         ]
@@ -50,6 +57,19 @@ def test_every_response_stays_true() -> None:
     if len(found) >= VARIED:
         assert min(tally[name] for name in node_sim.EXPECTED) >= 1, tally
     assert tally["append applied"] > 20 * len(found), tally
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(0)
+def test_no_event_is_lost_in_silence_while_a_disk_proves_it() -> None:
+    found = _in_processes(ROLLBACK_SEEDS, RollbackSimulation)
+    failed = [outcome.error for outcome in found if outcome.error]
+    assert not failed, "\n\n".join(failed)
+    tally = sum((outcome.tally for outcome in found), Counter[str]())
+    if len(found) >= VARIED:
+        assert min(tally[name] for name in node_sim_rollbacks.EXPECTED) >= 1, tally
+    if len(found) >= (node_sim_rollbacks.ROUND if FIRST_SEED else len(node_sim_rollbacks.PLANS)):
+        assert min(tally[name] for name in node_sim_rollbacks.OUTCOMES) >= 1, tally
 
 
 if "SHOAL_SIM_SEED" in os.environ:
@@ -79,9 +99,10 @@ def test_a_seed_gives_the_same_run_each_time() -> None:
 
 
 @pytest.mark.timeout(0)
-@pytest.mark.parametrize("mutant", [*MUTANTS, *SLOW])
+@pytest.mark.parametrize("mutant", [*MUTANTS, *SLOW, *OF_ROLLBACKS])
 @pytest.mark.soak
 def test_a_broken_rule_is_found(mutant: str) -> None:
+    kind = RollbackSimulation if mutant in OF_ROLLBACKS else node_sim.Simulation
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:
-        found = pool.submit(node_sim.outcomes, range(MUTANT_SEEDS), mutant, enough=1).result()
+        found = pool.submit(node_sim.outcomes, range(MUTANT_SEEDS), mutant, enough=1, kind=kind).result()
     assert found[-1].error, f"{mutant}: {len(found)} seeds did not detect it"

@@ -67,6 +67,8 @@ EXPECTED = (
 class Simulation:
     """The run of one seed. `lines` is its trace, and `digest` is a hash of the trace and of every frame sent."""
 
+    AGAIN = "make sim SEED={seed}"
+
     def __init__(self, directory: Path, seed: int, *, seconds: float = 15.0) -> None:
         self.seed = seed
         rng = self.rng = random.Random(seed)
@@ -157,7 +159,7 @@ class Simulation:
             assert not problems, "\n".join(problems[:20])
         except (AssertionError, ShoalError, Stuck, RuntimeError) as error:
             last = "\n".join(self.lines[-40:])
-            raise AssertionError(f"{error}\n{last}\nagain: make sim SEED={self.seed}") from error
+            raise AssertionError(f"{error}\n{last}\nagain: {self.AGAIN.format(seed=self.seed)}") from error
         finally:
             self._bury()
             gc.enable()
@@ -226,8 +228,7 @@ class Simulation:
     async def _supervise(self) -> None:
         while True:
             await asyncio.sleep(0.1)
-            self.members.check_removals()
-            self._check_forks()
+            self._check_members()
             for node in self.boards.all:
                 if node.failure is not None and not isinstance(node.failure, DiskFull):
                     raise AssertionError(f"{node.name} exited unexpectedly") from node.failure
@@ -297,8 +298,9 @@ class Simulation:
 
         driver.changed, driver.take, driver.propose = on_change, on_take, on_propose  # type: ignore[method-assign]
 
-    def _check_forks(self) -> None:
-        """No disk goes back in these runs, so each proof of a fork is a false alarm."""
+    def _check_members(self) -> None:
+        """Checks for false reports. No disk goes back in these runs, so each proof of a fork is one."""
+        self.members.check_removals()
         for host in self.boards.all:
             assert not reports_fork(host), f"{host.board} reports a fork, but no disk was rolled back"
 
@@ -315,7 +317,7 @@ class Simulation:
         await self._eventually(self._all_vote, RECOVERY_S)
         await self._eventually(self._none_complains, RECOVERY_S)
         await self._eventually(self._all_have_applied, RECOVERY_S)
-        self._check_forks()
+        self._check_members()
         final = [await self._everything(node) for node in self.nodes]
         tables = [await self._tables(node) for node in self.nodes]
         for node, events, rows in zip(self.nodes, final, tables, strict=True):
@@ -432,7 +434,13 @@ def simulate(directory: Path, seed: int, **options: Any) -> Simulation:
     return simulation
 
 
-def outcomes(seeds: Sequence[int], mutant: str | None = None, *, enough: int = 1_000_000) -> list[Outcome]:
+def outcomes(
+    seeds: Sequence[int],
+    mutant: str | None = None,
+    *,
+    enough: int = 1_000_000,
+    kind: type[Simulation] = Simulation,
+) -> list[Outcome]:
     """Runs one simulation for each seed, and stops early once `enough` simulations have failed.
 
     Call this in a separate process, because the simulation does blocking disk I/O on its event loop.
@@ -440,7 +448,7 @@ def outcomes(seeds: Sequence[int], mutant: str | None = None, *, enough: int = 1
     found = []
     with tempfile.TemporaryDirectory(dir=scratch_root()) as directory, applied(mutant):
         for seed in seeds:
-            simulation = Simulation(Path(directory) / str(seed), seed)
+            simulation = kind(Path(directory) / str(seed), seed)
             error = ""
             try:
                 simulation.run()
@@ -455,10 +463,10 @@ def outcomes(seeds: Sequence[int], mutant: str | None = None, *, enough: int = 1
     return found
 
 
-def main(seed: int) -> None:
+def main(seed: int, kind: type[Simulation] = Simulation) -> None:
     """Runs one seed and prints its trace."""
     with tempfile.TemporaryDirectory(dir=scratch_root()) as directory:
-        simulation = Simulation(Path(directory), seed)
+        simulation = kind(Path(directory), seed)
         error = ""
         try:
             simulation.run()

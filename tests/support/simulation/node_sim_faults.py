@@ -43,6 +43,7 @@ class Faults:
     async def run(self, seconds: float, pause_s: float) -> None:
         """Injects a fault about every `pause_s` for `seconds`."""
         rng = self._rng
+        self._healed.clear()
         actions = (
             (self._power_cut, 4),
             (self._many_lose_power, 2),
@@ -55,7 +56,7 @@ class Faults:
             (self._stall, 2),
             (self._fill_disk, 1),
             (self._step_clock, 1),
-            (self._transfer, 2),
+            (self.transfer, 2),
             (self._be_unruly, 1),
         )
         end_s = self._loop.time() + seconds
@@ -86,6 +87,14 @@ class Faults:
             self._off(node, self._rng.random())
         elif node.must_reopen and self._restart_gracefully(node):
             self.tally["databases copied"] += 1
+
+    async def shut_down(self, node: SimNode) -> None:
+        """Stops a node in order and unplugs it. A node that cannot react loses power."""
+        node.unplugged = True
+        if not self._restart_gracefully(node) and node not in self._restarting:
+            node.power_off()
+        while node.process is not None:  # noqa: ASYNC110 - a fault may end the process too
+            await asyncio.sleep(0.01)
 
     # -- what may happen -------------------------------------------------------------------------
 
@@ -209,7 +218,8 @@ class Faults:
         node.clock.quality = self._rng.choice(("ntp", "rtc", "unknown"))
         self._trace(f"{node.board} has its clock off by {node.clock.wall_us / YEAR_US:.1f} years")
 
-    def _transfer(self) -> None:
+    def transfer(self) -> None:
+        """Causes an election by a transfer of leadership."""
         for host in self._nodes:
             if host.node is not None and host.process is not None and host.node.driver.serves:
                 try:

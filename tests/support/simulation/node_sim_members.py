@@ -115,10 +115,10 @@ class Operator:
             return
         for _ in range(replacements):
             await asyncio.sleep(self._rng.random() * 4)
-            old = self._rng.choice((self._nodes[0], self._rng.choice(self._nodes), self._leader()))
+            old = self._rng.choice((self._nodes[0], self._rng.choice(self._nodes), self.leader()))
             order = self._rng.choice(("added first", "removed first", "lost first"))
             same_name = order != "added first" and self._rng.random() < 0.6
-            await self._replace(old if old in self._nodes else self._nodes[0], order, same_name=same_name)
+            await self.replace(old if old in self._nodes else self._nodes[0], order, same_name=same_name)
             if self._rng.random() < 0.3:
                 await self._renew_key(self._rng.choice(self._nodes))
 
@@ -129,13 +129,14 @@ class Operator:
         _unplug(absent)
         for _ in range(replacements):
             old = next(node for node in self._nodes if node is not absent)
-            await self._replace(old, "added first", same_name=False)
+            await self.replace(old, "added first", same_name=False)
         self._plug_in(absent)
 
-    async def _replace(self, old: SimNode, order: str, *, same_name: bool) -> None:
+    async def replace(self, old: SimNode, order: str, *, same_name: bool) -> None:
+        """Replaces a node with an empty one. `order` is "added first", "removed first" or "lost first"."""
         rng, tally = self._rng, self._clients.tally
         tally.update((order, "old name" if same_name else "new name"))
-        tally["leader replaced"] += old is self._leader()
+        tally["leader replaced"] += old is self.leader()
         if order == "removed first":
             await self._remove(old)
         if order == "lost first" or same_name:
@@ -144,7 +145,7 @@ class Operator:
         new.start()
         if rng.random() < 0.7:
             await self._command(lambda members: members.transfer(self._nodes[-2].name))
-        tally["later member leads"] += self._leader() in self._boards.all[len(self._nodes) - 1 :]
+        tally["later member leads"] += self.leader() in self._boards.all[len(self._nodes) - 1 :]
         await self._until(
             f"add {new.board}",
             lambda members: _member(members, new) is not None,
@@ -203,13 +204,14 @@ class Operator:
             lambda members: any(member.key_hash == key_hash for member in _committed(members).members),
         )
 
-    def _leader(self) -> SimNode | None:
+    def leader(self) -> SimNode | None:
+        """The node that leads in the highest term, if any."""
         leading = [host for host in self._boards.all if host.node is not None and host.node.driver.serves]
         return max(leading, key=lambda host: host.node.driver.term if host.node else 0, default=None)
 
     async def _command(self, command: Callable[[Membership], Awaitable[Any]]) -> None:
         """Runs a command on the leader, if there is one. A refusal goes into the trace."""
-        leader = self._leader()
+        leader = self.leader()
 
         async def run(_node: Node) -> None:
             if leader is not None and leader.cluster is not None:
@@ -230,9 +232,7 @@ class Operator:
         self._steps += 1
         self.step = f"step {self._steps}: {step}"
         self._clients.trace(self.step)
-        while (
-            (leader := self._leader()) is None or leader.cluster is None or not done(leader.cluster.members)
-        ):
+        while (leader := self.leader()) is None or leader.cluster is None or not done(leader.cluster.members):
             if command is not None:
                 await self._command(command)
             await asyncio.sleep(0.2)

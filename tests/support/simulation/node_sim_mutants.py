@@ -8,11 +8,13 @@ from typing import Any
 
 import pytest
 
-from shoal.cluster import admission
+from shoal.cluster import admission, stale_members
 from shoal.cluster.admission import Admission
 from shoal.cluster.monitor import ClusterMonitor
 from shoal.consensus.driver import RaftDriver
 from shoal.errors import ShoalError
+from shoal.node import resources
+from shoal.node.forks import Forks
 from shoal.raft import replication
 from shoal.raft.messages import Ready
 from shoal.store.pipeline.forwarding import Forwarding
@@ -72,6 +74,8 @@ SLOW = ("one is a quorum", "reads do not wait", "late is not applied", "a retire
 """Deliberate bugs (mutants) that the simulation needs about a dozen random seeds to detect."""
 RARE = ("answered before it is durable", "one cut off leads on and asks nobody")
 """Injected bugs that take many random seeds to detect. After changing the simulation, check that it finds them."""
+OF_ROLLBACKS = ("terms are counted", "no bounds of terms are saved", "no wait after a crash")
+"""Deliberate bugs (mutants) that only the runs with rollbacks detect."""
 
 
 @contextmanager
@@ -102,6 +106,12 @@ def applied(name: str | None) -> Iterator[None]:
                 patch.setattr(Admission, "refusal", lambda _self, _seen: None)
             case "a retired key may connect":
                 patch.setattr(admission, "is_retired", lambda _configuration, _key_hash: False)
+            case "terms are counted":
+                patch.setattr(resources, "next_term", lambda term, _random_bytes: term + 1)
+            case "no bounds of terms are saved":
+                patch.setattr(Forks, "committed", lambda _self: None)
+            case "no wait after a crash":
+                patch.setattr(stale_members, "RETURN_S", 0.0)
             case _:
                 raise ValueError(name)
         yield

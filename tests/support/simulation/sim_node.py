@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 
@@ -34,7 +34,7 @@ from shoal.system.node_files import BOOTS_FILE, MEMBER_STARTS_FILE
 from shoal.testing.clock import START_US
 from shoal.testing.faulty_files import DiskFaults, FaultyFiles
 from shoal.testing.power_cut import PowerCutDisk
-from shoal.testing.power_cut_images import build_image
+from shoal.testing.power_cut_images import Image, build_image
 from shoal.testing.write_log import WriteLog
 from tests.support.simulation.sim_loop import SimLoop, SimProcess
 from tests.support.simulation.sim_network import PORT, Endpoint, SimNetwork
@@ -47,6 +47,13 @@ The simulation can discard some of such a job's writes afterwards, because nothi
 """
 _WRITTEN_DURABLY = (BOOTS_FILE, MEMBER_STARTS_FILE)
 """Files that a node replaces atomically and syncs without using its `Files`. They survive every power cut."""
+
+
+class DiskCopy(NamedTuple):
+    """A copy of a node's files. `lost_power` is false if the node had stopped in order."""
+
+    directory: Path
+    lost_power: bool
 
 
 class SimClock:
@@ -131,6 +138,8 @@ class SimNode:
         self.opened: Callable[[SimNode, Node], None] = _ignore
         """Called each time the node has opened."""
         self.restarts = 0
+        self.lost_power = False
+        """Whether the files with which the node last started, or will start, are those that a power cut left."""
         self.failure: BaseException | None = None
         """The error that made the most recent process exit, if it failed rather than being stopped."""
         self._loop = loop
@@ -252,16 +261,38 @@ class SimNode:
         if self.process is None or self._disk is None:
             return
         self._loop.kill(self.process)
-        log = WriteLog(self._left(self._disk.log.entries), self._disk.log.start)
         old = self._directory()
         self.restarts += 1
-        image = build_image(log, self._directory(), len(log.entries), self.rng.getrandbits(32))
-        for name in _WRITTEN_DURABLY:
-            if (old / name).exists():
-                shutil.copy(old / name, self._directory() / name)
+        self.lost_power = True
+        image = self._build_image(self._disk, self._directory())
         self._trace(f"{self.board} loses power; {image.describe()}")
         self.bury()
         shutil.rmtree(old)
+
+    def _build_image(self, disk: PowerCutDisk, target: Path) -> Image:
+        log = WriteLog(self._left(disk.log.entries), disk.log.start)
+        image = build_image(log, target, len(log.entries), self.rng.getrandbits(32))
+        for name in _WRITTEN_DURABLY:
+            if (disk.root / name).exists():
+                shutil.copy(disk.root / name, target / name)
+        return image
+
+    def copy_disk(self) -> DiskCopy:
+        """Copy the disk without disturbing the node. If it runs, the copy is what a power cut would leave now."""
+        target = self._place / f"copy-{self.rng.getrandbits(32)}"
+        if self._disk is None:
+            shutil.copytree(self._directory(), target)
+        else:
+            self._build_image(self._disk, target)
+        return DiskCopy(target, self._disk is not None or self.lost_power)
+
+    def roll_back(self, copy: DiskCopy) -> None:
+        """Cut the power, and replace the disk with an earlier copy."""
+        self.power_off()
+        shutil.rmtree(self._directory())
+        shutil.copytree(copy.directory, self._directory())
+        self.lost_power = copy.lost_power
+        self._trace(f"{self.board} is rolled back")
 
     def _left(self, entries: list[Any]) -> list[Any]:
         """Return the recorded disk writes in `entries` that happened before the simulated power cut.
@@ -287,6 +318,7 @@ class SimNode:
             self._loop.kill(self.process)
         old = self._directory()
         self.restarts += 1
+        self.lost_power = False
         shutil.copytree(old, self._directory(), ignore=shutil.ignore_patterns("*-shm", "LOCK"))
         self.bury()
         shutil.rmtree(old)
