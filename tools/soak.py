@@ -62,7 +62,7 @@ SETS: Final = (
     LongSet(
         "rollbacks",
         2,
-        "32 simulated clusters whose disks are rolled back",
+        "36 simulated clusters whose disks are rolled back",
         ("tests/sim/test_nodes.py", "-k", "in_silence"),
     ),
     LongSet(

@@ -20,7 +20,9 @@ from shoal.base.findings import STALLED_MS
 from shoal.base.futures import cancel_and_wait
 from shoal.cluster.member_progress import MemberProgress
 from shoal.errors import DiskFull, ShoalError, ShuttingDown, TransferRefused
+from shoal.node.forks import Forks
 from shoal.node.node import Node
+from shoal.raft.marks import Mark
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.transfer.exporter import Exporter
 from shoal.storage.transfer.importer import Importer, ManifestOnly, witness_receiver
@@ -45,11 +47,16 @@ class AskCopy(msgspec.Struct, frozen=True, array_like=True, tag=22, gc=False):
 
 
 class CopyChunk(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
-    """One chunk of a database transfer to another node. `number` counts from 0."""
+    """One chunk of a database transfer to another node. `number` counts from 0.
+
+    The first chunk of each part has the `bounds` of terms, without which the receiver could not recognise a fork among
+    the entries that it skips. Earlier releases neither send nor read them.
+    """
 
     transfer: int
     number: int
     data: bytes
+    bounds: tuple[Mark, ...] = ()
 
 
 class CopyTaken(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
@@ -91,8 +98,10 @@ class _Sending:
 class CatchUp:
     """Sends and receives copies of the databases. `arrived` is called when a received copy is ready to install."""
 
-    def __init__(self, node: Node, send: Send, arrived: Callable[[], None]) -> None:
+    def __init__(self, node: Node, forks: Forks, send: Send, arrived: Callable[[], None]) -> None:
         self._node = node
+        self._forks = forks
+        self._bounds: Sequence[Mark] = ()
         self._send = send
         self._arrived = arrived
         self._loop = asyncio.get_running_loop()
@@ -144,6 +153,7 @@ class CatchUp:
                 "the databases from %s are complete: this node now switches to these copies",
                 source,
             )
+            self._forks.add_bounds(self._bounds)
             self._node.install_at_close(copy)
             self._importer = None
             self._arrived()
@@ -171,6 +181,8 @@ class CatchUp:
                 continue
             if message.number != self._taken:
                 raise ConnectionError("a chunk was lost")
+            if self._taken == 0 or message.bounds:
+                self._bounds = message.bounds
             if self._taken == 0:
                 manifest = witness_receiver(
                     message.data, self._node.config.cluster_id, self._node.consensus.own
@@ -271,14 +283,16 @@ class CatchUp:
         progress.step = "check"
 
     async def _send_all(self, sending: _Sending, exporter: Exporter, chunks: Iterator[bytes]) -> None:
+        bounds = tuple(self._forks.bounds())
         while (data := await run_job(self._thread(), partial(next, chunks, None))) is not None:
             while sending.sent - sending.taken >= WINDOW_CHUNKS:
                 sending.moved.clear()
                 async with asyncio.timeout(STALLED_MS / 1000):
                     await sending.moved.wait()
-            if not self._send(sending.node_id, CopyChunk(sending.ask.transfer, sending.sent, data)):
+            if not self._send(sending.node_id, CopyChunk(sending.ask.transfer, sending.sent, data, bounds)):
                 raise ConnectionError("the connection broke")
             sending.sent += 1
+            bounds = ()
             if sending.taken:
                 self._advance(sending.node_id, exporter.share)
             await asyncio.sleep(pause_s(len(data)))

@@ -89,7 +89,7 @@ class ClusterNode(Others):
         """
         self.peer_http: Callable[[], asyncio.Protocol] = asyncio.Protocol
         """Creates the asyncio protocol that serves HTTP requests forwarded by other members."""
-        self._copies = CatchUp(node, self._driver.send_bulk, self.must_reopen.set)
+        self._copies = CatchUp(node, self._forks, self._driver.send_bulk, self.must_reopen.set)
         self._tokens = TokenSync(node, lambda: self._driver.core.log.committed_configuration)
         self.hints: Callable[[], Sequence[str]] = lambda: config.seeds
         self.on_member: Callable[[str, Sequence[str]], None] = lambda _node_id, _addresses: None

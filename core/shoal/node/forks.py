@@ -85,8 +85,17 @@ class Forks(Job):
         """Save the bounds of new terms, before the journal drops them."""
         bounds = self._driver.core.log.term_bounds()
         if bounds and bounds[-1:] != self._bounds[-1:]:
-            self._bounds = sorted({*self._bounds, *bounds})[-BOUNDS_MAX:]
-            self._bounds_file.save((self._driver.own.incarnation, self._bounds))
+            self.add_bounds(bounds)
+
+    def bounds(self) -> list[Mark]:
+        """Return the known bounds of terms, for a member that receives the databases in place of the entries."""
+        self.committed()
+        return self._bounds
+
+    def add_bounds(self, bounds: Iterable[Mark]) -> None:
+        """Save further bounds of this history's terms."""
+        self._bounds = sorted({*self._bounds, *bounds})[-BOUNDS_MAX:]
+        self._bounds_file.save((self._driver.own.incarnation, self._bounds))
 
     def contradicts(self, mark: Mark) -> bool:
         """Return whether no history has both this entry and the committed entries of this node."""

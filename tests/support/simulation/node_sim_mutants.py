@@ -74,7 +74,12 @@ SLOW = ("one is a quorum", "reads do not wait", "late is not applied", "a retire
 """Deliberate bugs (mutants) that the simulation needs about a dozen random seeds to detect."""
 RARE = ("answered before it is durable", "one cut off leads on and asks nobody")
 """Injected bugs that take many random seeds to detect. After changing the simulation, check that it finds them."""
-OF_ROLLBACKS = ("terms are counted", "no bounds of terms are saved", "no wait after a crash")
+OF_ROLLBACKS = (
+    "terms are counted",
+    "no bounds of terms are saved",
+    "no bounds come with a copy",
+    "no wait after a crash",
+)
 """Deliberate bugs (mutants) that only the runs with rollbacks detect."""
 
 
@@ -110,6 +115,8 @@ def applied(name: str | None) -> Iterator[None]:
                 patch.setattr(resources, "next_term", lambda term, _random_bytes: term + 1)
             case "no bounds of terms are saved":
                 patch.setattr(Forks, "committed", lambda _self: None)
+            case "no bounds come with a copy":
+                patch.setattr(Forks, "bounds", lambda _self: [])
             case "no wait after a crash":
                 patch.setattr(stale_members, "RETURN_S", 0.0)
             case _:

@@ -32,13 +32,14 @@ CONTACT_S: Final = 3.0
 SMALL_SEGMENT: Final = 8 * 1024
 """With segments of this size, a journal drops its entries within seconds."""
 
-PLANS: Final = ("late", "early", "follower", "last append", "any", "late", "all", "any")
+PLANS: Final = ("late", "early", "follower", "last append", "any", "late", "all", "any", "skipped")
 """The seeds take these in turn.
 
 - `late`: a quorum is rolled back, and serves before the others return.
 - `early`: all lose power, some are rolled back, and the others return within the wait.
 - `follower`: one follower is rolled back while the others work.
 - `last append`: like `late`, but the copies lack only one append, and the others have lost power.
+- `skipped`: like `late`, but the others have received the lost events only in a copy of the databases.
 - `all`: every disk of three is rolled back.
 - `any`: one, two or three disks are rolled back amid faults, and the others return at any time or never leave.
 """
@@ -69,6 +70,8 @@ class RollbackSimulation(Simulation):
         self._is_plain = seed % ROUND < len(PLANS) and self._plan != "any"
         self._size = 3 if self._plan == "all" else self._size
         self._segment_bytes = self.rng.choice((SMALL_SEGMENT, SMALL_SEGMENT, 64 * 1024))
+        self._segment_bytes = SMALL_SEGMENT if self._plan == "skipped" else self._segment_bytes
+        self._absent: list[SimNode] = []
         self.network.received = lambda _board, _link: None  # `MemberChecks` knows only one history.
         self._tally = self.client_network.tally
         self._proofs = Proofs(self.client_network.violations)
@@ -196,6 +199,11 @@ class RollbackSimulation(Simulation):
             await self._eventually(self._serves, RECOVERY_S)
             await asyncio.sleep(1)
             return
+        if plan == "skipped":
+            await self._calm_down()
+            await self._copy_disks(0, stops=False)
+            await self._skip_entries()
+            return
         if plan == "early" or self._is_plain:
             await (
                 self._calm_down()
@@ -211,6 +219,19 @@ class RollbackSimulation(Simulation):
         await self._pass(rng.uniform(0.2, 4), faults=self._chance(0.4))
         if plan in {"early", "follower"}:
             await self._calm_down()
+
+    async def _skip_entries(self) -> None:
+        """Keeps a minority away during two elections, and until the journals have dropped those entries."""
+        self._absent = self.rng.sample(self.nodes, self._size // 2)
+        await asyncio.gather(*map(self.faults.shut_down, self._absent))
+        for _ in range(2):
+            await self._eventually(self._serves, RECOVERY_S)
+            self.faults.transfer()
+            await asyncio.sleep(1)
+        await self._within(30, partial(self._has_dropped, self._proofs.last_index + 30))
+        for host in self._absent:
+            _plug_in(host)
+        await self._calm_down()
 
     async def _copy_disks(self, spread_s: float, *, stops: bool) -> None:
         """Copies each disk within `spread_s`, or all of them at one instant if that is 0."""
@@ -232,6 +253,8 @@ class RollbackSimulation(Simulation):
     def _choose_disks(self) -> list[SimNode]:
         if self._plan == "follower":
             return [self.rng.choice([host for host in self.nodes if host is not self.operator.leader()])]
+        if self._plan == "skipped":
+            return [host for host in self.nodes if host not in self._absent]
         quorum = self._size // 2 + 1
         counts = {
             "all": 3,
@@ -261,9 +284,9 @@ class RollbackSimulation(Simulation):
         if plan != "any" or rng.random() < 0.5:
             await self._within(WAIT_S + 5, self._serves)
         has_faults = plan == "any" or (plan != "last append" and self._chance(0.5))
-        if good and self._segment_bytes == SMALL_SEGMENT and rng.random() < 0.5:
+        if plan in {"late", "any"} and self._segment_bytes == SMALL_SEGMENT and rng.random() < 0.5:
             await self._within(20, partial(self._has_dropped, self._proofs.last_index))
-        await self._pass(rng.choice((0.1, 2, 8)), faults=has_faults)
+        await self._pass(0.1 if plan == "skipped" else rng.choice((0.1, 2, 8)), faults=has_faults)
         for host in good:
             _plug_in(host)
         self.network.cuts.clear()

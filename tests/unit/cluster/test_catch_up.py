@@ -17,6 +17,9 @@ from shoal.cluster.catch_up import AskCopy, CatchUp, CopyEnded
 from shoal.errors import DiskFull
 from shoal.testing.inline_worker import InlineWorker
 
+NO_FORKS: Any = None
+"""No chunk is sent in these tests, so nothing asks for the bounds of terms."""
+
 
 class Receiver:
     """A fake lagging node with only the parts that `CatchUp` uses."""
@@ -32,7 +35,7 @@ class Receiver:
             install=None,
             fail=self.failures.append,
         )
-        self.copies = CatchUp(node, lambda *_: True, lambda: None)
+        self.copies = CatchUp(node, NO_FORKS, lambda *_: True, lambda: None)
 
     def _try(self) -> Any:
         self.tries += 1
@@ -79,7 +82,9 @@ async def test_a_sender_reports_a_database_failure() -> None:
         journal_only=SimpleNamespace(require_stores=breaks),
         dependencies=SimpleNamespace(workers=lambda *_: InlineWorker(asyncio.get_running_loop())),
     )
-    copies = CatchUp(node, lambda node_id, message: sent.append((node_id, message)) or True, lambda: None)
+    copies = CatchUp(
+        node, NO_FORKS, lambda node_id, message: sent.append((node_id, message)) or True, lambda: None
+    )
     copies.receive("n2", AskCopy(7, b""))
     await turns()
     assert sent == [("n2", CopyEnded(7, "the sender failed: disk I/O error"))]
