@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import math
 import ssl
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
@@ -386,6 +387,7 @@ class ClusterNode(Others):
             self.monitor.tick()
             self.stale_members.tick()
             self._forks.committed()  # A witness has no databases, whose commits would do this.
+            self._apply_tail_if_outside()
             if self.members.configuration.members:
                 # This node has a member list, either from its own bootstrap or from a leader. Stop bootstrapping.
                 self._bootstrap.stop()
@@ -406,6 +408,13 @@ class ClusterNode(Others):
                 # Does nothing while a membership change is in progress.
                 self._tasks.start(self.members.reconcile())
                 self._tasks.start(self._forked.settle())
+
+    def _apply_tail_if_outside(self) -> None:
+        """Outside a fork's quorum, let a local backup have an append whose commit this node may not have learnt of."""
+        log = self._driver.core.log
+        if log.commit < log.last_index and self.members.own_id in self._forked.outside():
+            self.node.sequencer.expire(math.inf)  # Nothing may be acknowledged for this.
+            self._driver.commit_tail()
 
     def _measure(self) -> None:
         trips = [self.transport.rtt_ms(m.node_id) for m in self.members.configuration.members]

@@ -35,9 +35,10 @@ class ForkedMembers:
         # After a restore or a recovery, the nodes are not each other's members, and the rules of admission apply.
         if announced is None or not announced.latest.lists(own.node_id, own.incarnation):
             return
-        if is_retired(announced.latest, own.incarnation):
-            others = (each.incarnation for each in announced.latest.members)
-            self._note(hello.node_id, [each for each in others if not is_retired(announced.latest, each)])
+        # Only a committed list counts, because a leader without a quorum may propose one before it steps down.
+        if is_retired(theirs := announced.committed, own.incarnation):
+            others = (each.incarnation for each in theirs.members)
+            self._note(hello.node_id, [each for each in others if not is_retired(theirs, each)])
         elif self._members.is_member(hello.node_id, hello.incarnation) and self._proves_fork(announced):
             self._note(hello.node_id, [hello.incarnation])
 
@@ -71,10 +72,15 @@ class ForkedMembers:
 
     def outside(self) -> list[str]:
         """Return the members on the side of a fork that has no quorum, as far as this node can tell."""
-        configuration = self._driver.configuration
-        names = {each.node_id for each in configuration.members}
-        others = {each.node_id for each in configuration.members if self._forks.has_forked(each.incarnation)}
-        return sorted(names - others if others and not has_quorum(configuration, names - others) else others)
+        configuration, committed = self._driver.configuration, self._driver.core.log.committed_configuration
+        others = {
+            each.node_id: each for each in configuration.members if self._forks.has_forked(each.incarnation)
+        }
+        own_side = [each.node_id for each in configuration.members if each.node_id not in others]
+        has_continued = any(is_retired(committed, each.incarnation) for each in others.values())
+        return sorted(
+            others if not others or has_continued or has_quorum(configuration, own_side) else own_side
+        )
 
     async def settle(self) -> None:
         """On the leader, begin a new history if any member of this one has a proof."""

@@ -21,7 +21,6 @@ from shoal.cluster.stale_members import RETURN_S, StaleMemberDetector
 from shoal.errors import NoLeader, NoQuorum, Unavailable
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.node.node import Node
-from shoal.observe import fork_findings
 from shoal.peers.hello import NOT_A_MEMBER, NOT_KNOWN, OLD_KEY, OLD_RELEASE
 from shoal.peers.transport import PeerTransport
 from shoal.raft.history import history_id
@@ -247,8 +246,11 @@ class ClusterMonitor:
         members = self._members
         if not members.configuration.members:
             return NoLeader(self._conflict() or self._why_not_joined())
-        if members.own_id in (outside := self._forked.outside()):
-            return NoQuorum(str(fork_findings.of_members(outside)))
+        if members.own_id in self._forked.outside():
+            return NoQuorum(
+                "this node has acknowledged events that the other members lack, and serves only local reads. Keep its "
+                "data: `shoal status` says how to bring those events back"
+            )
         if why := self._why_removed() or self._stale_members.problem():
             return Unavailable(why)
         return self._why_leaderless() if self._driver.leader is None else self._why_lagging()
@@ -343,10 +345,14 @@ class ClusterMonitor:
         members = self._members
         voting = voters(members.configuration)
         down = ", ".join(node_id for node_id in voting if not members.alive(node_id))
-        stale = ", ".join(filter(members.has_forgotten, voting))
+        if not down:
+            return (
+                f"no quorum: old copies of their data run on {', '.join(filter(members.has_forgotten, voting))}, so "
+                "those do not vote. Stop them, run `shoal cluster recover` on the member with the newest events, and "
+                "add them again with empty data directories"
+            )
         counted = (
-            f"no quorum: {f'{down} cannot be reached' if down else f'old copies of their cards run on {stale}'}. "
-            f"{members.reachable_voters()} of {len(voting)} voters are reachable, "
+            f"no quorum: {down} cannot be reached. {members.reachable_voters()} of {len(voting)} voters are reachable, "
             f"and {members.configuration.quorum} are needed. "
         )
         if running := members.running():

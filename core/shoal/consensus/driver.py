@@ -306,6 +306,11 @@ class RaftDriver:
             self.core.step_down()
             self._process_ready()
 
+    def commit_tail(self) -> None:
+        """Apply the uncommitted commands. This is safe only on a node that can never have a leader again."""
+        self.core.commit_tail()
+        self._process_ready()
+
     async def resign(self, timeout_s: float) -> None:
         """Transfer leadership before a shutdown, if this node is the leader and another member can take over."""
         try:

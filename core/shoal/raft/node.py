@@ -363,6 +363,11 @@ class RaftNode:
         self._follow(self._state.term)
         self._update()
 
+    def commit_tail(self) -> None:
+        """Take the log for committed, up to any uncommitted configuration, which other members would then believe."""
+        log = self._state.log
+        log.commit = log.configuration_index - 1 if log.configuration_index > log.commit else log.last_index
+
     def leader_lost(self, node_id: str, now_ms: int) -> None:
         """Report that the process of `node_id` has ended. If it was the leader, an election starts early."""
         self._state.now_ms = now_ms

@@ -3,11 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+import os
 import shutil
 
 import pytest
+from msgspec import msgpack
+from msgspec.structs import replace
 
 from shoal.cluster import stale_members
+from shoal.cluster.announcement import decode_announcement
+from shoal.raft.history import after_fork
 from tests.support.backup_directories import one_round
 from tests.support.fixtures.cluster import in_process_cluster, until, voters
 from tests.support.fixtures.nodes import image
@@ -132,6 +137,44 @@ async def test_a_member_that_joins_later_leaves_the_survivor_alone(cluster, monk
     await until_set_apart(cluster, "n1", before)
     await append(cluster.up["n4"], 10)
     assert await read(cluster.up["n1"], "local") == [1, 2, 3, 4]
+
+
+@pytest.mark.slow
+async def test_a_survivors_uncommitted_list_does_not_split_the_quorum(cluster):
+    """A survivor that still leads may have met only one of the others when it proposes a new history."""
+    await cluster.grow()
+    own, other, third = (cluster.up[name].node for name in ("n1", "n2", "n3"))
+    seen = other.members.discovered["n1"]
+    announced = decode_announcement(seen.hello.members)
+    latest = after_fork(own.members.configuration, [other._driver.own.incarnation], os.urandom)
+    for committed, expected in ((own.members.configuration, False), (latest, True)):
+        members = msgpack.encode(replace(announced, latest=latest, committed=committed))
+        other._forked.hear(replace(seen, hello=replace(seen.hello, members=members)))
+        assert other._forks.has_forked(third._driver.own.incarnation) is expected
+
+
+@pytest.mark.slow
+async def test_a_quorum_of_old_copies_waits_for_the_recovery_that_the_good_member_advises(cluster):
+    await cluster.grow()
+    for name in ("n2", "n3"):
+        await cluster.stop(name)
+        snapshot(cluster, name)
+        await cluster.start(name)
+        await cluster.ready(name)
+    good = cluster.up["n1"]
+    await append(good, 1)
+    for name in ("n2", "n3"):
+        await cluster.stop(name)
+    roll_back(cluster, "n2", "n3")
+    for name in ("n2", "n3"):
+        await cluster.start(name)
+    await until(lambda: "run on n2, n3, so those do not vote. Stop them, run" in good.node.view()["status"])
+    for name in ("n2", "n3"):
+        await cluster.stop(name)
+    await until(lambda: "cannot be reached" in good.node.view()["status"] and not good.node.members.running())
+    await good.change("recover", node_id="n1", cluster_id="reef")
+    await cluster.ready("n1")
+    assert await read(good) == [1]
 
 
 @pytest.mark.slow

@@ -109,6 +109,18 @@ def test_a_follower_acknowledges_only_what_it_has_compared():
     assert [each.matched for each in cluster.waiting(Appended)] == [2]
 
 
+def test_the_side_without_a_quorum_commits_its_commands_but_no_configuration():
+    cluster = led_by_a()
+    cluster.cut("A")
+    last = cluster.propose("A")
+    cluster["A"].commit_tail()
+    assert cluster["A"].log.commit == last
+    last = cluster.propose("A")
+    cluster.change("A", configuration("ABC", learners="D"))
+    cluster["A"].commit_tail()
+    assert cluster["A"].log.commit == last
+
+
 def test_a_follower_that_went_back_gets_its_entries_again():
     cluster = led_by_a()
     image, applied = deepcopy(cluster.boards["B"].journal), cluster.boards["B"].applied
