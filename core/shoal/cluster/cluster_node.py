@@ -412,7 +412,7 @@ class ClusterNode(Others):
     def _apply_tail_if_outside(self) -> None:
         """Outside a fork's quorum, let a local backup have an append whose commit this node may not have learnt of."""
         log = self._driver.core.log
-        if log.commit < log.last_index and self.members.own_id in self._forked.outside():
+        if log.commit < log.last_index and self._forked.is_outside:
             self.node.sequencer.expire(math.inf)  # Nothing may be acknowledged for this.
             self._driver.commit_tail()
 

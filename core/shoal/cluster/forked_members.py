@@ -15,6 +15,7 @@ from shoal.cluster.members import Membership
 from shoal.consensus.driver import RaftDriver
 from shoal.node.forks import Forks
 from shoal.peers.hello import FORKED, PeerSeen, Refusal
+from shoal.raft.history import mark_of
 from shoal.raft.membership import has_quorum, is_retired
 
 _log: Final = logging.getLogger("shoal.cluster")
@@ -32,8 +33,9 @@ class ForkedMembers:
         """Look for a proof in a hello."""
         hello, own = seen.hello, self._driver.own
         announced = decode_announcement(hello.members)
-        # After a restore or a recovery, the nodes are not each other's members, and the rules of admission apply.
-        if announced is None or not announced.latest.lists(own.node_id, own.incarnation):
+        if announced is None or not (
+            announced.latest.lists(own.node_id, own.incarnation) or self._is_kin(announced)
+        ):
             return
         # Only a committed list counts, because a leader without a quorum may propose one before it steps down.
         if is_retired(theirs := announced.committed, own.incarnation):
@@ -41,6 +43,15 @@ class ForkedMembers:
             self._note(hello.node_id, [each for each in others if not is_retired(theirs, each)])
         elif self._members.is_member(hello.node_id, hello.incarnation) and self._proves_fork(announced):
             self._note(hello.node_id, [hello.incarnation])
+
+    def _is_kin(self, announced: Announcement) -> bool:
+        """Return whether a node that does not list this one may have gone back to before this one joined.
+
+        The rules of admission deal with a recovery, and with an old copy of a cluster's only voter.
+        """
+        return (
+            mark_of(announced.latest) == mark_of(self._driver.configuration) and announced.latest.quorum > 1
+        )
 
     def _proves_fork(self, announced: Announcement) -> bool:
         core, mark = self._driver.core, announced.mark
@@ -70,17 +81,20 @@ class ForkedMembers:
             FORKED, f"{seen.hello.node_id} and {self._members.own_id} have different acknowledged events"
         )
 
-    def outside(self) -> list[str]:
-        """Return the members on the side of a fork that has no quorum, as far as this node can tell."""
+    def sides(self) -> tuple[list[str], list[str]]:
+        """Return the members that are known to be outside a fork's quorum, or else those that differ from this node."""
         configuration, committed = self._driver.configuration, self._driver.core.log.committed_configuration
-        others = {
-            each.node_id: each for each in configuration.members if self._forks.has_forked(each.incarnation)
-        }
-        own_side = [each.node_id for each in configuration.members if each.node_id not in others]
-        has_continued = any(is_retired(committed, each.incarnation) for each in others.values())
-        return sorted(
-            others if not others or has_continued or has_quorum(configuration, own_side) else own_side
-        )
+        forked = [each for each in configuration.members if self._forks.has_forked(each.incarnation)]
+        others = sorted(each.node_id for each in forked)
+        if not others or any(is_retired(committed, each.incarnation) for each in forked):
+            return others, []
+        own_side = sorted(each.node_id for each in configuration.members if each not in forked)
+        return ([], others) if has_quorum(configuration, own_side) else (own_side, [])
+
+    @property
+    def is_outside(self) -> bool:
+        """Whether so many voters have another history that this node can never have a leader again."""
+        return self._members.own_id in self.sides()[0]
 
     async def settle(self) -> None:
         """On the leader, begin a new history if any member of this one has a proof."""

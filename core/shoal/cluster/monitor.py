@@ -246,7 +246,7 @@ class ClusterMonitor:
         members = self._members
         if not members.configuration.members:
             return NoLeader(self._conflict() or self._why_not_joined())
-        if members.own_id in self._forked.outside():
+        if self._forked.is_outside:
             return NoQuorum(
                 "this node has acknowledged events that the other members lack, and serves only local reads. Keep its "
                 "data: `shoal status` says how to bring those events back"
@@ -346,8 +346,11 @@ class ClusterMonitor:
         voting = voters(members.configuration)
         down = ", ".join(node_id for node_id in voting if not members.alive(node_id))
         if not down:
+            stale = (
+                each.node_id for each in members.configuration.members if members.has_forgotten(each.node_id)
+            )
             return (
-                f"no quorum: old copies of their data run on {', '.join(filter(members.has_forgotten, voting))}, so "
+                f"no quorum: old copies of their data run on {', '.join(stale)}, so "
                 "those do not vote. Stop them, run `shoal cluster recover` on the member with the newest events, and "
                 "add them again with empty data directories"
             )
@@ -397,7 +400,7 @@ class ClusterMonitor:
         - `match_index`, `lag`: a member's replication progress, in entries. Null unless this node is the leader.
         - `margin`: how many more voters may fail while writes still work. Negative without a quorum.
         - `conflict`: a description of other nodes that share this node's identity, or "".
-        - `forked`: the members that keep a history which the cluster has left.
+        - `forked`, `disputed`: see `ForkedMembers.sides`.
         - `joining`: whether this node has a leader, but has not received the list of members yet.
         - `plain_http`: whether other machines reach this node's API without HTTPS.
         - `status`: a description of what is wrong with this node, or "".
@@ -425,7 +428,7 @@ class ClusterMonitor:
             "joining": core.leader is not None and not core.configuration.members,
             "removed": self.removed,
             "conflict": self._conflict(),
-            "forked": self._forked.outside(),
+            **dict(zip(("forked", "disputed"), self._forked.sides(), strict=True)),
             "plain_http": config.plain_http,
             "authorities": self._transport.identity.authorities,
             "invites": is_service() or config.tls_dir == config.data_dir / MEMBER_DIR,

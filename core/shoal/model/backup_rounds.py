@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Literal
+from typing import Annotated, Final, Literal
 
 import msgspec
 
 Mark = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,16}$")]
-Index = Annotated[int, msgspec.Meta(ge=0, le=2**62)]
+FORKED: Final = 2**62
+"""The index of a cursor that says: the history whose id is in `mark` has forked from `history`, at an unknown entry."""
+Index = Annotated[int, msgspec.Meta(ge=0, le=FORKED)]
 
 
 class Cursor(msgspec.Struct, frozen=True):

@@ -32,7 +32,7 @@ from shoal.system.node_files import FORKS_FILE, TERMS_FILE
 
 BOUNDS_MAX: Final = 2_000
 """Each term has two bounds: its first entry and its last."""
-MEMBERS_KEPT: Final = 32
+PROOFS_KEPT: Final = 32
 
 _log: Final = logging.getLogger("shoal.node")
 
@@ -40,14 +40,14 @@ _log: Final = logging.getLogger("shoal.node")
 class _Proofs(msgspec.Struct, frozen=True):
     """What the data directory `incarnation` knows to have forked from it.
 
-    `members` has the incarnations of other nodes. `history` is this node's id at the time when backups in `directory`
+    `members` has the incarnations of other nodes. `history` is this node's id at the time when the backups in `folders`
     proved to have other entries under that id.
     """
 
     incarnation: bytes
     members: tuple[bytes, ...] = ()
     history: str = ""
-    directory: str = ""
+    folders: tuple[str, ...] = ()
 
 
 class Forks(Job):
@@ -118,18 +118,24 @@ class Forks(Job):
     def note_members(self, incarnations: Iterable[bytes]) -> None:
         """Record that other nodes have another history."""
         members = tuple(dict.fromkeys((*self._proofs.members, *incarnations)))
-        self._save(replace(self._proofs, members=members[-MEMBERS_KEPT:]))
+        self._save(replace(self._proofs, members=members[-PROOFS_KEPT:]))
 
-    async def note_backups(self, history: str, directory: str) -> None:
+    @property
+    def left_history(self) -> str:
+        """The history id that backups have disproved, until the owner accepts that."""
+        return self._proofs.history
+
+    async def note_backups(self, history: str, folder: str) -> None:
         """Record that backups of this node's `history` have other entries, and begin a new one if this node leads."""
-        if self._save(replace(self._proofs, history=history, directory=directory)):
+        folders = tuple(dict.fromkeys((*self._proofs.folders, folder)))[-PROOFS_KEPT:]
+        if self._save(replace(self._proofs, history=history, folders=folders)):
             _log.error("%s", *await self.findings(names=True))
         await run_job(self._helper, lambda: None)  # Under a new id, the backups would prove nothing any more.
         await self.settle()
 
     def accept_backups(self) -> bool:
         """Forget the proof of the backups at the owner's request, and return whether there was one."""
-        return self._save(replace(self._proofs, history="", directory=""))
+        return self._save(replace(self._proofs, history="", folders=()))
 
     def _save(self, proofs: _Proofs) -> bool:
         if is_new := proofs != self._proofs:
@@ -138,10 +144,8 @@ class Forks(Job):
         return is_new
 
     async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
-        proofs = self._proofs
-        return (
-            [of_backups(self._driver.own.node_id, proofs.history, proofs.directory)] if proofs.history else []
-        )
+        folders = self._proofs.folders
+        return [of_backups(self._driver.own.node_id, folders)] if folders else []
 
     # -- a new history ---------------------------------------------------------------------------
 

@@ -51,13 +51,22 @@ def is_down(member: View) -> bool:
 
 def unreachable(view: View) -> list[View]:
     """Return the members that are down, without those that are only kept apart by a fork."""
-    outside = view.get("forked", ())
-    own_side = (each for each in view["members"] if (each["id"] in outside) == (view["node_id"] in outside))
-    return [*filter(is_down, own_side)]
+    outside, is_outside = view.get("forked", ()), view["node_id"] in view.get("forked", ())
+    own_side = (each for each in view["members"] if (each["id"] in outside) == is_outside)
+    return [each for each in own_side if is_down(each) and each["id"] not in view.get("disputed", ())]
+
+
+def of_fork(view: View) -> Iterator[Finding]:
+    """Yield the fork between members that a node knows of."""
+    if outside := view.get("forked"):
+        yield fork_findings.of_members([each for each in view["members"] if each["id"] in outside])
+    elif disputed := view.get("disputed"):
+        yield fork_findings.of_dispute(sorted([view["node_id"], *disputed]))
 
 
 def of_own_view(view: View) -> Iterator[Finding]:
     """Yield what a node can tell without asking the others."""
+    yield from of_fork(view)
     yield from (each.due_to(each.kind) if each.kind == "disk-full" else each for each in of_node(view))
     if view["removed"]:
         remedy = "keep its data until `shoal cluster status` with the --url of every node confirms that"
@@ -73,11 +82,8 @@ def of_own_view(view: View) -> Iterator[Finding]:
 
 
 def of_node(view: View) -> Iterator[Finding]:
-    """Yield the fork, the identity conflict and the full disk of the node that reported `view`."""
+    """Yield the identity conflict and the full disk of the node that reported `view`."""
     name = view["node_id"]
-    if outside := view.get("forked"):
-        url = next(each["url"] for each in view["members"] if each["id"] == outside[0])
-        yield fork_findings.of_members(outside, url or "URL")
     if conflict := view.get("conflict"):
         yield of_text("identity-conflict", "warning" if view["members"] else "critical", conflict, name)
     if view["disk_full"]:
@@ -104,7 +110,8 @@ def of_quorum(view: View, responding: Container[str] = ()) -> Iterator[Finding]:
         yield Finding("no-quorum", "critical", "the log in JetStream cannot be written", view["status"])
     elif quorum["margin"] < 0:
         missing = [m["id"] for m in voting if not m["alive"]]
-        down, running = ", ".join(missing), ", ".join(name for name in missing if name in responding)
+        reached = (m["id"] for m in unreachable(view) if m["id"] in missing and m["id"] in responding)
+        down, running = ", ".join(missing), ", ".join(reached)
         remedy = (
             view["status"] or f"start {down}; only if they are permanently lost, run shoal cluster recover"
         )

@@ -73,8 +73,9 @@ class Replication:
 
     def forget(self, node_id: str) -> None:
         """Reset the progress of a member that lost acknowledged entries, and probe its log again."""
-        if node_id in self.progress:
-            self.progress[node_id] = Progress(self._state.log.last_index + 1, self._state.now_ms)
+        if (before := self.progress.get(node_id)) is not None:
+            # A member that merely connects has not responded, and so must not keep a leader without a quorum in office.
+            self.progress[node_id] = Progress(self._state.log.last_index + 1, before.last_seen_ms)
 
     @property
     def has_committed(self) -> bool:

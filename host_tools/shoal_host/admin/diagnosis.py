@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from itertools import islice
 from typing import Any
 from urllib.parse import urlsplit
 
@@ -68,6 +69,7 @@ def diagnose(responses: Sequence[NodeResponse]) -> list[Finding]:
     findings = [
         *_clusters(found),
         *_leaders(found),
+        *islice((fork for each in (view, *found) for fork in cluster_findings.of_fork(each)), 1),
         *cluster_findings.of_quorum(view, {each["node_id"] for each in found}),
         *_nats(view),
         *_down(view, responses),

@@ -66,7 +66,8 @@ async def test_a_rolled_back_node_reports_it_and_begins_a_new_history(tmp_path, 
         await append(node, 30)
         await one_round(node, disk)
     former, own = await asyncio.to_thread(lines_in, disk)
-    assert (finding.level, finding.data["history"], new != history) == ("critical", former.history, True)
+    assert (finding.level, new != history) == ("critical", True)
+    assert f"the backups in {former.path} have" in finding.what
     assert await content_of(former.path) == content
     with pytest.raises(InvalidRequest, match="name one of the folders") as asked:
         await asyncio.to_thread(select, disk)
@@ -86,6 +87,38 @@ async def test_the_finding_stays_until_the_owner_accepts_it(tmp_path, disk):
         await one_round(node, disk)
         assert (await forked(node), node.store("main").history) == ([], history)
     assert len(await asyncio.to_thread(lines_in, disk)) == 2
+
+
+@pytest.mark.parametrize("first_folder", ["kept", "deleted"])
+async def test_a_second_rollback_to_the_same_image_names_every_history_that_was_left(
+    tmp_path, disk, first_folder
+):
+    old, _, history = await lose_events(tmp_path / "card", disk)
+    again = image(old, tmp_path / "again")
+    async with opened(small(old)) as node:
+        await append(node, 1)
+        await one_round(node, disk)
+    left = [each.path for each in await asyncio.to_thread(lines_in, disk)]
+    if first_folder == "deleted":
+        shutil.rmtree(left.pop(0))
+    async with opened(small(again)) as node:
+        for _ in range(2):
+            await one_round(node, disk)
+        (finding,) = await forked(node)
+        assert f"the backups in {' and '.join(map(str, left))} have" in finding.what
+        assert node.store("main").history != history
+    assert len(await asyncio.to_thread(lines_in, disk)) == len(left) + 1
+
+
+async def test_the_original_and_its_copy_both_warn_once_they_share_a_directory(tmp_path, disk):
+    copy, _, _ = await lose_events(tmp_path / "card", disk)
+    async with opened(small(tmp_path / "card")) as first, opened(small(copy)) as second:
+        for node in (second, first, first, second):
+            await one_round(node, disk)
+        for node in (first, second):
+            (finding,) = await forked(node)
+            assert "rolled back, or it was copied" in finding.what
+    assert len(await asyncio.to_thread(lines_in, disk)) == 3
 
 
 async def test_a_crash_between_the_proof_and_the_new_history_hides_nothing(tmp_path, disk, monkeypatch):

@@ -140,6 +140,46 @@ async def test_a_member_that_joins_later_leaves_the_survivor_alone(cluster, monk
 
 
 @pytest.mark.slow
+async def test_no_side_is_named_until_one_has_a_quorum(cluster, monkeypatch):
+    await cluster.grow()
+    before = await lose_events(cluster, "n2", "n3")
+    monkeypatch.setattr(stale_members, "RETURN_S", 0.1)
+    for name in ("n2", "n3"):
+        await cluster.start(name)
+    await cluster.leader()
+    await cluster.ready("n2")
+    await cluster.stop("n3")
+    await cluster.start("n1")
+    await until(lambda: all(each.node.view()["disputed"] for each in cluster.up.values()))
+    for member in cluster.up.values():
+        (finding,) = await findings(member)
+        assert finding["what"].startswith("n1 and n2 have different")
+        assert "remove" not in finding["remedy"]
+    await cluster.start("n3")
+    await until_set_apart(cluster, "n1", before)
+
+
+@pytest.mark.slow
+async def test_a_member_that_joined_after_the_images_reports_the_fork(cluster):
+    first = await cluster.grow(2)
+    snapshot(cluster, "n1", "n2")
+    await cluster.start("n3")
+    await first.change("join", address=cluster.peer_address("n3"))
+    await until(lambda: voters(first) == 3)
+    await append(first, 1)
+    await cluster.ready("n3")
+    assert await read(cluster.up["n3"]) == [1]
+    await cluster.close()
+    roll_back(cluster, "n1", "n2")
+    for name in ("n1", "n2"):
+        await cluster.start(name)
+    await cluster.leader()
+    survivor = await cluster.start("n3")
+    await until(lambda: survivor.node.view()["forked"] == ["n3"])
+    assert await read(survivor, "local") == [1]
+
+
+@pytest.mark.slow
 async def test_a_survivors_uncommitted_list_does_not_split_the_quorum(cluster):
     """A survivor that still leads may have met only one of the others when it proposes a new history."""
     await cluster.grow()

@@ -382,7 +382,7 @@ def reports_fork(host: SimNode) -> bool:
     """Whether a node runs, and has a proof of a fork or the finding `history-forked`."""
     if host.node is None or host.cluster is None or (forks := host.node.jobs.forks) is None:
         return False
-    return bool(forks.proofs or host.cluster.view()["forked"])
+    return bool(forks.proofs or any(host.cluster._forked.sides()))
 
 
 def _rows(connection: Any, state: StoreState) -> dict[str, Any]:

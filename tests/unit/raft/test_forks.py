@@ -135,6 +135,15 @@ def test_a_follower_that_went_back_gets_its_entries_again():
     assert cluster["B"].log.commit == cluster["A"].log.last_index
 
 
+def test_a_leader_steps_down_although_its_stale_followers_keep_connecting():
+    cluster = led_by_a()
+    cluster.cut("A")
+    for _ in range(8):
+        cluster["A"].has_forgotten("B", cluster.now_ms)
+        cluster.run(400)
+    assert cluster["A"].role != "leader"
+
+
 def test_a_member_does_not_campaign_while_a_longer_log_is_known():
     cluster = Cluster(logs={"B": [1]})
     cluster["B"].require_log(1, 3)

@@ -114,7 +114,7 @@ class RegularBackups(Job):
 
     async def changes(self, cursor: Cursor) -> Changes:
         """Return what follows `cursor`, for a keeper on another machine."""
-        return await self.source.changes(cursor, is_remote=True)
+        return await self.source.changes(cursor)
 
     async def reported(self, every_ms: int | None, *, is_busy: bool) -> None:
         """Note another machine's backup, or with `is_busy` that its round is still advancing."""

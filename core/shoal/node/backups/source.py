@@ -4,15 +4,17 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import shlex
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from functools import partial
+from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
 from shoal.errors import Unavailable
-from shoal.model.backup_rounds import Changes, Cursor
+from shoal.model.backup_rounds import FORKED, Changes, Cursor
 from shoal.node.backups.files import Backups, origins_of
 from shoal.node.backups.ports import BackedUpNode
 from shoal.node.forks import Forks
@@ -44,18 +46,29 @@ class NodeSource:
         self._require_stores()
         return Backups(self._node, is_own=True).parts(since)
 
-    async def changes(self, cursor: Cursor, *, is_remote: bool = False) -> Changes:
-        """Return what follows `cursor`. Raises Unavailable."""
-        node = self._node
+    async def changes(self, cursor: Cursor, folder: Path | None = None) -> Changes:
+        """Return what follows `cursor`, whose `folder` is None on another machine. Raises Unavailable."""
         self._require_stores()
         changes = await self._changes(cursor)
-        if changes.verdict == "other" and cursor.history == self._history() and self._forks:
-            await self._forks.note_backups(cursor.history, "" if is_remote else str(node.config.backup_dir))
-            with suppress(TimeoutError):  # Under the former id, the new backups would need a third folder.
-                async with asyncio.timeout(NEW_HISTORY_S):
-                    while cursor.history == self._history():  # noqa: ASYNC110 - another node may be the leader
-                        await asyncio.sleep(NEW_HISTORY_S / 100)
-        return replace(changes, damaged=bool(node.engine.damage))
+        if forks := self._forks:
+            is_proof = changes.verdict == "other" and cursor.history == self._history()
+            # A disk that went back twice has left two histories behind.
+            is_sibling = cursor.index == FORKED and cursor.history == forks.left_history
+            if is_proof or (is_sibling and cursor.mark != self._history()):
+                await self._leave_history(forks, cursor, folder)
+        return replace(changes, damaged=bool(self._node.engine.damage))
+
+    async def _leave_history(self, forks: Forks, cursor: Cursor, folder: Path | None) -> None:
+        if self._node.consensus.leader is None:  # It may be this member that the others have left behind.
+            raise Unavailable(
+                "the backups have other entries than this node, which has no leader: see `shoal status`"
+            )
+        pattern = f"DIR/shoal-*-{cursor.mark if cursor.index == FORKED else cursor.history}*"
+        await forks.note_backups(cursor.history, shlex.quote(str(folder)) if folder else pattern)
+        with suppress(TimeoutError):  # Under the former id, the new backups would need a third folder.
+            async with asyncio.timeout(NEW_HISTORY_S):
+                while cursor.history == self._history():  # noqa: ASYNC110 - another node may be the leader
+                    await asyncio.sleep(NEW_HISTORY_S / 100)
 
     def _history(self) -> str:
         return history_id(self._node.consensus.configuration, self._journal.identity.cluster_id, 0)

@@ -71,7 +71,7 @@ class HttpSource:
         self._client = client
         self._params = params
 
-    async def changes(self, cursor: Cursor) -> Changes:
+    async def changes(self, cursor: Cursor, folder: Path | None = None) -> Changes:  # noqa: ARG002 - not the node's
         """Return what follows `cursor`."""
         params = {key: str(value) for key, value in msgspec.structs.asdict(cursor).items() if value}
         try:

@@ -123,6 +123,7 @@ class Cluster(msgspec.Struct, frozen=True):
     - `status`: what is wrong with the node; empty if nothing is.
     - `conflict`: an identity conflict and its remedy. The cause is a cloned memory card or a move to other hardware.
     - `forked`: the members that have acknowledged events which the cluster lacks, and so no longer take part.
+    - `disputed`: the members with other events than the responding node, while it is open which side has a quorum.
     - `mode`: `single`, `cluster` or `jetstream`. With `jetstream`, the members are the nodes that are running.
     - `nats`: with `jetstream`, the NATS servers that store the log, and how many more of them may fail.
     - `latest_level`: the latest feature level that the responding node supports.
@@ -149,6 +150,7 @@ class Cluster(msgspec.Struct, frozen=True):
     status: str
     conflict: str = ""
     forked: list[str] = []
+    disputed: list[str] = []
     mode: str = ""
     nats: NatsReplicas | None = None
     latest_level: int = 0
