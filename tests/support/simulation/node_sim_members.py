@@ -271,6 +271,7 @@ class MemberChecks:
         """The nodes that a leader has added to its log, whether or not that is committed."""
         self._allowed_at: dict[Link, int] = {}
         """For each open link, its age when its peer last had the right to use it."""
+        self._open: dict[Link, str] = {}
 
     def _update(self) -> None:
         for host in self._boards.all:
@@ -293,6 +294,11 @@ class MemberChecks:
     def check_removals(self) -> None:
         """No node may conclude that it was removed, unless its removal is committed."""
         self._update()
+        # The rights of a silent peer must be followed too, or its grace would count from its last message.
+        self._open = {link: board for link, board in self._open.items() if link.ready}
+        for link, board in self._open.items():
+            if link.age_ticks != self._allowed_at[link]:
+                self.check_link(board, link)
         for host in self._boards.all:
             if host.cluster is not None and host.node is not None and host.cluster.monitor.removed:
                 own = host.node.driver.own
@@ -319,7 +325,7 @@ class MemberChecks:
         # The operator may add a board with the key of a removed one, and members learn of that before it is committed.
         has_retired_key &= peer not in self._added - self._ever
         if not (is_current and (is_removed or has_retired_key)):
-            self._allowed_at[link] = link.age_ticks
+            self._allowed_at[link], self._open[link] = link.age_ticks, board
         elif link not in self._allowed_at or link.age_ticks > self._allowed_at[link] + GRACE_TICKS:
             self._violations.append(
                 f"{board} accepts messages from {link.address}, which was removed or has a retired key"
