@@ -30,8 +30,6 @@ from shoal.store.streams.streams import EVENT_OVERHEAD
 from shoal.types import ANY_VERSION
 
 KEPT_PREFIXES: Final = 100
-Claim = tuple[str, Progress, Mapping[str, Progress]]
-"""The id and content of a receipt to save, and the receipts that the sender was given, which must not have fallen."""
 
 
 class Copy(NamedTuple):
@@ -80,10 +78,16 @@ class LocalCopies:
             lambda content, _: msgspec.json.decode(content or b"{}", type=dict[str, Progress]),
         )
 
-    async def append(self, copies: list[Copy], receipt: Claim | None = None) -> dict[int, str]:
+    async def append(
+        self,
+        copies: list[Copy],
+        receipt: tuple[str, Progress] | None = None,
+        given: Mapping[str, Progress] | None = None,
+    ) -> dict[int, str]:
         """Atomically append the copied events that this store does not have yet, and save the `receipt` under its id.
 
-        Return the reason for each refused event, keyed by the event's index in the request. Raises Unavailable.
+        Return the reason for each refused event, keyed by the event's index in the request. Raises Unavailable if
+        the store's receipts are behind those that the sender was `given`.
         """
         context = self._context
         level = context.leadership.feature_level
@@ -99,7 +103,9 @@ class LocalCopies:
                 if receipt is None:
                     await self._submit(copies)
                 else:
-                    await self._documents.update(partial(self._submit_with_receipt, copies, receipt))
+                    await self._documents.update(
+                        partial(self._submit_with_receipt, copies, *receipt, given or {})
+                    )
                 break
             except (EventIdReused, EventDeleted, StreamTombstoned):
                 sent = len(copies)
@@ -113,8 +119,9 @@ class LocalCopies:
         size = sum(proposed_bytes(copy.event) for copy in copies) + EVENT_OVERHEAD * len(copies)
         await self._context.submit(AppendSkipping(self._context.name, writes), writes[0].stream_id, size)
 
-    async def _submit_with_receipt(self, copies: Sequence[Copy], claim: Claim) -> None:
-        receipt_id, progress, given = claim
+    async def _submit_with_receipt(
+        self, copies: Sequence[Copy], receipt_id: str, progress: Progress, given: Mapping[str, Progress]
+    ) -> None:
         document = await self._document_of(receipt_id)  # first, so that only one of two rivals is saved
         if is_behind(await self.receipts([*given]), given):
             raise Unavailable("the store was rolled back, or the sender was copied: ask for the receipts")

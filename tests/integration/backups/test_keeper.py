@@ -103,7 +103,7 @@ async def test_another_store_displaces_nothing(
         for _ in range(appends):
             await node.store("main").streams.append("other", ANY_VERSION, events(1))
         assert await one_round(node, disk) == ["full"]
-    if appends:
+    if appends or is_copy:
         with pytest.raises(InvalidRequest, match="name one of the folders"):
             await content_of(disk)
         return

@@ -248,7 +248,9 @@ def accept(node: str, *, target: Target, as_json: bool) -> None:
     that, pass the --url of the node that has the finding, which may be a single node.
     """
     view = _change(target, "accept", {"node_id": node}, lambda view: node in _names(view))
-    text = f"{node} is accepted. No other board may run with its data, or with an old copy of it"
+    text = (
+        f"{node} is accepted. If it has left another board, that one must never run again with the old data"
+    )
     print_result(view, text, as_json=as_json)
 
 

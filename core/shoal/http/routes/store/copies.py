@@ -60,12 +60,12 @@ async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
     header, named = call.header(PROGRESS), call.header(RECEIPTS) or ""
     asked, given = (parse_ids(named), {}) if header is None else ([], parse_receipts(named))
     if header is not None and call.store.feature_level >= RECEIPTS_KEPT:
-        receipt = (*parse_progress(header, call.access.token_id), given)
+        receipt = parse_progress(header, call.access.token_id)
     raw = await context.bodies.read(call.request, call.share, inflate=True)
     copies, invalid = await context.bodies.parse(_validate, raw, context.limits, call.access)
     del raw
-    refused = invalid | await call.store.copies.append(copies, receipt)
-    shown = dict([receipt[:2]]) if receipt else await call.store.copies.receipts(asked)
+    refused = invalid | await call.store.copies.append(copies, receipt, given)
+    shown = dict([receipt]) if receipt else await call.store.copies.receipts(asked)
     return call.respond(Received(refused), headers={RECEIPTS: encode_progress(shown)} if shown else None)
 
 
