@@ -53,7 +53,6 @@ from shoal.storage.journal.cache import JournalCache
 from shoal.storage.recovery import Lock, Opened, for_operator, mark_damaged, mark_diverged, recover
 from shoal.storage.series.summaries_db import SummariesDb
 from shoal.storage.tables.database import require_safe_sqlite
-from shoal.storage.transfer.exporter import Exporter
 from shoal.storage.verify import Findings, Verification, verify_catalogue, verify_file
 from shoal.store.common.ports import Consensus
 from shoal.store.local import LocalStore
@@ -62,6 +61,7 @@ from shoal.store.pipeline.sequencer import Sequencer
 from shoal.store.state.memory import StoreMemory
 
 if TYPE_CHECKING:
+    from shoal.storage.transfer.exporter import Exporter
     from shoal.storage.transfer.importer import Importer, ManifestOnly
 
 __all__ = ["Dependencies", "Node"]
@@ -440,9 +440,11 @@ class Node:
 
     # -- copies of the databases between nodes ---------------------------------------------------
 
-    def make_exporter(self) -> Exporter:
-        """Return an exporter for one copy of the databases."""
-        return Exporter(self._engine)
+    def make_exporter(self, *, anonymous: bool = False) -> Exporter:
+        """Return an exporter for one copy of the databases, which is `anonymous` for a backup."""
+        from shoal.storage.transfer.exporter import Exporter  # late, because many nodes never need it
+
+        return Exporter(self._engine, anonymous=anonymous)
 
     def wants_copy(self) -> bool:
         """Whether this node works with damaged databases until it gets those of another member."""

@@ -48,7 +48,6 @@ from shoal.storage.disk.free_space import Reserve, is_disk_full
 from shoal.storage.disk.generation import DataLayout, current_generation, next_generation, write_atomically
 from shoal.storage.engine.damage import copy_advice, describe, is_corrupt, salvage_advice
 from shoal.storage.engine.engine import CATALOG, Engine, Settings, open_engine, remove_database
-from shoal.storage.engine.journal_mending import mend_journal
 from shoal.storage.engine.soundness import check_ends
 from shoal.storage.journal.journal import Journal, open_journal
 from shoal.storage.journal.segment import Identity
@@ -346,6 +345,8 @@ def _open_or_mend(
     try:
         return opening(may_create=False, applied=applied)
     except JournalCorrupt:
+        from shoal.storage.engine.journal_mending import mend_journal  # late, to save memory
+
         if not mend_journal(files, SegmentFiles(files, layout.data_dir / "journal"), engine_of):
             raise
     journal = opening(may_create=False)

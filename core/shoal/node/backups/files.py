@@ -13,7 +13,7 @@ from contextlib import ExitStack, aclosing
 from functools import partial
 from itertools import chain
 from tempfile import SpooledTemporaryFile
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import shoal
 from shoal.base.futures import uninterrupted
@@ -24,7 +24,9 @@ from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.tables.database import ended_by, origins_in
 from shoal.storage.transfer.backup_file import BackupHead, BackupWriter, Foot, Since, decode_since
 from shoal.storage.transfer.chunk_format import Manifest, encode_cursor
-from shoal.storage.transfer.exporter import Exporter
+
+if TYPE_CHECKING:
+    from shoal.storage.transfer.exporter import Exporter
 
 PART_BYTES: Final = 256 * 1024
 IN_MEMORY_BYTES: Final = 1024 * 1024
@@ -58,7 +60,7 @@ class Backups:
             raise TooBusy("another backup of this node is being made: try again when it is done")
         self._busy = True
         worker, opened = self._node.dependencies.workers("backup", 1), ExitStack()
-        exporter = Exporter(self._node.engine, anonymous=True)
+        exporter = self._node.make_exporter(anonymous=True)
         opened.callback(exporter.close)
         try:
             with self._node.backup_runs.running(is_own=self._is_own, is_full=before is None) as run:

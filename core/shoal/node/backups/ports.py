@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any, Protocol
 
 from shoal.config import Config
 from shoal.node.backups.runs import BackupRuns
@@ -16,6 +16,9 @@ from shoal.storage.engine.engine import Engine
 from shoal.store.common.ports import Consensus
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.sequencer import Sequencer
+
+if TYPE_CHECKING:
+    from shoal.storage.transfer.exporter import Exporter
 
 
 class BackedUpNode(Protocol):
@@ -34,6 +37,7 @@ class BackedUpNode(Protocol):
     @property
     def stores(self) -> Mapping[str, LocalStore]: ...
     def others(self) -> Others: ...
+    def make_exporter(self, *, anonymous: bool) -> Exporter: ...
     def info(self) -> dict[str, Any]: ...
     def report_damage(self, damage: Damage) -> None: ...
     async def hold(self, job: Callable[[], object]) -> None: ...
