@@ -222,6 +222,10 @@ class Operator:
                 await self._clients.call(leader, run)
             except ShoalError as error:
                 self._clients.trace(f"{leader.board} refuses the operator: {error}")
+                if "move its data directory aside" in str(
+                    error
+                ):  # A new leader has discarded the node's addition.
+                    self._boards.all[-1].start_empty()
 
     async def _until(
         self,
@@ -275,7 +279,7 @@ class MemberChecks:
 
     def _update(self) -> None:
         for host in self._boards.all:
-            if host.node is not None and host.node.driver.role == "leader":
+            if host.node is not None:  # Its leader may have lost power before anybody looked.
                 self._added |= _identities(host.node.driver.core.configuration)
             if host.node is not None and (log := host.node.driver.core.log).commit > self._commit:
                 if log.committed_configuration != self._latest:

@@ -194,6 +194,12 @@ class SimNode:
         )
         self._loop.spawn(process, self._run(process, self._dependencies))
 
+    def start_empty(self) -> None:
+        """Start again with an empty data directory."""
+        self.power_off()
+        shutil.rmtree(self._directory())
+        self.start()
+
     async def _run(self, process: SimProcess, dependencies: Dependencies) -> None:
         stores = [
             store
