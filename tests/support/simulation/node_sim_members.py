@@ -222,10 +222,10 @@ class Operator:
                 await self._clients.call(leader, run)
             except ShoalError as error:
                 self._clients.trace(f"{leader.board} refuses the operator: {error}")
-                if "move its data directory aside" in str(
-                    error
-                ):  # A new leader has discarded the node's addition.
-                    self._boards.all[-1].start_empty()
+                new = self._boards.all[-1]
+                # A new leader has discarded the addition of a node that had already got data.
+                if "contains data" in str(error) and new.node and new.node.driver.configuration.members:
+                    new.start_empty()
 
     async def _until(
         self,
