@@ -1,8 +1,8 @@
 """Keeps members apart whose committed entries differ, which happens only after disks have lost acknowledged writes.
 
 Each hello names the sender's last committed entry and the proofs that it has. Two members of different histories refuse
-each other for good, so neither overwrites the other. The leader of the side with a quorum then lists the other side in
-its configuration, which also informs the members that join later. See `shoal.node.forks`.
+each other permanently, so neither overwrites the other. The leader of the side with a quorum then lists the other side
+in its configuration, which also informs the members that join later. See `shoal.node.forks`.
 """
 
 from __future__ import annotations
