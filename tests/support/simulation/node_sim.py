@@ -19,6 +19,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
+from shoal.cluster.stale_members import RETURN_S
 from shoal.config import Config
 from shoal.errors import DiskFull, ShoalError
 from shoal.model.machine.deleted_ids import Deletion
@@ -216,7 +217,9 @@ class Simulation:
             return replacing.done() or self.operator.step != step
 
         while not replacing.done():
-            await self._eventually(partial(has_ended, self.operator.step), RECOVERY_S, self.operator.step)
+            # After a crash, the members first wait for a voter that the operator has switched off.
+            limit_s = RECOVERY_S + RETURN_S * any(node.unplugged for node in self.nodes)
+            await self._eventually(partial(has_ended, self.operator.step), limit_s, self.operator.step)
         replacing.result()
 
     def _is_quiet(self) -> bool:
