@@ -80,6 +80,8 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
     [
         (1, 93),
         (3, 103),
+        (1000, 1003),
+        (1000, 1035),
         (1001, 1041),
         (2001, 2021),
         (2001, 2033),

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Any, Final, Literal, NamedTuple
@@ -106,7 +106,11 @@ class DamagedDirectory:
         self._levels: dict[int, int] = {}
         self.vanished: list[str] = []
         """After `stores`, those that only an outdated catalogue knows."""
+        self.is_outdated = False
+        """After `stores`, whether the catalogue must once have had entries that the journal cannot supply."""
         self.is_replaced = False
+        # A node that was stopped has no write-ahead log, and its catalogue has the last entry.
+        self._was_stopped = not (self._directory / f"{CATALOG}-wal").exists()
 
     def replace_by_backup(self, index: int, level: int, stores: dict[str, int]) -> None:
         """Take the state of a backup in place of that of the directory, in which no store can be read."""
@@ -155,11 +159,8 @@ class DamagedDirectory:
     def end_may_be_lost(self) -> bool:
         """Whether the journal may have had entries after the last one that can be read."""
         journal = self.journal
-        # An intact journal that ends exactly at a block looks like one whose next block was wiped. A node that was
-        # stopped has no write-ahead log, though, and its catalogue has the last entry.
-        stopped = (
-            not (self._directory / f"{CATALOG}-wal").exists() and self.catalog_index == journal.last_index
-        )
+        # An intact journal that ends exactly at a block looks like one whose next block was wiped.
+        stopped = self._was_stopped and self.catalog_index == journal.last_index
         return journal.end_may_be_lost and (bool(journal.problems) or not stopped)
 
     def covers(self, after: int, through: int = 0) -> bool:
@@ -206,15 +207,19 @@ class DamagedDirectory:
                 elif lost and record.index > lost and command.store not in dropped:
                     created.setdefault(command.store, lost)  # it was created in the entries that are lost
         created.update(later)
-        if (
-            self.journal.first_index > after + 1
-        ):  # The catalogue is outdated, and may list stores that were dropped.
+        stores = [self._store(name, index) for name, index in sorted(created.items())]
+        self.is_outdated = self._lacks_entries(stores)
+        if self.is_outdated:  # It may list stores that were dropped.
             self.vanished = sorted(
                 name for name, index in created.items() if index <= after and (name, index) not in files
             )
-        return [
-            self._store(name, index) for name, index in sorted(created.items()) if name not in self.vanished
-        ]
+        return [each for each in stores if each.name not in self.vanished]
+
+    def _lacks_entries(self, stores: Sequence[DamagedStore]) -> bool:
+        reached = self.journal.first_index - 1
+        if self._was_stopped:
+            reached = max([reached, *(each.applied_index for each in stores if each.meta)])
+        return self.catalog_index < reached and not self.covers(self.catalog_index, reached)
 
     def _levels_in_headers(self) -> Iterator[tuple[int, int]]:
         for path in (self.path / "journal").glob("*" + SUFFIX):
