@@ -9,10 +9,14 @@ from shoal.types import Event
 
 
 class Uptime(NamedTuple):
-    """How long an input has been connected in all, now and when it was last interrupted, if it ever was."""
+    """How long an input has been connected in all, now and when it was last interrupted, if it ever was.
+
+    `disconnected` names what is not connected at the moment, such as `input home`.
+    """
 
     total_ms: int
     interrupted_ms: int | None
+    disconnected: str | None
 
 
 class Inputs(NamedTuple):

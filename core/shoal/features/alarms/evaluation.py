@@ -156,6 +156,10 @@ class Evaluator:
         """Return whether a subject met the condition when last observed."""
         return name in self._subjects and self._subjects[name].latest.holds
 
+    def latest(self, name: str) -> str:
+        """Return the message of a subject's last observation, which is empty if this leader has made none."""
+        return self._subjects[name].latest.message if name in self._subjects else ""
+
     def observe(self, observation: Observation) -> None:
         """Record an observation, which stays valid until the same subject is observed again."""
         since_ms = self._restored.pop(observation.subject, observation.at_ms)

@@ -36,7 +36,7 @@ from shoal.features.alarms.rules import (
     ValueCondition,
     describe,
 )
-from shoal.features.alarms.state import MAX_WAITING, AlarmState, Notice, Status
+from shoal.features.alarms.state import MAX_WAITING, AlarmState, Incident, Notice, Status
 from shoal.features.alarms.views import (
     Alarm,
     AlarmTest,
@@ -109,17 +109,19 @@ class RunningAlarm:
         self._first_check_ms: int | None = None
         # The wall clock may not be set yet, for example after booting without a hardware clock.
         self._awaits_clock = self._clock.wall().quality == "unknown"
-        self._outbox = Outbox(Source(name, state, self._notification, self._changed, self._save), queues)
+        source = Source(name, state, self._notification, self._changed, self._save, self._clock)
+        self._outbox = Outbox(source, queues)
         if isinstance(self._probe, ProblemProbe):
             self._probe.is_cut_off = self._outbox.is_cut_off
         self._members = sources.members
-        self._heartbeat = Heartbeat(state.rule.heartbeat, self._can_write) if state.rule.heartbeat else None
+        url = state.rule.heartbeat
+        self._heartbeat = Heartbeat(url, self._can_write, self._outbox) if url else None
 
     def view(self) -> Alarm:
         """The alarm as clients see it."""
         rule = self.state.rule
         targets = [hide_secrets(url) for url in rule.notify]
-        firing = [Firing(name, each.since, each.message) for name, each in sorted(self.state.firing.items())]
+        firing = [self._firing(name, each) for name, each in sorted(self.state.firing.items())]
         beyond = [*self._probe.evaluator.overflow.subjects]
         more = More(len(beyond), and_more(beyond)) if beyond else None
         warnings = (self._sensors.warning() if self._sensors else None, self._warning())
@@ -139,6 +141,11 @@ class RunningAlarm:
             heartbeat=self._heartbeat.shown if self._heartbeat else msgspec.UNSET,
             sensors=self._sensors.view() if self._sensors else msgspec.UNSET,
         )
+
+    def _firing(self, subject: str, incident: Incident) -> Firing:
+        latest = self._probe.evaluator.latest(subject)
+        is_news = latest not in {"", incident.message}
+        return Firing(subject, incident.since, incident.message, latest if is_news else msgspec.UNSET)
 
     def findings(self) -> list[Finding]:
         """Say if the alarm fires, cannot notify, or may fail to fire."""

@@ -77,6 +77,11 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     announced: tuple[str, ...] = ()
     silent: dict[str, int] = {}
 
+    @property
+    def targets(self) -> tuple[str, ...]:
+        """The URLs that are notified."""
+        return self.rule.notify
+
     def record(self, notice: Notice, version: int | None = None) -> None:
         """Record that the alarm started or stopped firing for a subject, such as a stream or a node.
 

@@ -21,11 +21,15 @@ _SUBJECTS_NAMED: Final = 3
 
 
 class Firing(msgspec.Struct, frozen=True):
-    """A stream, node or subscription for which an alarm fires, with the start time (RFC 3339) and the cause."""
+    """A stream, node or subscription for which an alarm fires, with the start time (RFC 3339) and the cause.
+
+    `latest` describes the subject as it is now, if that differs from `message`.
+    """
 
     subject: str
     since: str
     message: str
+    latest: str | msgspec.UnsetType = msgspec.UNSET
 
 
 class More(msgspec.Struct, frozen=True):

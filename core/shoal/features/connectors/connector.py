@@ -102,7 +102,8 @@ class Activity:
     def uptime(self, heard_us: int) -> Uptime:
         """Return the uptime. The connector's start counts as an interruption for a sensor last heard before it."""
         is_unbroken = self.state == "running" and self.error is None and heard_us >= self._started_us
-        return Uptime(self._uptime_ms(), None if is_unbroken else self._earlier_uptime_ms)
+        disconnected = None if self.state == "running" else self.label
+        return Uptime(self._uptime_ms(), None if is_unbroken else self._earlier_uptime_ms, disconnected)
 
     def _uptime_ms(self) -> int:
         current_ms = self._clock.monotonic_ms() - self._connected_at_ms if self.state == "running" else 0

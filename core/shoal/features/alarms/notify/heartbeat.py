@@ -7,6 +7,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from typing import Final
 
+from shoal.features.alarms.notify.outbox import Outbox
 from shoal.features.alarms.notify.sending import send
 from shoal.outbound.urls import hide_secrets
 
@@ -23,10 +24,10 @@ _log = logging.getLogger("shoal.alarms")
 class Heartbeat:
     """The heartbeat of one alarm. `error` says why its latest request failed."""
 
-    def __init__(self, url: str, can_write: Callable[[], Awaitable[bool]]) -> None:
+    def __init__(self, url: str, can_write: Callable[[], Awaitable[bool]], outbox: Outbox) -> None:
         self.url, self.shown = url, hide_secrets(url)
         self.error: str | None = None
-        self._can_write = can_write
+        self._can_write, self._outbox = can_write, outbox
         self._failures = 0
 
     @property

@@ -10,6 +10,7 @@ from contextlib import suppress
 from typing import Final, NamedTuple, TypeAlias
 
 from shoal.base.backoff import backoff
+from shoal.base.clock import Clock
 from shoal.errors import Unavailable
 from shoal.features.alarms.notify.groups import NAMES_CHARACTERS, combine, room_for
 from shoal.features.alarms.notify.outcome import Outcome
@@ -37,6 +38,7 @@ class Source(NamedTuple):
     notification: Callable[[Notice], Notification]
     changed: Callable[[], None]
     save: Callable[[], Awaitable[None]]
+    clock: Clock
 
 
 SharedQueues: TypeAlias = "MutableMapping[str, _TargetQueue]"
@@ -49,7 +51,7 @@ class Outbox:
     def __init__(self, source: Source, shared: SharedQueues | None = None) -> None:
         self._source = source
         self._queues: list[_TargetQueue] = []
-        for index, url in enumerate(source.state.rule.notify):
+        for index, url in enumerate(source.state.targets):
             queue = _TargetQueue(url, source.save)
             if queue.room and shared is not None:
                 queue = shared.setdefault(url, queue)
