@@ -13,7 +13,7 @@ from tests.support.aged.past import COMPACTED, COMPLETE, LEADER, age, upgrade
 from tests.support.released.build import NoHistory, build
 
 KINDS = ("complete", "compacted", "upgraded")
-PREVIOUS_RELEASE = "58db03c"
+PREVIOUS_RELEASE = "7f06faf"
 TIMEOUT_S = 400
 
 

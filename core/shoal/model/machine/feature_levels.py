@@ -15,7 +15,7 @@ import msgspec
 from shoal.errors import InvalidRequest, StorageError
 
 FIRST_LEVEL: Final = 1
-LATEST_LEVEL: Final = 6
+LATEST_LEVEL: Final = 7
 
 CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     2: (
@@ -75,6 +75,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "An alarm can have a heartbeat.",
         "A store records how far each site's output has come, so that they continue from there after its restore.",
     ),
+    7: ("A store can have default targets for its alarms (`shoal alarm notify`, `--notify none`).",),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
 
@@ -171,6 +172,9 @@ BLANKS_ROLLED_UP: Final = 6
 
 BACKUPS_EXPECTED: Final = 6
 """From this level on, the oldest store records that regular backups are expected."""
+
+DEFAULT_TARGETS: Final = 7
+"""From this level on, a store's alarms can have default targets, and an alarm's `notify` can be `none`."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

@@ -154,7 +154,8 @@ STORE_MIGRATIONS: tuple[str, ...] = (
         PRIMARY KEY (stream, life)
     ) WITHOUT ROWID
     """,
-    # Levels 5 and 6 change no table. The schema version tells a salvage the level if the catalogue is destroyed.
+    # Levels 5 to 7 change no table. The schema version tells a salvage the level if the catalogue is destroyed.
+    "",
     "",
     "",
 )
@@ -195,6 +196,8 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     "",
     # Feature level 6: older releases would not notice that backups are missing.
     "",
+    # Feature level 7: older releases cannot decode the default targets of alarms.
+    "",
 )
 
 TOKENS: Final = "tokens"
@@ -226,6 +229,7 @@ SCHEMAS: Final[Mapping[int, Schemas]] = {
     4: Schemas(4, 6),
     5: Schemas(5, 7),
     6: Schemas(6, 8),
+    7: Schemas(7, 9),
 }
 """The schema versions of the catalogue and of a store's database at each feature level.
 
