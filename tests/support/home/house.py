@@ -64,19 +64,33 @@ class Home:
             shelly.second_switch("boiler", meter("boiler", 3, 2000, 0.1), status=False),
         ]
         self.sensors = [sensor for device in self.devices for sensor in device.sensors]
+        self.behind_bridge = [sensor for paired in network for sensor in paired.device.sensors]
+        self.bridge_runs = True
+
+    def kill_bridge(self) -> list[Message]:
+        """End Zigbee2MQTT and its devices' `readings`. Publish the result with `retain`."""
+        self.bridge_runs = False
+        return [zigbee.last_will()]
+
+    def restart_bridge(self) -> list[Message]:
+        """Start Zigbee2MQTT again. Publish the result with `retain`."""
+        self.bridge_runs = True
+        return self.devices[0].retained
 
     def retained(self) -> list[Message]:
         """What the broker holds for a new subscriber: descriptions, availability and some readings."""
         readings = [(sensor.topic, sensor.payload(self.now)) for sensor in self.sensors if sensor.retained]
-        return [message for device in self.devices for message in device.retained] + readings
+        held = [message for device in self.devices for message in device.retained] + readings
+        return held if self.bridge_runs else [*dict([*held, zigbee.last_will()]).items()]
 
     def noise(self) -> list[Message]:
         """The commands, replies and logs, which should not be stored."""
         return [message for device in self.devices for message in device.noise]
 
     def readings(self, at: float) -> list[Message]:
-        """One message from each sensor."""
-        return [(sensor.topic, sensor.payload(at)) for sensor in self.sensors]
+        """One message from each sensor that can reach the broker."""
+        heard = (each for each in self.sensors if self.bridge_runs or each not in self.behind_bridge)
+        return [(sensor.topic, sensor.payload(at)) for sensor in heard]
 
     def history_times(self, sensor: Sensor) -> Iterator[float]:
         """When a sensor reported in the past week: each half hour, or whenever its state changed."""

@@ -297,3 +297,8 @@ def bridge(network: list[Paired], *, discovery: bool) -> Device:
         ("homeassistant/status", "online"),
     ]
     return Device("Zigbee2MQTT Bridge", [], retained=retained, noise=noise)
+
+
+def last_will(base: str = "zigbee2mqtt") -> Message:
+    """What the broker publishes and retains when the bridge dies."""
+    return f"{base}/bridge/state", '{"state":"offline"}'
