@@ -2,39 +2,24 @@
 
 from __future__ import annotations
 
-from contextlib import asynccontextmanager
+from functools import reduce
 
 import msgspec
 import pytest
 
 from shoal.base.findings import Finding
 from shoal.features.alarms import event_probes
-from shoal.features.connectors.definitions import InputDefinition
-from shoal.features.connectors.running_connector import RunningConnector
-from shoal.features.connectors.store_connectors import StoreConnectors
 from shoal.model.descriptions.overrides import OverrideChange
 from shoal.testing.clock import FakeClock
-from shoal.types import ANY_VERSION, NewEvent
-from tests.support.fixtures.alarms import HOT, stepped
+from tests.support.fixtures.alarms import GOOD, HOT, report, stepped, with_inputs
 
 COLD = {"kind": "value", "field": "celsius", "below": 3}
-GOOD = {"celsius": 20}
 
 
 @pytest.fixture
 async def node(tmp_path):
     async with stepped(tmp_path, FakeClock()) as made:
         yield made
-
-
-async def report(node, stream, messages=(GOOD,) * 6, topic=None):
-    """Store one message a minute, up to now. At this pace, a sensor is silent after 210 seconds."""
-    now_us, metadata = node.clock.wall().epoch_us, topic and {"topic": topic}
-    events = [
-        NewEvent("read", data, metadata=metadata, occurred_at=now_us + minute * 60_000_000)
-        for minute, data in enumerate(messages, 1 - len(messages))
-    ]
-    await node.store.streams.append(stream, ANY_VERSION, events)
 
 
 async def override(node, stream, title="Freezer", **celsius):
@@ -48,21 +33,6 @@ async def lost(node, after_s=1):
         await alarm._sensors.survey()
     await node.after()
     return [each.data.get("stream", each.kind) for each in node.alarms.findings()]
-
-
-@asynccontextmanager
-async def with_inputs(directory, clock):
-    """Yield a node and the activities of two inputs, whose connections the test plays."""
-    async with stepped(directory, clock) as node:
-        connectors = StoreConnectors(node.store, clock, pytest.fail)
-        with pytest.MonkeyPatch.context() as patch:
-            patch.setattr(RunningConnector, "start", lambda _: None)
-            await connectors.start()
-            for name in ("home", "shed"):
-                await connectors.set("input", name, InputDefinition(url="mqtt://127.0.0.1", topics=("#",)))
-        node.input_uptime = lambda _, event: connectors.uptime(event)
-        yield node, *(connectors.get("input", name).activity for name in ("home", "shed"))
-        await connectors.close()
 
 
 @pytest.mark.parametrize(
@@ -205,3 +175,52 @@ async def test_two_dead_topics_of_one_server_are_both_named(node):
         await node.set(HOT, name=name)
         node.alarms.get(name)._outbox._queues[0].error = "refused"
     assert (await lost(node)).count("alarm-undelivered") == 2
+
+
+@pytest.mark.parametrize(
+    ("stream", "field", "failure"),
+    [
+        ("freezer", "celsius", -127),
+        ("freezer", "DS18B20.Temperature", -127.0),
+        ("freezer", "waterTemp", "-127.00"),
+        ("freezer", "temp_2", -127),
+        ("esp/sensor/freezer_temperature/state", "value", -127),
+    ],
+)
+async def test_a_failed_probe_ends_no_incident_and_is_lost_until_it_works(tmp_path, stream, field, failure):
+    def data(value):
+        return reduce(lambda inner, key: {key: inner}, reversed(field.split(".")), value)
+
+    clock = FakeClock()
+    async with stepped(tmp_path, clock) as node:
+        await report(node, stream, [data(40)] * 6)
+        await node.set(HOT | {"field": field})
+        for minute in range(1, 6):
+            clock.advance(59_000)
+            await report(node, stream, [data(failure)])
+            assert await lost(node) == ["alarm-firing", "alarm-blind" if minute < 4 else stream]
+    async with stepped(tmp_path, clock) as node:
+        assert await lost(node) == ["alarm-firing", stream]
+        await report(node, stream, [data(20)])
+        assert await lost(node) == []
+
+
+@pytest.mark.parametrize(
+    ("field", "value", "valid"),
+    [("rssi", -127, None), ("celsius", -127.5, None), ("celsius", -127, [-200, 50])],
+)
+async def test_only_that_number_in_a_temperature_without_limits_is_a_failure(node, field, value, valid):
+    await report(node, "probe", [{field: 40}])
+    await override(node, "probe", valid=valid)
+    await node.set(HOT | {"field": field})
+    await report(node, "probe", [{field: value}])
+    assert [each.partition(":")[0] for each in await node.after()] == ["firing", "over"]
+    assert await lost(node, 600) == []
+
+
+async def test_a_probe_that_fails_now_and_then_is_not_lost(node):
+    await report(node, "probe")
+    await node.set(HOT)
+    for value in (-127, 20) * 15:
+        await node.add("probe", value)
+        assert "probe" not in await lost(node, 60)

@@ -20,6 +20,9 @@ that hovers around the threshold does not make the alarm flap.
 """
 FIRINGS_RESET_MS: Final = 3_600_000
 """An alarm's count of firings is reset once its condition has been false for this long."""
+STATE_INCIDENTS: Final = 5
+STATE_WINDOW_MS: Final = 600_000
+"""A state does not hover. So its incidents end at once, unless more than `STATE_INCIDENTS` begin within this time."""
 SETTLE_MS: Final = 2_000
 """After seeing an old event, how long an alarm waits for newer events before it trusts the old event's value.
 
@@ -59,6 +62,9 @@ class _Subject:
     since_ms: int
     """When `latest.holds` last changed."""
     firings: int = 0
+    """The count of incidents that chooses among `RESOLVE_DELAYS_MS`."""
+    fired_ms: tuple[int, ...] = ()
+    """When the latest incidents of a state began."""
 
 
 class Overflow:
@@ -118,6 +124,8 @@ class Evaluator:
     - `firing`: the subjects that are firing.
     - `waiting_since_ms`: when the condition began to hold, for each subject that is not firing yet.
     - `overflow`: the number of firing subjects beyond the limit `MAX_FIRING`.
+
+    `of_state` says that the condition is a state, such as an open door, and not a limit.
     """
 
     def __init__(
@@ -126,8 +134,10 @@ class Evaluator:
         firing: Iterable[str],
         waiting_since_ms: Mapping[str, int] | None = None,
         overflow: int = 0,
+        *,
+        of_state: bool = False,
     ) -> None:
-        self._for_ms = for_ms
+        self._for_ms, self._of_state = for_ms, of_state
         self._firing = set(firing)
         self._subjects = {
             name: _Subject(Observation(name, holds=True, message="", at_ms=0), 0, 1) for name in self._firing
@@ -186,6 +196,18 @@ class Evaluator:
                 self._fire_if_due(subject, 0)
         elif not subject.firings:
             del self._subjects[observation.subject]
+        elif self._of_state:  # the door may open again before the next periodic check
+            self._end_if_due(subject, observation.at_ms - subject.since_ms)
+
+    def forget(self, name: str, message: str) -> Observation | None:
+        """End a subject's incident or wait without delay. Return its last observation, if that met the condition."""
+        self.overflow.subjects.pop(name, None)
+        if (subject := self._subjects.pop(name, None)) is None:
+            return None
+        if name in self._firing:
+            self._firing.remove(name)
+            self._changes.append(subject.latest._replace(holds=False, message=message))
+        return subject.latest if subject.latest.holds else None
 
     def move_wait(self, name: str, held_ms: int) -> None:
         """Correct how long the alarm condition has been true for `name`, after an event arrived out of order."""
@@ -223,9 +245,7 @@ class Evaluator:
                     lasted_ms = max(lasted_ms, (latest.held_ms or 0) + latest.age_ms + unchanged_ms)
                 self._fire_if_due(subject, lasted_ms)
             elif name in self._firing:
-                if lasted_ms >= RESOLVE_DELAYS_MS[: subject.firings][-1]:
-                    self._firing.remove(name)
-                    self._changes.append(latest)
+                self._end_if_due(subject, lasted_ms)
             elif lasted_ms >= FIRINGS_RESET_MS:
                 del self._subjects[name]
         changes, self._changes = self._changes, []
@@ -241,7 +261,17 @@ class Evaluator:
         self.overflow.subjects.pop(latest.subject, None)
         self._firing.add(latest.subject)
         subject.firings += 1
+        if self._of_state:
+            recent = [each for each in subject.fired_ms if latest.at_ms - each < STATE_WINDOW_MS]
+            subject.fired_ms = (*recent, latest.at_ms)[-STATE_INCIDENTS:]
+            if len(recent) < STATE_INCIDENTS:
+                subject.firings = 1
         self._changes.append(latest)
+
+    def _end_if_due(self, subject: _Subject, false_ms: int) -> None:
+        if subject.latest.subject in self._firing and false_ms >= RESOLVE_DELAYS_MS[: subject.firings][-1]:
+            self._firing.remove(subject.latest.subject)
+            self._changes.append(subject.latest)
 
 
 def and_more(subjects: list[str]) -> str:

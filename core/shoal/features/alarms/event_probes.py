@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
@@ -14,7 +15,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shoal.base.clock import WallReading
-from shoal.errors import StreamNotFound, StreamTombstoned
+from shoal.errors import ShoalError, StreamNotFound, StreamTombstoned
 from shoal.features.alarms.evaluation import (
     MAX_FIRING,
     MAX_SUBJECTS,
@@ -24,12 +25,14 @@ from shoal.features.alarms.evaluation import (
     short,
 )
 from shoal.features.alarms.fields import Blank, Value
-from shoal.features.alarms.probes import C, Probe, Sources
+from shoal.features.alarms.probes import C, Probe, Sources, last_event, uptime_behind
+from shoal.features.alarms.retirement import why_retired
 from shoal.features.alarms.rules import SilentCondition, ValueCondition
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.timeline import UNDELAYED_US, Reading, Timeline, age_ms, time_of
 from shoal.features.alarms.watched_sensors import WatchedSensors
 from shoal.features.alarms.wording import judge, mismatch, unannounced
+from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.encoding.names import DEVICE_REPORTS, SYSTEM_PREFIX
 from shoal.model.time.timestamps import EARLIEST_US, duration
 from shoal.store.common.pages import following
@@ -163,6 +166,9 @@ class _Silence:
     version: int = NO_STREAM
     began_us: int | None = None
     timeline: Timeline = field(default_factory=Timeline)
+    input: str | None = None
+    awaited_ms: int | None = None
+    """The uptime of its input from which the stream is awaited, while it shares that input's incident."""
 
     def lasted_ms(self, now_ms: int) -> int:
         unchanged_ms = now_ms - self.seen_ms
@@ -177,13 +183,18 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         # Pass a duration of 0, because this probe itself waits for `for_ms` before it reports a silent stream.
         self.evaluator = Evaluator(0, state.firing, overflow=state.overflow)
         self._fired_at = {name: incident.version for name, incident in state.firing.items()}
+        shared = {name for name, version in self._fired_at.items() if version is None} - {condition.stream}
+        self._inputs: dict[str, str | None] = dict.fromkeys(shared)
+        """The inputs whose overdue streams share an incident, each with one of them unless it was inherited."""
+        self._scanned_ms = 0
+        self._index = DescriptionIndex((), {})
+        self._retired: set[str] = set()
         self._silences: dict[str, _Silence] = {}
         self._versions: dict[str, int] | None = None
         self._listed_at: tuple[int, int] | None = None
         self._quiet_pause_ms = 0
         self._unmatched_since_ms = self._stored_since_ms.get(condition.stream)
-        what = f"{' or '.join(condition.types)} event" if condition.types else "event"
-        self._silence_text = f"has had no {short(what)}"
+        self._what = short(f"{' or '.join(condition.types)} event" if condition.types else "event")
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:
@@ -211,10 +222,11 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         for stream_id, version in versions.items():
             if stream_id not in self._silences or version != self._silences[stream_id].version:
                 await self._check(stream_id, version)
-            if self._is_overdue(self._silences[stream_id].lasted_ms(began_ms)):
-                await self._report_silence(stream_id, version)
+        if not self._started:
+            self._scanned_ms = self._now_ms()
+        await self._report_overdue(began_ms)
         counted = any(each.timeline.latest for each in self._silences.values())
-        self.warning = None if counted else f"{short(pattern)} {self._silence_text} that this alarm counts"
+        self.warning = None if counted else f"{short(pattern)} has had no {self._what} that this alarm counts"
         if not versions:
             # No stream matches, so the pattern may be misspelt. Warn now, and fire the alarm if this lasts for
             # `_for_ms`.
@@ -228,13 +240,74 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         since_ms, is_reported = self._unmatched_since_ms, versions and self.evaluator.holding
         if since_ms is not None and not is_reported and self._is_overdue(began_ms - since_ms):
             for subject, version in (versions or {pattern: NO_STREAM}).items():
-                await self._report_silence(subject, version)
-        self._clear_all_but([*versions, pattern], "was deleted")
+                if subject not in self._retired:
+                    await self._report_silence(subject, version)
+        self._clear_all_but({*versions, *self._inputs, pattern}, "was deleted")
         if self._started:
             self._quiet_pause_ms = self._quiet_ms()
             pause_ms = max(self._quiet_pause_ms, (self._now_ms() - began_ms) * PAUSE_FACTOR)
             self.interval_s = max(Probe.interval_s, pause_ms / 1000)
         self._started = True
+
+    async def _report_overdue(self, now_ms: int) -> None:
+        behind: dict[str, list[str]] = {}
+        self._retired.clear()
+        for stream_id, silence in self._silences.items():
+            if (silent_ms := silence.lasted_ms(now_ms)) < self._for_ms:
+                continue
+            is_single = stream_id == self._condition.stream
+            if not is_single and (why := await self._why_retired(stream_id)):
+                self._retired.add(stream_id)
+                if self.evaluator.holds(stream_id):
+                    self.evaluator.forget(stream_id, f"{await self._title(stream_id)} {why}")
+            elif self._is_overdue(silent_ms) and not self.evaluator.holds(stream_id):
+                if not is_single and (source := await self._input_to_blame(stream_id, silence)):
+                    behind.setdefault(source, []).append(stream_id)
+                else:
+                    await self._report_silence(stream_id, silence.version)
+        await self._report_inputs(behind, now_ms)
+
+    async def _why_retired(self, stream_id: str) -> str | None:
+        with suppress(ShoalError):  # silences must still be reported
+            self._index = await self._store.descriptions.index()
+        why = why_retired(self._index, stream_id, "silent", self._silences.__contains__)
+        last = await last_event(self._store, stream_id) if why and self._condition.types else None
+        sends_others = last and age_ms(last, self._clock.wall(), just_arrived=False) < self._for_ms
+        return None if sends_others else why
+
+    async def _input_to_blame(self, stream_id: str, silence: _Silence) -> str | None:
+        """Return the input whose incident an overdue stream shares, until that has been connected for `for_ms`."""
+        uptime = await uptime_behind(self._store, self._members, stream_id)
+        if uptime is None or uptime.interrupted_ms is None:
+            return None
+        source = uptime.disconnected or silence.input
+        if source is None:
+            return None
+        silence.input = source
+        # Further interruptions only pause the wait. It begins again if the input was replaced.
+        if silence.awaited_ms is None or silence.awaited_ms > uptime.interrupted_ms:
+            silence.awaited_ms = uptime.interrupted_ms
+        return source if uptime.total_ms - silence.awaited_ms < self._for_ms else None
+
+    async def _report_inputs(self, behind: dict[str, list[str]], now_ms: int) -> None:
+        for source, (first, *others) in behind.items():
+            self._inputs[source] = first
+            who = await self._title(first) + (f" and {len(others):,} more have" if others else " has")
+            message = (
+                f"{who} had no {self._what} for {duration(self._for_ms)}, because {source} was disconnected"
+            )
+            self.evaluator.observe(Observation(source, holds=True, message=message, at_ms=now_ms))
+        # A new leader does not know at once which streams are overdue, least of all without a clock.
+        unsure_ms = SETTLE_MS + (self._for_ms if self._clock.wall().quality == "unknown" else 0)
+        for source in self._inputs.keys() - behind.keys():
+            if (witness := self._inputs[source]) is None and now_ms - self._scanned_ms < unsure_ms:
+                continue
+            del self._inputs[source]
+            uptime = await uptime_behind(self._store, self._members, witness) if witness else None
+            is_back = uptime is not None and not uptime.disconnected
+            self._observe_now(
+                source, "is connected again" if is_back else "no longer keeps a stream silent", holds=False
+            )
 
     def _is_overdue(self, silent_ms: int) -> bool:
         if silent_ms < self._for_ms:
@@ -246,7 +319,8 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         if self.warning or self.evaluator.holding or self._clock.wall().quality == "unknown":
             return 0
         now_ms = self._now_ms()
-        longest_ms = max(now_ms - each.seen_ms + each.age_ms for each in self._silences.values())
+        in_use = (each for name, each in self._silences.items() if name not in self._retired)
+        longest_ms = max((now_ms - each.seen_ms + each.age_ms for each in in_use), default=0)
         return max(0, min(self._for_ms - longest_ms, self._for_ms // 100, QUIET_PAUSE_MS))
 
     async def _check(self, stream_id: str, version: int) -> None:
@@ -273,6 +347,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
                 unnoticed_ms = min(self._quiet_pause_ms, max(0, now.epoch_us - newest.epoch_us) // 1_000)
                 silence.seen_ms, silence.began_us = self._now_ms() - unnoticed_ms, newest.epoch_us
                 silence.age_ms = age_ms(newest, now, just_arrived=self._started)
+                silence.awaited_ms = silence.input = None
                 # `fired_at` is the stream's version if the alarm was firing before a restart. Only a later event may
                 # clear the alarm, because a clock change can make an old event look recent.
                 fired_at = self._fired_at.get(stream_id)
@@ -300,7 +375,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         if self.evaluator.holds(subject):
             return
         name = short(subject) if version == NO_STREAM else await self._title(subject)
-        message = f"{name} {self._silence_text} for {duration(self._for_ms)}"
+        message = f"{name} has had no {self._what} for {duration(self._for_ms)}"
         self.evaluator.observe(
             Observation(subject, holds=True, message=message, at_ms=self._now_ms(), version=version)
         )
@@ -347,6 +422,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
         self._late_ms: dict[str, tuple[int, int]] = {}
         """For each stream whose readings keep arriving late: when the first and the latest late reading came."""
         self._deletes: int | None = None
+        self._withheld: dict[str, Observation] = {}
+        """The last readings of streams that meet the condition, but may be retired. They count if that changes."""
         self.sensors = WatchedSensors(condition, state, sources)
 
     async def poll(self) -> None:
@@ -363,10 +440,21 @@ class ValueProbe(_EventProbe[ValueCondition]):
             self._deletes = deletes
         await self._continue_scan()
         await self._read_new_events()
+        await self._follow_retirements()
         if self._mismatch and self._stream_with_value:
             await self._search_for_text(self._stream_with_value)
         self._started = True
         self.warning = self._warning()
+
+    async def _follow_retirements(self) -> None:
+        for stream_id in self.evaluator.holding:
+            if (why := self.sensors.why_retired(stream_id)) is not None:
+                last = self.evaluator.forget(stream_id, f"{await self._title(stream_id)} {why}")
+                if last is not None and last.message:
+                    self._withheld[stream_id] = last
+        for stream_id in [*self._withheld]:
+            if not self.sensors.may_be_retired(stream_id, scanning=self.scanning):
+                self.evaluator.observe(self._withheld.pop(stream_id))
 
     async def _search_for_text(self, stream_id: str) -> None:
         """End the warning about an unknown state if the stream has been in that state before."""
@@ -388,10 +476,11 @@ class ValueProbe(_EventProbe[ValueCondition]):
     async def _forget_deleted_streams(self) -> None:
         # A stream may have been deleted and recreated, so rebuild its timeline when needed.
         self._timelines.clear()
-        followed = {*self.evaluator.holding, *self._unreadable, *self._late_ms, self._stream_with_value}
-        for stream_id in filter(None, followed):
+        followed = {*self.evaluator.holding, *self._withheld, *self._unreadable, *self._late_ms}
+        for stream_id in filter(None, {*followed, self._stream_with_value}):
             if not await self._store.streams.exists(stream_id, consistency="local"):
                 self._observe_now(stream_id, "was deleted", holds=False)
+                self._withheld.pop(stream_id, None)
                 self._unreadable.pop(stream_id, None)
                 self._late_ms.pop(stream_id, None)
                 # The deleted stream was our evidence that some stream has the alarm's field. Scan for another stream
@@ -505,7 +594,8 @@ class ValueProbe(_EventProbe[ValueCondition]):
             if timeline.cleared_us > EARLIEST_US:
                 self.evaluator.move_wait(stream_id, 0)
             held_ms = timeline.held_ms(timeline.latest.time_us)
-            self._observe(stream_id, timeline.latest, held_ms, age_ms(latest, now, just_arrived=False))
+            age = age_ms(latest, now, just_arrived=False)
+            self._observe(stream_id, timeline.latest, held_ms, age, is_past=True)
 
     async def _evaluate_event(self, event: Event, value: Value) -> None:
         stream_id, now = event.stream_id, self._clock.wall()
@@ -539,10 +629,18 @@ class ValueProbe(_EventProbe[ValueCondition]):
             self._timelines.clear()  # timelines are rebuilt on demand
         self._timelines[stream_id] = timeline
 
-    def _observe(self, stream_id: str, reading: Reading, held_ms: int, age: int) -> None:
-        self.evaluator.observe(
-            Observation(stream_id, reading.holds, reading.message, self._now_ms(), None, held_ms, age)
+    def _observe(
+        self, stream_id: str, reading: Reading, held_ms: int, age: int, *, is_past: bool = False
+    ) -> None:
+        observation = Observation(
+            stream_id, reading.holds, reading.message, self._now_ms(), None, held_ms, age
         )
+        self._withheld.pop(stream_id, None)
+        is_news = is_past and reading.holds and not self.evaluator.holds(stream_id)
+        if is_news and self.sensors.may_be_retired(stream_id, scanning=True):
+            self._withheld[stream_id] = observation
+        else:
+            self.evaluator.observe(observation)
 
     def _reading(self, event: Event, value: Value, time_us: int, timeline: Timeline) -> Reading | None:
         """Evaluate the alarm's condition for `value`.
@@ -558,10 +656,11 @@ class ValueProbe(_EventProbe[ValueCondition]):
         wording = self.sensors.wording(stream_id, event.event_type, value)
         compared = judge(self._condition, value, wording)
         problem = _incomparable(value) if compared is None else None
+        is_usable = compared is not None and self.sensors.accept(stream_id, value, time_us, wording)
         if compared is not None and not compared[0]:
             problem = unannounced(self._condition, value, wording)
             # An unusable value can begin an incident, but not end one.
-            if self.sensors.is_unusable(stream_id, value):
+            if not is_usable:
                 compared, problem = None, f"is {short(str(value))}, which is not usable: check the sensor"
         if problem:
             is_latest = timeline.latest is None or timeline.latest[:2] < order

@@ -15,11 +15,17 @@ from msgspec.structs import replace
 
 from shoal.base.clock import Clock
 from shoal.base.findings import Finding
-from shoal.errors import InvalidRequest, NotFound, ShoalError
+from shoal.errors import InvalidRequest, NotFound, ShoalError, StreamNotFound, StreamTombstoned
 from shoal.features.alarms.all_clear import all_clear
 from shoal.features.alarms.evaluation import Evaluator, Observation, short
 from shoal.features.alarms.fields import FieldCache
-from shoal.features.alarms.rules import AwayCondition, DiskCondition, LagCondition, ProblemCondition
+from shoal.features.alarms.rules import (
+    AwayCondition,
+    DiskCondition,
+    LagCondition,
+    ProblemCondition,
+    ValueCondition,
+)
 from shoal.features.alarms.state import AlarmState
 from shoal.model.descriptions.types import Override
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
@@ -82,6 +88,21 @@ def qualified(namesakes: Namesakes, stream_id: str, title: str) -> str:
     return f"{short(title)} ({short(part)})" if part else short(title)
 
 
+async def last_event(store: LocalStore, stream_id: str) -> Event | None:
+    """Return a stream's newest event, unless the stream is gone."""
+    try:
+        page = await store.streams.read_page(stream_id, None, 1, "backward", consistency="local")
+    except (StreamNotFound, StreamTombstoned):
+        return None
+    return next(iter(page.events), None)
+
+
+async def uptime_behind(store: LocalStore, members: Members, stream_id: str) -> Uptime | None:
+    """Return the uptime of the input through which a stream got its newest event, if it came through one."""
+    last = await last_event(store, stream_id)
+    return await members.input_uptime(store.name, last) if last and last.metadata_raw else None
+
+
 class Probe(ABC, Generic[C]):
     """Measures the values that one alarm depends on, and passes them to `evaluator`.
 
@@ -102,7 +123,10 @@ class Probe(ABC, Generic[C]):
         """Set if the alarm's condition cannot be checked as intended, for example because no event has its field."""
         self._stored_since_us = dict(state.pending)
         self._stored_since_ms = self._stored_waits()
-        self.evaluator = Evaluator(state.rule.for_ms, state.firing, self._stored_since_ms, state.overflow)
+        of_state = isinstance(condition, ValueCondition) and condition.equals is not None
+        self.evaluator = Evaluator(
+            state.rule.for_ms, state.firing, self._stored_since_ms, state.overflow, of_state=of_state
+        )
 
     @property
     def waiting_since_ms(self) -> dict[str, int]:

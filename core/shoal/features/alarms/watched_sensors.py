@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from dataclasses import dataclass
 from heapq import nsmallest
@@ -12,7 +13,8 @@ from msgspec.structs import replace
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import ShoalError
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
-from shoal.features.alarms.probes import Sources, qualified
+from shoal.features.alarms.probes import Sources, qualified, uptime_behind
+from shoal.features.alarms.retirement import why_retired
 from shoal.features.alarms.rules import AlarmCondition, ValueCondition
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.views import Sensors
@@ -26,10 +28,10 @@ from shoal.sensors.home_assistant import described_by
 from shoal.sensors.latest import read_latest
 from shoal.sensors.namesakes import namesakes_of
 from shoal.sensors.shown import ShownField, ShownStream, heading, shown_value
-from shoal.sensors.silence import SHORTEST_US
+from shoal.sensors.silence import SHORTEST_US, silence
 from shoal.sensors.successors import successors
 from shoal.store.common.ports import Scope
-from shoal.types import Event, timestamp
+from shoal.types import NO_STREAM, Event, timestamp
 
 SURVEYED_STREAMS: Final = 50
 REREAD_MS: Final = 600_000
@@ -42,6 +44,9 @@ No sensor counts as silent in less than twice this time.
 STORED_SILENCES: Final = 1_000
 FIRST_CONNECTION_MS: Final = 12 * 3_600_000
 """The longest wait for a sensor after its input has started, so that a nightly restart cannot hide its loss."""
+PROBE_FAILURE: Final = -127
+"""What the common libraries for the DS18B20 report as the temperature of a probe that does not respond."""
+_TEMPERATURE: Final = re.compile(r"°[CF]|(?<![a-z])temp|Temp|TEMP|temperatur")
 _CACHED_WORDINGS: Final = 512
 _NAMED_TYPES: Final = 4
 _FORMER_TYPE_US: Final = 86_400_000_000
@@ -74,6 +79,16 @@ class _Sensor:
     """The uptime of its input from which an overdue reading is awaited."""
     replaced_us: int | None = None
     """The time of its latest event when it was found renamed or removed. A later one shows that it is in use."""
+    usable_us: int = 0
+    """The time of the latest usable reading that the alarm has seen."""
+    version: int = NO_STREAM
+    """The newest version in which the alarm has seen its field."""
+    read_version: int | None = None
+    """The stream's version at the last survey. `fate` and `is_overdue` hold only until its next reading."""
+    fate: str | None = None
+    """Why the sensor sends nothing any more."""
+    is_overdue: bool = False
+    """Whether it has sent nothing for too long, which an outage may explain."""
     read_ms: int = 0
     due_ms: int = 0
     pause_ms: int = 500
@@ -178,18 +193,51 @@ class WatchedSensors:
         """Watch the stream of an event that has the alarm's field."""
         self.consider(event.stream_id)
         if sensor := self._sensors.get(event.stream_id):
-            sensor.has_field = True
+            sensor.has_field, sensor.version = True, max(sensor.version, event.version)
             if event.event_type not in sensor.types:
                 sensor.types = (*sensor.types, event.event_type)[:_NAMED_TYPES]
             if (said := described_by(event)) != sensor.said:
                 sensor.said, sensor.field = said, None
                 self._wordings.clear()
 
-    def is_unusable(self, stream_id: str, value: object) -> bool:
-        """Whether a value is blank, a word in place of a number, or outside the field's `valid` range."""
-        field = sensor.field if (sensor := self._sensors.get(stream_id)) else None
-        kind = field.kind if field else "text"
-        return is_unusable(kind, value) or self._sieve(stream_id).is_invalid(number_in(value))
+    def accept(self, stream_id: str, value: object, time_us: int, wording: Wording) -> bool:
+        """Note a reading. Return False if it is blank, a word in place of a number, invalid, or a probe's failure."""
+        sensor, number = self._sensors.get(stream_id) or _Sensor(), number_in(value)
+        if (
+            is_unusable(sensor.field.kind if sensor.field else "text", value)
+            or self._sieve(stream_id).is_invalid(number)
+            or self._is_probe_failure(stream_id, wording.field, number)
+        ):
+            return False
+        sensor.usable_us = max(sensor.usable_us, time_us)
+        return True
+
+    def _is_probe_failure(self, stream_id: str, field: ShownField, value: object) -> bool:
+        if value != PROBE_FAILURE or self._index.field_override(stream_id, self._path).valid:
+            return False
+        said = self._index.described(stream_id).fields.get(field.field)
+        return bool(_TEMPERATURE.search(f"{field.field} {field.label} {field.unit} {said and said.quantity}"))
+
+    def why_retired(self, stream_id: str) -> str | None:
+        """Return why the incident of a stream ends although its last reading meets the condition."""
+        sensor = self._sensors.get(stream_id)
+        if sensor is None or sensor.fate is None or sensor.version > (sensor.read_version or 0):
+            return None
+        return why_retired(self._index, stream_id, sensor.fate, self._has_field)
+
+    def may_be_retired(self, stream_id: str, *, scanning: bool) -> bool:
+        """Whether a stream's past readings must begin no incident, because it has not shown that it is in use."""
+        is_watched = self._matches if scanning else self._has_field
+        sensor = self._sensors.get(stream_id)
+        if sensor is None or stream_id == self._condition.stream:
+            return False
+        is_quiet = sensor.read_version is None or (
+            sensor.version <= sensor.read_version and (sensor.is_overdue or sensor.fate is not None)
+        )
+        return is_quiet and why_retired(self._index, stream_id, "", is_watched) is not None
+
+    def _has_field(self, stream_id: str) -> bool:
+        return stream_id in self._sensors and self._sensors[stream_id].has_field
 
     def _sieve(self, stream_id: str) -> Sieve:
         return self._index.sieve(stream_id, self._path) or Sieve()
@@ -289,6 +337,9 @@ class WatchedSensors:
         types = self._condition.types
         fields = [f for f in stream.fields if f.field in self._names and (not types or f.type in types)]
         known, read = sensor.field, max(fields, key=lambda each: each.epoch_us, default=None)
+        if read and self._is_probe_failure(name, read, read.value):
+            sensor.usable_us = sensor.usable_us or sensor.silent_us or read.epoch_us
+            read = _unusable_since(read, sensor.usable_us)
         if (known and (known.label, known.unit)) != (read and (read.label, read.unit)):
             self._wordings.clear()
         sensor.field, sensor.title = read, stream.title
@@ -299,20 +350,41 @@ class WatchedSensors:
             sensor.due_ms = min(sensor.due_ms, sensor.read_ms + sensor.pause_ms)
         elif not (sensor.has_field or is_chosen):
             del self._sensors[name]
-        if not is_chosen and (stream.hidden or not sensor.has_field):
+        if not (is_chosen or sensor.has_field):
             return None
+        loss = await self._loss_of_stream(stream, sensor, streams)
+        return loss if is_chosen or not stream.hidden else None
+
+    async def _loss_of_stream(
+        self, stream: ShownStream, sensor: _Sensor, streams: dict[str, ShownStream]
+    ) -> Loss | None:
+        """Find out the `fate` of a sensor that has had the alarm's field, and return what its owner must know."""
+        is_chosen, field = stream.stream_id == self._condition.stream, sensor.field
         remedy = "check the sensor" + ("" if is_chosen else ", or hide its tile if it is retired")
-        following = self._successors.get(name, [])
-        if self._is_replaced(stream, sensor, streams.get(following[0]) if following else None):
-            if not following:
-                return Loss(stream.title, "was removed from the announced sensors", remedy)
-            if any(map(self._matches, following)):
-                return None
-            return Loss(
-                stream.title, "was renamed or replaced", f"set the alarm's stream to {short(following[-1])}"
-            )
-        sensor.silent_us = await self._silent_since_us(stream, sensor)
-        return None if sensor.silent_us is None else Loss(stream.title, _silence(stream, read), remedy)
+        following, loss, fate = self._successors.get(stream.stream_id, []), None, None
+        pause_us = field.silent_after_us if field else None
+        is_overdue = pause_us is not None and self._clock.wall().epoch_us >= stream.epoch_us + pause_us
+        is_overdue |= stream.incomplete == "indexing"  # its pace is not known yet
+        if not self._is_replaced(stream, sensor, streams.get(following[0]) if following else None):
+            sensor.silent_us = await self._silent_since_us(stream, sensor)
+            if sensor.silent_us is not None:
+                loss, fate = (
+                    Loss(stream.title, _silence(stream, field), remedy),
+                    "silent" if is_overdue else None,
+                )
+        elif not following:
+            fate = "was removed from the announced sensors"
+            loss = Loss(stream.title, fate, remedy)
+        else:
+            fate = "was renamed or replaced"
+            if not any(map(self._matches, following)):
+                loss = Loss(stream.title, fate, f"set the alarm's stream to {short(following[-1])}")
+        sensor.read_version, sensor.fate, sensor.is_overdue = (
+            stream.version,
+            None if is_chosen else fate,
+            is_overdue,
+        )
+        return loss
 
     async def _silent_since_us(self, stream: ShownStream, sensor: _Sensor) -> int | None:
         """Return the time of the last reading if the sensor is silent. Otherwise plan a read for when it would be."""
@@ -353,9 +425,7 @@ class WatchedSensors:
 
     async def _input_grace_ms(self, name: str, sensor: _Sensor, limit_ms: int, *, had_grace: bool) -> int:
         """Return how much longer an interrupted input must be connected before its overdue sensor counts as lost."""
-        page = await self._store.streams.read_page(name, None, 1, "backward", consistency="local")
-        last = next((each for each in page.events if each.metadata_raw), None)
-        if last is None or (uptime := await self._members.input_uptime(self._store.name, last)) is None:
+        if (uptime := await uptime_behind(self._store, self._members, name)) is None:
             return 0
         # Further interruptions only pause the wait. It begins again if the input was replaced.
         if sensor.awaited_ms is None or sensor.awaited_ms > (uptime.interrupted_ms or 0):
@@ -403,6 +473,12 @@ class WatchedSensors:
         if not is_described:
             self._announced.discard(name)
         return False
+
+
+def _unusable_since(field: ShownField, usable_us: int) -> ShownField:
+    field = replace(field, epoch_us=usable_us, unusable_since_us=usable_us)
+    after_us, at_us = silence(field, usable_us, reports_daily=True)
+    return replace(field, silent_after_us=after_us, silent_at_us=at_us)
 
 
 def _silence(stream: ShownStream, field: ShownField | None) -> str:

@@ -88,3 +88,35 @@ def test_a_target_keeps_its_notices_when_its_password_is_corrected():
     state = AlarmState(AlarmRule(AwayCondition(), notify=("mqtt://u:wrong@h/t",)), 0, [0])
     state.record(Notice("1", "firing", "s", "", ""))
     assert state.with_rule(AlarmRule(AwayCondition(), notify=("mqtt://u:right@h/t",))).waiting == [1]
+
+
+def openings(period_ms, count):
+    return [(number * period_ms + ms, not ms) for number in range(count) for ms in (0, 5_000)]
+
+
+def test_each_opening_of_a_door_is_told_unless_it_is_the_seventh_in_ten_minutes():
+    day = openings(120_000, 720)
+    assert play(Evaluator(0, [], of_state=True), day) == day
+    evaluator, rush = Evaluator(0, [], of_state=True), openings(10_000, 30)
+    assert play(evaluator, rush) == rush[:11]
+    assert play(evaluator, [(354_999, False), (355_000, False)]) == [(355_000, False)]
+    later = [(700_000, True), (700_001, False)]
+    assert play(evaluator, later) == later
+
+
+def test_a_contact_that_chatters_slowly_gets_growing_delays():
+    assert (
+        len(play(Evaluator(0, [], of_state=True), sorted([*openings(110_000, 50), (620_000, False)]))) == 13
+    )
+
+
+def test_two_rings_between_two_evaluations_are_two_incidents():
+    evaluator = Evaluator(0, [], of_state=True)
+    for holds in (True, False) * 2:
+        evaluator.observe(Observation("s", holds, "", 0))
+    assert [change.holds for change in evaluator.changes(0)] == [True, False] * 2
+
+
+def test_a_state_must_still_last_for_its_time():
+    steps = [(0, True), (99, False), (100, True), (200, True), (201, False), (202, True), (203, False)]
+    assert play(Evaluator(100, [], of_state=True), steps) == [(200, True), (201, False)]
