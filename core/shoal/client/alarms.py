@@ -2,16 +2,24 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 import msgspec
 
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
-from shoal.client.support import lacks, lacks_field
+from shoal.client.support import lacks, lacks_field, lacks_route
 from shoal.client.transport import HttpTransport, Request
-from shoal.errors import InvalidRequest
-from shoal.features.alarms.rules import AlarmRule, ProblemCondition, check_level_2
-from shoal.features.alarms.views import Alarm, AlarmList, AlarmTest
-from shoal.model.machine.feature_levels import HEARTBEATS, require_level
+from shoal.errors import InvalidRequest, NotFound
+from shoal.features.alarms.rules import (
+    AlarmRule,
+    ProblemCondition,
+    check_defaults_level,
+    check_level_2,
+    check_nobody,
+)
+from shoal.features.alarms.views import Alarm, AlarmList, AlarmTest, DefaultTargets
+from shoal.model.machine.feature_levels import DEFAULT_TARGETS, HEARTBEATS, require_level
 from shoal.outbound.attempt import TIMEOUT_S
 
 
@@ -35,6 +43,8 @@ class RemoteAlarms:
                 error, "problem-alarms" if isinstance(rule.condition, ProblemCondition) else "alarm-filters"
             ):
                 check_level_2(rule.condition)
+            if error.facts.get("pointer") == "/notify/0":  # earlier releases take `none` for a URL
+                check_nobody(rule, DEFAULT_TARGETS - 1)
             raise
 
     async def list(self) -> AlarmList:
@@ -50,6 +60,23 @@ class RemoteAlarms:
     async def remove(self, name: str) -> None:
         """Remove an alarm."""
         await self._transport.call(Request("DELETE", _path(name), Effect.ONCE))
+
+    async def default_targets(self) -> DefaultTargets:
+        """Return the targets of the alarms that have none of their own."""
+        return await self._defaults(Request("GET", "/alarm-targets", of_leader=True))
+
+    async def set_default_targets(self, urls: Sequence[str]) -> DefaultTargets:
+        """Replace the default targets. A store without a `problem` alarm also gets the alarm `trouble`."""
+        body = msgspec.json.encode({"notify": urls})
+        return await self._defaults(Request("PUT", "/alarm-targets", Effect.KEYED, body=body))
+
+    async def _defaults(self, request: Request) -> DefaultTargets:
+        try:
+            return await self._transport.fetch(request, DefaultTargets)
+        except NotFound as error:
+            if lacks_route(error):
+                check_defaults_level()
+            raise
 
 
 def _path(name: str) -> str:

@@ -13,7 +13,7 @@ from typing import Final
 import apsw
 import msgspec
 
-from shoal.model.encoding.names import COLLECTIONS, PRIVATE_PREFIX, is_session
+from shoal.model.encoding.names import COLLECTIONS, DEFAULT_TARGETS_ITEM, PRIVATE_PREFIX, is_session
 from shoal.model.machine.feature_levels import FIRST_LEVEL
 from shoal.model.receipts import DOCUMENTS
 from shoal.salvage.backups.rows import Backup, chain_of
@@ -230,7 +230,8 @@ class StoreSalvage:
         for name in COLLECTIONS:
             sql = f"SELECT data, max(version) FROM snapshot WHERE {private} GROUP BY stream"
             documents = execute(sql, (PRIVATE_PREFIX + name,))
-            report.kept[name] = len({item for data, _ in documents for item in msgspec.json.decode(data)})
+            items = {item for data, _ in documents for item in msgspec.json.decode(data)}
+            report.kept[name] = len(items - {DEFAULT_TARGETS_ITEM})
 
     def _throttled(self, step: str) -> Callable[[int, int], None]:
         calls = count()

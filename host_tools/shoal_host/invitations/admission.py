@@ -58,6 +58,14 @@ def local_urls(store: str, noun: str, listed: dict[str, Any]) -> Iterator[str]:
             yield f"warning: {label(store, noun, name)} uses {url}. {ADVICE[key]}{how}"
 
 
+def local_defaults(store: str, urls: list[str]) -> Iterator[str]:
+    """Warn likewise of the default targets of a store's alarms."""
+    for url in urls:
+        for key in local_parts(url):
+            how = f": see {command(store, 'alarm', 'notify', '--help')}" if key == "address" else ""
+            yield f"warning: {label(store, 'the default target', url)} belongs to one board. {ADVICE[key]}{how}"
+
+
 def next_step(view: View, name: str, key_hash: str, old: str | None, *, added: bool) -> Next:
     """Return the next step for the node that was enrolled with `key_hash`.
 

@@ -42,7 +42,13 @@ from shoal_host.admin.data_owner import owner_of
 from shoal_host.admin.diagnosis import best_view
 from shoal_host.admin.enrolment_server import enrolling
 from shoal_host.arguments.options import Target
-from shoal_host.invitations.admission import check_invitation, local_urls, member_of, next_step
+from shoal_host.invitations.admission import (
+    check_invitation,
+    local_defaults,
+    local_urls,
+    member_of,
+    next_step,
+)
 from shoal_host.invitations.board import Board
 from shoal_host.invitations.first_member import authority_of, common_settings
 from shoal_host.invitations.text import Invitation, write_invitation
@@ -59,7 +65,7 @@ START_S: Final = 300
 ELECTION_S: Final = 10
 _NO_ALARM: Final = (
     ". No alarm reports a member's problems yet, so set one: "
-    "`shoal alarm set trouble problem --warnings --for 5m --notify URL`"
+    "`shoal alarm set trouble problem --warnings --for 5m`. It tells the targets that `shoal alarm notify URL` sets"
 )
 
 T = TypeVar("T")
@@ -240,6 +246,10 @@ class _Inviter:
                     has_alarm |= "problem" in each
                     for warning in local_urls(store, noun, each):
                         note(one_line(warning))
+            with suppress(NotFound):  # earlier releases have no default targets
+                urls = await self._client.listed(f"/v1/stores/{store}/alarm-targets", "notify")
+                for warning in local_defaults(store, urls):
+                    note(one_line(warning))
         self._advice = "" if has_alarm else _NO_ALARM
 
     async def _is_confirmed(self, timeout_s: float) -> bool:

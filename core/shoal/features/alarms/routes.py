@@ -7,10 +7,16 @@ from typing import Final
 from aiohttp import web
 
 from shoal.errors import NotFound
-from shoal.features.alarms.rules import AlarmRule, check_level
+from shoal.features.alarms.rules import (
+    AlarmRule,
+    DefaultsRule,
+    check_defaults_level,
+    check_level,
+    check_nobody,
+)
 from shoal.features.alarms.runner import AlarmRunner
 from shoal.features.alarms.store_alarms import StoreAlarms
-from shoal.features.alarms.views import Alarm, AlarmList, AlarmTest
+from shoal.features.alarms.views import Alarm, AlarmList, AlarmTest, DefaultTargets
 from shoal.http.protocol.bodies import decode
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
@@ -19,6 +25,7 @@ from shoal.model.machine.feature_levels import HEARTBEATS, LATEST_LEVEL, require
 
 _ONE: Final = "/alarms/{name}"
 _ALARM: Final = Response("The alarm", Alarm)
+_DEFAULTS: Final = Response("The default targets", DefaultTargets)
 
 ROUTES: Final = RouteTable(problems=(NotFound,), all_streams=True, by_leader=True)
 
@@ -31,6 +38,7 @@ def _explain_refusal(call: Call, body: bytes) -> None:
     if (level := call.context.node.feature_level.status().confirmed) < LATEST_LEVEL:
         rule = decode(body, call.request.headers.get("Content-Type"), AlarmRule, call.context.limits)
         check_level(rule.condition, level)
+        check_nobody(rule, level)
         if rule.heartbeat:
             require_level(level, HEARTBEATS, "a heartbeat", pointer="/heartbeat")
 
@@ -85,6 +93,29 @@ async def send_test(call: Call, query: NoQuery) -> web.StreamResponse:
     await call.refuse_body("a test request")
     alarms = await _alarms(call)
     return call.respond(await alarms.get(call.ids["name"]).test())
+
+
+@ROUTES.add("GET", "/alarm-targets", "read", "List the default targets of alarms", _DEFAULTS)
+async def show_defaults(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Respond with the targets of the alarms that have none of their own."""
+    alarms = await _alarms(call)
+    return call.respond_with_data(alarms.defaults())
+
+
+@ROUTES.add(
+    "PUT",
+    "/alarm-targets",
+    "admin",
+    "Set the default targets of alarms",
+    _DEFAULTS,
+    Body(DefaultsRule),
+    explain_refusal=lambda call, _: check_defaults_level(call.context.node.feature_level.status().confirmed),
+)
+async def put_defaults(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Replace the default targets. A store without a `problem` alarm also gets the alarm `trouble`."""
+    rule = await call.decoded(DefaultsRule)
+    alarms = await _alarms(call)
+    return call.respond(await alarms.set_defaults(rule.notify))
 
 
 async def _alarms(call: Call) -> StoreAlarms:

@@ -10,9 +10,14 @@ import msgspec
 from msgspec import Meta
 
 from shoal.errors import InvalidRequest
-from shoal.features.alarms.notify.targets import parse_target
 from shoal.model.encoding.names import check_event_type, check_stream_id, check_text
-from shoal.model.machine.feature_levels import HEARTBEATS, PROBLEM_ALARMS, SEPARATE_ALARMS, require_level
+from shoal.model.machine.feature_levels import (
+    DEFAULT_TARGETS,
+    HEARTBEATS,
+    PROBLEM_ALARMS,
+    SEPARATE_ALARMS,
+    require_level,
+)
 from shoal.model.series.series import field_path, number_in
 from shoal.model.time.timestamps import duration
 from shoal.outbound.urls import hide_secrets, lacks_secrets, parse_server
@@ -22,6 +27,12 @@ MAX_TYPES: Final = 16
 MAX_TARGETS: Final = 8
 TEXT_CHARACTERS: Final = 256
 URL_CHARACTERS: Final = 2048
+NOBODY: Final = ("none",)
+"""The `notify` of an alarm that does not even use the default targets."""
+
+_Targets = Annotated[
+    tuple[Annotated[str, Meta(max_length=URL_CHARACTERS)], ...], Meta(max_length=MAX_TARGETS)
+]
 
 
 class _Condition(
@@ -117,17 +128,22 @@ class AlarmRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     `notify` lists the target URLs: `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
     `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`. When you update an alarm, you can keep an existing
-    target by sending its URL as the API shows it, with the secrets hidden.
+    target by sending its URL as the API shows it, with the secrets hidden. An alarm without targets uses the store's
+    default targets, unless `notify` is `["none"]`.
 
     A `problem` alarm can have a `heartbeat`: a URL that the leader requests every minute while it can write.
     """
 
     condition: AlarmCondition
     for_ms: Annotated[int, Meta(ge=0, le=MAX_VERSION)] = 0
-    notify: Annotated[
-        tuple[Annotated[str, Meta(max_length=URL_CHARACTERS)], ...], Meta(max_length=MAX_TARGETS)
-    ] = ()
+    notify: _Targets = ()
     heartbeat: Annotated[str, Meta(max_length=URL_CHARACTERS)] | msgspec.UnsetType | None = msgspec.UNSET
+
+
+class DefaultsRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The default targets of a store, written like those of an alarm. An empty list removes them."""
+
+    notify: _Targets
 
 
 def at_level_2(condition: AlarmCondition) -> AlarmCondition:
@@ -158,6 +174,17 @@ def check_level(condition: AlarmCondition, level: int) -> None:
         require_level(level, SEPARATE_ALARMS, f"an alarm with {field}", pointer=f"/condition/{field}")
 
 
+def check_nobody(rule: AlarmRule, level: int) -> None:
+    """Raise InvalidRequest, with upgrade advice, if the rule has `none` and `level` is too low for that."""
+    if rule.notify == NOBODY:
+        require_level(level, DEFAULT_TARGETS, "the target none", pointer="/notify")
+
+
+def check_defaults_level(level: int = DEFAULT_TARGETS - 1) -> None:
+    """Raise InvalidRequest, with upgrade advice, if `level` is too low for default targets."""
+    require_level(level, DEFAULT_TARGETS, "a default target", instead="give each alarm its own --notify URL")
+
+
 def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -> AlarmRule:
     """Validate an alarm rule, and return it with complete notification URLs. Raises InvalidRequest.
 
@@ -172,16 +199,26 @@ def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -
             _check_value(condition, limits)
         case LagCondition(subscription):
             check_text(subscription, limits.subscription_name_bytes, "/condition/subscription")
+    if rule.notify == NOBODY:
+        return rule
+    return msgspec.structs.replace(rule, notify=check_targets(rule.notify, former_targets))
+
+
+def check_targets(urls: Sequence[str], former_targets: Sequence[str]) -> tuple[str, ...]:
+    """Return each of the URLs once, and with its secrets. Raises InvalidRequest."""
+    from shoal.features.alarms.notify.targets import parse_target
+
     targets: list[str] = []
-    for index, url in enumerate(rule.notify):
+    for index, url in enumerate(urls):
         try:
             parse_target(url)
-            targets += (
-                _unmasked_urls(url, rule.notify.count(url), former_targets) if lacks_secrets(url) else [url]
-            )
+            targets += _unmasked_urls(url, urls.count(url), former_targets) if lacks_secrets(url) else [url]
         except ValueError as error:
-            raise InvalidRequest(str(error), pointer=f"/notify/{index}") from None
-    return msgspec.structs.replace(rule, notify=tuple(dict.fromkeys(targets)))
+            detail = (
+                "none is no URL: it can only be the sole target of an alarm" if url in NOBODY else str(error)
+            )
+            raise InvalidRequest(detail, pointer=f"/notify/{index}") from None
+    return tuple(dict.fromkeys(targets))
 
 
 def check_heartbeat(rule: AlarmRule, former: AlarmRule | None, level: int) -> AlarmRule:

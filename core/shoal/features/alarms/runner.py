@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from shoal.errors import NotFound, Unavailable
 from shoal.features.alarms.rules import ProblemCondition
-from shoal.features.alarms.store_alarms import StoreAlarms, stored_rules
+from shoal.features.alarms.store_alarms import StoreAlarms, stored_states
 from shoal.features.alarms.views import Notification, notice_of, notification_of
 from shoal.store.leader_work import LeaderNode, LeaderRunner, Outages
 
@@ -63,21 +63,21 @@ class AlarmRunner(LeaderRunner[StoreAlarms]):
         """Find the targets of the `problem` alarms, and return the task that tells them. It needs no open node."""
         from shoal.features.alarms.notify.failure import marker_of, report_failure
 
-        rules = {name: alarms.rules() for name, alarms in self._stores.items()}
+        states = {name: alarms.states() for name, alarms in self._stores.items()}
         try:
             async with asyncio.timeout(READ_RULES_S):
-                for name in self._node.stores.keys() - rules.keys():  # only the leader has them in memory
-                    rules[name] = await stored_rules(self._node.store(name))
+                for name in self._node.stores.keys() - states.keys():  # only the leader has them in memory
+                    states[name] = await stored_states(self._node.store(name))
         except Exception as error:  # noqa: BLE001 - the storage has failed, in any way
             _log.warning("not all alarms can be read, so their targets are not told: %r", error)
         now_us = self._node.clock.wall().epoch_us
         notifications: dict[str, Notification] = {}
         for store in self._node.stores.values():
-            for name, rule in rules.get(store.name, {}).items():
-                if isinstance(rule.condition, ProblemCondition):
+            for name, state in states.get(store.name, {}).items():
+                if isinstance(state.rule.condition, ProblemCondition):
                     notice = notice_of(store.name, store.history, now_us, "firing", "stopped", message)
                     notifications |= dict.fromkeys(
-                        rule.notify, notification_of(notice, store.name, name, rule)
+                        state.targets, notification_of(notice, store.name, name, state.rule)
                     )
         return asyncio.create_task(
             report_failure(notifications, marker_of(incarnation, os.environ), now_us / 1e6)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
@@ -36,13 +36,14 @@ from shoal.features.alarms.rules import (
     ValueCondition,
     describe,
 )
-from shoal.features.alarms.state import MAX_WAITING, AlarmState, Incident, Notice, Status
+from shoal.features.alarms.state import MAX_WAITING, AlarmState, Incident, Notice
 from shoal.features.alarms.views import (
     Alarm,
     AlarmTest,
     Firing,
     More,
     Notification,
+    Status,
     notice_of,
     notification_of,
     of_alarm,
@@ -95,7 +96,7 @@ class RunningAlarm:
     def __init__(self, name: str, state: AlarmState, context: AlarmContext) -> None:
         self.name = name
         self.state = state
-        sources, self._changed, self._save, self._stores_waits, queues = context
+        sources, self._changed, self._save, self._stores_waits, self._queues = context
         self._store, self._clock = sources.store, sources.clock
         self._probe = _PROBES[type(state.rule.condition)](state.rule.condition, state, sources)
         self._sensors = self._probe.sensors if isinstance(self._probe, ValueProbe) else None
@@ -109,13 +110,26 @@ class RunningAlarm:
         self._first_check_ms: int | None = None
         # The wall clock may not be set yet, for example after booting without a hardware clock.
         self._awaits_clock = self._clock.wall().quality == "unknown"
-        source = Source(name, state, self._notification, self._changed, self._save, self._clock)
-        self._outbox = Outbox(source, queues)
+        self._members = sources.members
+        self._retargeted = asyncio.Event()
+        self._connect()
+
+    def _connect(self) -> None:
+        source = Source(self.name, self.state, self._notification, self._changed, self._save, self._clock)
+        self._outbox = Outbox(source, self._queues)
         if isinstance(self._probe, ProblemProbe):
             self._probe.is_cut_off = self._outbox.is_cut_off
-        self._members = sources.members
-        url = state.rule.heartbeat
+        url = self.state.rule.heartbeat
         self._heartbeat = Heartbeat(url, self._can_write, self._outbox) if url else None
+
+    def use_defaults(self, defaults: Mapping[int, str]) -> None:
+        """Follow the store's default targets, unless the alarm has its own. The evaluation is not disturbed."""
+        if not self.state.rule.notify and [*defaults.items()] != [*self.state.defaults.items()]:
+            self.withdraw()
+            self.state.retarget(self.state.rule, defaults)
+            self._changed()
+            self._connect()
+            self._retargeted.set()
 
     def view(self) -> Alarm:
         """The alarm as clients see it."""
@@ -140,6 +154,7 @@ class RunningAlarm:
             past=self.state.past,
             heartbeat=self._heartbeat.shown if self._heartbeat else msgspec.UNSET,
             sensors=self._sensors.view() if self._sensors else msgspec.UNSET,
+            default_targets=[*map(hide_secrets, self.state.defaults.values())] or msgspec.UNSET,
         )
 
     def _firing(self, subject: str, incident: Incident) -> Firing:
@@ -201,9 +216,9 @@ class RunningAlarm:
         with suppress(TimeoutError):
             await asyncio.wait_for(self._checked.wait(), FIRST_CHECK_S)
 
-    def state_with(self, rule: AlarmRule) -> AlarmState:
+    def state_with(self, rule: AlarmRule, defaults: Mapping[int, str]) -> AlarmState:
         """Return this alarm's state, adapted to the new `rule`. A changed condition ends all current incidents."""
-        state = self.state.with_rule(rule)
+        state = self.state.with_rule(rule, defaults)
         if rule.condition != self.state.rule.condition:
             state.position, state.pending, state.overflow = self._store.head, {}, 0
             message = "the condition of the alarm was changed"
@@ -243,9 +258,7 @@ class RunningAlarm:
     async def run(self) -> None:
         """Evaluate the alarm and deliver its notifications until cancelled."""
         async with asyncio.TaskGroup() as tasks:
-            tasks.create_task(self._outbox.run())
-            if self._heartbeat is not None:
-                tasks.create_task(self._heartbeat.run())
+            tasks.create_task(self._deliver())
             if self._sensors is not None:
                 # Surveys queue behind the reads of charts, which must not delay a notification.
                 surveyed = asyncio.Event()
@@ -254,6 +267,15 @@ class RunningAlarm:
                     async with asyncio.timeout(FIRST_SURVEY_S):
                         await surveyed.wait()
             tasks.create_task(self._evaluate_repeatedly())
+
+    async def _deliver(self) -> None:
+        while True:
+            self._retargeted.clear()
+            async with asyncio.TaskGroup() as tasks:
+                senders = [tasks.create_task(each.run()) for each in (self._outbox, self._heartbeat) if each]
+                await self._retargeted.wait()
+                for sender in senders:
+                    sender.cancel()
 
     async def _survey_repeatedly(self, sensors: WatchedSensors, surveyed: asyncio.Event) -> None:
         while True:

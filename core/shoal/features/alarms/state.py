@@ -1,33 +1,29 @@
-"""The stored state of an alarm: its rule, what it is firing for, and its undelivered notifications."""
+"""The stored state of an alarm: its rule, what it is firing for, and its undelivered notifications.
+
+A node without alarms never loads this module.
+"""
 
 from __future__ import annotations
 
-from itertools import product
-from typing import Final, Literal
+from collections.abc import Mapping
+from itertools import count, product
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
 
-from shoal.features.alarms.rules import AlarmRule
+from shoal.features.alarms.rules import NOBODY, AlarmRule
+from shoal.features.alarms.views import Notice as Notice  # noqa: PLC0414 - this form exports it
+from shoal.features.alarms.views import PastIncident as PastIncident  # noqa: PLC0414 - likewise
+from shoal.model.encoding.names import DEFAULT_TARGETS_ITEM
 from shoal.outbound.urls import hide_secrets
+from shoal.store.documents import Item
 
 MAX_WAITING: Final = 200
 """The maximum number of undelivered notifications per alarm. Beyond that, the oldest are dropped."""
 
 MAX_PAST: Final = 100
 """The maximum number of ended incidents that an alarm keeps. Beyond that, the oldest are dropped."""
-
-Status = Literal["firing", "over", "test"]
-
-
-class Notice(msgspec.Struct, frozen=True):
-    """The stored part of an alarm notification. Its `id` stays the same across retries and recipients."""
-
-    id: str
-    state: Status
-    subject: str
-    message: str
-    time: str
 
 
 class Incident(msgspec.Struct, frozen=True):
@@ -39,14 +35,6 @@ class Incident(msgspec.Struct, frozen=True):
     since: str
     message: str
     version: int | None
-
-
-class PastIncident(msgspec.Struct, frozen=True):
-    """A period in which an alarm fired for a stream, node or subscription. The times are in RFC 3339."""
-
-    subject: str
-    since: str
-    until: str
 
 
 class AlarmState(msgspec.Struct, omit_defaults=True):
@@ -61,6 +49,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     - `past`: the latest incidents that have ended, oldest first.
     - `announced`: the streams of a value alarm that have had a description. Earlier releases ignore it.
     - `silent`: the time of the last reading of each sensor that it has reported as silent. They ignore that too.
+    - `defaults`: the default targets that it uses, by their ids. Their secrets are not stored with the alarm.
 
     `pending`, `overflow` and `past` are stored only at feature level 3 or higher.
     """
@@ -76,11 +65,12 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     past: tuple[PastIncident, ...] = ()
     announced: tuple[str, ...] = ()
     silent: dict[str, int] = {}
+    defaults: dict[int, str] = {}
 
     @property
     def targets(self) -> tuple[str, ...]:
         """The URLs that are notified."""
-        return self.rule.notify
+        return () if self.rule.notify == NOBODY else self.rule.notify or (*self.defaults.values(),)
 
     def record(self, notice: Notice, version: int | None = None) -> None:
         """Record that the alarm started or stopped firing for a subject, such as a stream or a node.
@@ -97,7 +87,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     def queue(self, notice: Notice) -> None:
         """Queue a notification for each of the alarm's destinations."""
         self.outbox.append(notice)
-        self.waiting = [min(count + 1, MAX_WAITING) for count in self.waiting]
+        self.waiting = [min(each + 1, MAX_WAITING) for each in self.waiting]
         self._trim()
 
     def waiting_for(self, target: int) -> list[Notice]:
@@ -120,28 +110,26 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
             for each in self.outbox
         ]
 
-    def with_rule(self, rule: AlarmRule) -> AlarmState:
-        """Return a copy of this state that uses `rule`.
+    def with_rule(self, rule: AlarmRule, defaults: Mapping[int, str] | None = None) -> AlarmState:
+        """Return a copy of this state that uses `rule`, and the store's `defaults` if that has no targets."""
+        state = replace(self, outbox=[*self.outbox], firing={**self.firing}, pending={**self.pending})
+        state.retarget(rule, defaults or {})
+        return state
 
-        A notification URL that is in both the old and the new rule keeps its queued notifications.
-        """
-        before = dict(zip(self.rule.notify, self.waiting, strict=True))
+    def retarget(self, rule: AlarmRule, defaults: Mapping[int, str]) -> None:
+        """Change this state as `with_rule` does. A URL that remains a target keeps its queued notifications."""
+        former = self.targets
+        self.rule, self.defaults = rule, {} if rule.notify else {**defaults}
+        before, targets = dict(zip(former, self.waiting, strict=True)), self.targets
         # Compare URLs without their secrets, so that a URL keeps its queued notifications when its password changes.
-        replaced = {hide_secrets(url): count for url, count in before.items() if url not in rule.notify}
-        waiting = [before.get(url, replaced.get(hide_secrets(url), 0)) for url in rule.notify]
-        return replace(
-            self,
-            rule=rule,
-            waiting=waiting,
-            groups={
-                rule.notify.index(url): {**numbers}
-                for target, numbers in self.groups.items()
-                if (url := self.rule.notify[target]) in rule.notify
-            },
-            outbox=[*self.outbox],
-            firing={**self.firing},
-            pending={**self.pending},
-        )
+        replaced = {hide_secrets(url): waiting for url, waiting in before.items() if url not in targets}
+        self.waiting = [before.get(url, replaced.get(hide_secrets(url), 0)) for url in targets]
+        self.groups = {
+            targets.index(url): numbers
+            for at, numbers in self.groups.items()
+            if (url := former[at]) in targets
+        }
+        self._trim()
 
     def _trim(self) -> None:
         del self.outbox[: len(self.outbox) - max(self.waiting, default=0)]
@@ -171,6 +159,7 @@ def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:
     """Encode an alarm as two JSON documents: its state with secrets hidden, and its URLs in full."""
     urls = (*alarm.rule.notify, alarm.rule.heartbeat) if alarm.rule.heartbeat else alarm.rule.notify
     public = replace(alarm, rule=_with_urls(alarm.rule, tuple(map(hide_secrets, urls))))
+    public.defaults = {number: hide_secrets(url) for number, url in alarm.defaults.items()}
     if level_2:
         public = replace(public, pending={}, overflow=0, past=())
     return msgspec.json.encode(public), msgspec.json.encode(urls)
@@ -182,6 +171,34 @@ def decode(content: bytes, secrets: bytes | None) -> AlarmState:
     if secrets is not None:
         alarm.rule = _with_urls(alarm.rule, msgspec.json.decode(secrets, type=tuple[str, ...]))
     return alarm
+
+
+def decode_all(items: Mapping[str, Item]) -> tuple[dict[str, AlarmState], dict[int, str]]:
+    """Return the alarms and the default targets in a store's collection.
+
+    After a crash, an alarm may still have earlier defaults. The ids tell which of its queues belong to today's.
+    """
+    defaults: dict[int, str] = {}
+    if item := items.get(DEFAULT_TARGETS_ITEM):
+        public = msgspec.json.decode(item.content)
+        urls = msgspec.json.decode(item.secrets) if item.secrets else public["rule"]["notify"]
+        defaults = dict(zip(public["ids"], urls, strict=True))
+    alarms = {name: decode(*each) for name, each in items.items() if name != DEFAULT_TARGETS_ITEM}
+    for alarm in alarms.values():
+        alarm.defaults = {number: defaults.get(number, shown) for number, shown in alarm.defaults.items()}
+    return alarms, defaults
+
+
+def encode_defaults(defaults: Mapping[int, str]) -> Item:
+    """Encode default targets in the shape of an alarm, so that backups treat their secrets alike."""
+    public = {"rule": {"notify": [*map(hide_secrets, defaults.values())]}, "ids": [*defaults]}
+    return Item(msgspec.json.encode(public), msgspec.json.encode([*defaults.values()]))
+
+
+def with_ids(urls: tuple[str, ...], former: Mapping[int, str]) -> dict[int, str]:
+    """Return new default targets by their ids. Only an unchanged URL gets one of the `former` ids."""
+    known, unused = {url: number for number, url in former.items()}, count(max(former, default=0) + 1)
+    return {known.get(url) or next(unused): url for url in urls}
 
 
 def _with_urls(rule: AlarmRule, urls: tuple[str, ...]) -> AlarmRule:

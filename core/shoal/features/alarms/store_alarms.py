@@ -17,14 +17,17 @@ from shoal.features.alarms.rules import (
     AlarmRule,
     ProblemCondition,
     ValueCondition,
+    check_defaults_level,
     check_heartbeat,
     check_level,
+    check_nobody,
     check_rule,
+    check_targets,
 )
-from shoal.features.alarms.state import AlarmState, decode, encode, upgrade_losses
-from shoal.features.alarms.views import Alarm, AlarmList
-from shoal.model.encoding.names import ALARM_COLLECTION
+from shoal.features.alarms.views import Alarm, AlarmList, DefaultTargets
+from shoal.model.encoding.names import ALARM_COLLECTION, DEFAULT_TARGETS_ITEM
 from shoal.model.machine.feature_levels import SEPARATE_ALARMS
+from shoal.outbound.urls import hide_secrets
 from shoal.store.documents import CollectionWriter, Item, PrivateCollection
 from shoal.store.leader_work import Outages
 from shoal.store.local import LocalStore
@@ -33,14 +36,27 @@ if TYPE_CHECKING:
     from shoal.features.alarms.notify.outbox import SharedQueues
     from shoal.features.alarms.probes import Members
     from shoal.features.alarms.running_alarm import RunningAlarm
+    from shoal.features.alarms.state import AlarmState
 
 MAX_ALARMS: Final = 50
+TROUBLE: Final = "trouble"
+"""The name of the `problem` alarm that comes with default targets."""
 
 
-async def stored_rules(store: LocalStore) -> dict[str, AlarmRule]:
-    """Read the rules of a store's alarms from this node's own database."""
-    items = await PrivateCollection(store.private_document, ALARM_COLLECTION, SEPARATE_ALARMS).load()
-    return {name: decode(*item).rule for name, item in items.items()}
+async def stored_states(store: LocalStore) -> dict[str, AlarmState]:
+    """Read a store's alarms from this node's own database."""
+    states, defaults = await _load(
+        PrivateCollection(store.private_document, ALARM_COLLECTION, SEPARATE_ALARMS)
+    )
+    return {name: state.with_rule(state.rule, defaults) for name, state in states.items()}
+
+
+async def _load(collection: PrivateCollection) -> tuple[dict[str, AlarmState], dict[int, str]]:
+    if not (items := await collection.load()):
+        return {}, {}
+    from shoal.features.alarms.state import decode_all
+
+    return decode_all(items)
 
 
 class StoreAlarms:
@@ -63,6 +79,7 @@ class StoreAlarms:
         self._queues: SharedQueues = WeakValueDictionary()
         self._on_failure = on_failure
         self._alarms: dict[str, RunningAlarm] = {}
+        self._defaults: dict[int, str] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         self._writer = CollectionWriter(self._collection, self._item)
         self._closed = False
@@ -74,10 +91,14 @@ class StoreAlarms:
 
     async def start(self) -> None:
         """Load the alarms, and start to evaluate them. Raises Unavailable."""
-        states = {name: decode(*item) for name, item in (await self._collection.load()).items()}
-        upgrade_losses(self._store.name, states)
+        states, self._defaults = await _load(self._collection)
+        if states:
+            from shoal.features.alarms.state import upgrade_losses
+
+            upgrade_losses(self._store.name, states)
         for name, state in states.items():
             self._start(name, state)
+            self._alarms[name].use_defaults(self._defaults)
 
     async def close(self) -> None:
         """Stop evaluating and delivering."""
@@ -91,17 +112,17 @@ class StoreAlarms:
             each.subject if each.kind == "alarm-sensor-lost" else (each.what,): each for each in found
         }.values()
 
-    def rules(self) -> dict[str, AlarmRule]:
-        """Return the rules by name, with their secrets."""
-        return {name: alarm.state.rule for name, alarm in self._alarms.items()}
+    def states(self) -> dict[str, AlarmState]:
+        """Return the alarms by name, with their secrets."""
+        return {name: alarm.state for name, alarm in self._alarms.items()}
 
     def report(self, subject: str, message: str, told: MutableSet[str]) -> None:
         """Notify through each `problem` alarm that has a target which is not in `told`, and add its targets."""
-        for alarm in sorted(self._alarms.values(), key=lambda each: -len(each.state.rule.notify)):
-            rule = alarm.state.rule
-            if isinstance(rule.condition, ProblemCondition) and not {*rule.notify} <= told:
+        for alarm in sorted(self._alarms.values(), key=lambda each: -len(each.state.targets)):
+            targets = {*alarm.state.targets}
+            if isinstance(alarm.state.rule.condition, ProblemCondition) and not targets <= told:
                 alarm.report(subject, message)
-                told |= {*rule.notify}
+                told |= targets
 
     async def save(self) -> None:
         """Save the alarms that have changed. Raises Unavailable."""
@@ -124,24 +145,58 @@ class StoreAlarms:
             former = self._alarms.get(name)
             rule = check_rule(rule, () if former is None else former.state.rule.notify, self._store.limits)
             check_level(rule.condition, self._store.feature_level)
+            check_nobody(rule, self._store.feature_level)
             rule = check_heartbeat(rule, former.state.rule if former else None, self._store.feature_level)
             if former is None:
                 if len(self._alarms) >= MAX_ALARMS:
                     raise InvalidRequest(
                         f"a store can have at most {MAX_ALARMS} alarms: remove one first", pointer="name"
                     )
-                await self._replace(name, AlarmState(rule, self._store.head, [0] * len(rule.notify)))
+                await self._create(name, rule)
             elif rule != former.state.rule:
-                await self._replace(name, former.state_with(rule))
+                await self._replace(name, former.state_with(rule, self._defaults))
             alarm = self._alarms[name]
         await alarm.until_checked()
         return alarm.view()
+
+    def defaults(self, created: str | None = None) -> DefaultTargets:
+        """Return the default targets, and the alarms that they concern."""
+        users = sorted(name for name, state in self.states().items() if not state.rule.notify)
+        return DefaultTargets([*map(hide_secrets, self._defaults.values())], users, created)
+
+    async def set_defaults(self, urls: tuple[str, ...]) -> DefaultTargets:
+        """Replace the default targets, and create `TROUBLE` if it is missing. Raises InvalidRequest, Unavailable."""
+        from shoal.features.alarms.state import encode_defaults, with_ids
+
+        check_defaults_level(self._store.feature_level)
+        await self._writer.save_changes()
+        async with self._writer.lock:
+            defaults = with_ids(check_targets(urls, [*self._defaults.values()]), self._defaults)
+            await self._writer.write({DEFAULT_TARGETS_ITEM: encode_defaults(defaults)})
+            self._defaults = defaults
+            for alarm in self._alarms.values():
+                alarm.use_defaults(defaults)
+            # Save the alarms under this lock, because the next change may use the ids of removed targets again.
+            await self._writer.write({name: self._item(name) for name in self.defaults().alarms})
+            is_covered = any(
+                isinstance(each.rule.condition, ProblemCondition) for each in self.states().values()
+            )
+            if defaults and not is_covered and TROUBLE not in self._alarms and len(self._alarms) < MAX_ALARMS:
+                await self._create(TROUBLE, AlarmRule(ProblemCondition(warnings=True), for_ms=300_000))
+                return self.defaults(created=TROUBLE)
+            return self.defaults()
 
     async def remove(self, name: str) -> None:
         """Remove an alarm with its undelivered notifications. Raises NotFound, Unavailable."""
         await self._writer.save_changes()
         async with self._writer.lock:
             await self._replace(self.get(name).name, None)
+
+    async def _create(self, name: str, rule: AlarmRule) -> None:
+        from shoal.features.alarms.state import AlarmState
+
+        untold = AlarmState(AlarmRule(rule.condition), self._store.head, [])
+        await self._replace(name, untold.with_rule(rule, self._defaults))
 
     async def _replace(self, name: str, state: AlarmState | None) -> None:
         """Save an alarm's new state, or delete the alarm if `state` is None. Apply the change only after saving."""
@@ -181,7 +236,13 @@ class StoreAlarms:
             self._on_failure(error)
 
     def _item(self, name: str) -> Item | None:
+        from shoal.features.alarms.state import encode_defaults
+
+        if name == DEFAULT_TARGETS_ITEM:
+            return encode_defaults(self._defaults)
         return self._encode(self._alarms[name].state) if name in self._alarms else None
 
     def _encode(self, state: AlarmState) -> Item:
+        from shoal.features.alarms.state import encode
+
         return Item(*encode(state, level_2=not self._collection.separate))

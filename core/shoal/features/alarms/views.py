@@ -4,20 +4,39 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping
-from typing import Any, Final
+from typing import Any, Final, Literal
 from uuid import uuid4
 
 import msgspec
 
 from shoal.base.findings import Finding, Level, command, label
 from shoal.features.alarms.rules import AlarmCondition, AlarmRule, ProblemCondition, at_level_2, describe
-from shoal.features.alarms.state import Notice, PastIncident, Status
 from shoal.observe.locality import about_url
 from shoal.outbound.marked_ids import marked_id
 from shoal.outbound.views import TargetResult
 from shoal.types import timestamp
 
 _SUBJECTS_NAMED: Final = 3
+
+Status = Literal["firing", "over", "test"]
+
+
+class Notice(msgspec.Struct, frozen=True):
+    """The stored part of an alarm notification. Its `id` stays the same across retries and recipients."""
+
+    id: str
+    state: Status
+    subject: str
+    message: str
+    time: str
+
+
+class PastIncident(msgspec.Struct, frozen=True):
+    """A period in which an alarm fired for a stream, node or subscription. The times are in RFC 3339."""
+
+    subject: str
+    since: str
+    until: str
 
 
 class Firing(msgspec.Struct, frozen=True):
@@ -53,6 +72,8 @@ class Sensors(msgspec.Struct, frozen=True, omit_defaults=True):
 class Alarm(msgspec.Struct, frozen=True):
     """An alarm. Secrets in `notify` and `heartbeat` are shown as `***`.
 
+    `notify` has the alarm's own targets. If it has none, `default_targets` has those of the store, if there are any.
+
     `delivery_error` says why notifications cannot be delivered. `warning` says why the alarm may fail to fire, for
     example because it has seen no value. `past` lists the latest incidents that have ended, oldest first.
 
@@ -76,6 +97,7 @@ class Alarm(msgspec.Struct, frozen=True):
     problem: ProblemCondition | msgspec.UnsetType = msgspec.UNSET
     heartbeat: str | msgspec.UnsetType = msgspec.UNSET
     sensors: Sensors | msgspec.UnsetType = msgspec.UNSET
+    default_targets: list[str] | msgspec.UnsetType = msgspec.UNSET
 
     def listed(self) -> Alarm:
         """Return the form for a list, which the clients of all releases can read."""
@@ -94,6 +116,17 @@ class AlarmList(msgspec.Struct, frozen=True):
     """All alarms, sorted by name."""
 
     alarms: list[Alarm]
+
+
+class DefaultTargets(msgspec.Struct, frozen=True):
+    """A store's default targets with their secrets as `***`, and the alarms without targets of their own.
+
+    `created` names the `problem` alarm that setting the targets has just created.
+    """
+
+    notify: list[str]
+    alarms: list[str]
+    created: str | None = None
 
 
 class AlarmTest(msgspec.Struct, frozen=True):
@@ -143,11 +176,13 @@ def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> It
         what = f"is firing: {'; '.join(shown)}{f'; and {more:,} more' if more else ''}"
         yield finding("alarm-firing", "warning", what, f"remove the cause; {details} shows the rule")
     if alarm["delivery_error"] is not None:
-        remedy = f"correct the target, and try it with {command(store, 'alarm', 'test', name)}"
+        defaults = alarm.get("default_targets", ())
         for error in re.split(r"; (?=the heartbeat |[\w+]+://)", alarm["delivery_error"]):
             target = error.partition(": ")[0]
+            how = f" with {command(store, 'alarm', 'notify', 'URL')}" if target in defaults else ""
+            remedy = f"correct the target{how}, and try it with {command(store, 'alarm', 'test', name)}"
             found = finding("alarm-undelivered", "warning", f"cannot notify {error}", remedy, target)
-            urls = (*alarm.get("notify", ()), alarm.get("heartbeat"))
+            urls = (*alarm.get("notify", ()), *defaults, alarm.get("heartbeat"))
             if (url := target.removeprefix("the heartbeat ")) in urls:
                 found = about_url(found, url)
             yield found.due_to(found.cause)  # other alarms may have the same target

@@ -31,7 +31,10 @@ Documents = Mapping[str, Document]
 
 
 class StoreSecrets(msgspec.Struct, frozen=True):
-    """The full URLs of each item, such as `alarm/warm` or `input/home`, and the registry of microcontrollers."""
+    """The full URLs of each item, such as `alarm/warm` or `input/home`, and the registry of microcontrollers.
+
+    The item `alarm/` has the default targets.
+    """
 
     urls: dict[str, list[str]] = {}
     registry: Document | None = None
@@ -153,7 +156,8 @@ def missing_secrets(documents: Documents, option: str) -> Iterator[str]:
     for item, urls in sorted(found.urls.items()):
         if masked := [*filter(lacks_secrets, urls)]:
             kind, _, name = item.partition("/")
-            yield f"{kind} {name}: repeat `shoal {kind} set{option}` with the full URL for {', '.join(masked)}"
+            what, verb = (f"{kind} {name}", "set") if name else ("the default targets of alarms", "notify")
+            yield f"{what}: repeat `shoal {kind} {verb}{option}` with the full URL for {', '.join(masked)}"
     keys = decode(found.registry.secrets or b"{}") if found.registry else {}
     if keyless := sorted(name for name, key in keys.items() if not key):
         yield f"the keys of the microcontrollers {', '.join(keyless)}: run `shoal mp provision --all`"

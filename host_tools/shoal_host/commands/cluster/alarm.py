@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Awaitable, Callable
 from math import isfinite
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
@@ -9,8 +10,16 @@ from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 import click
 import msgspec
 
+from shoal.base.findings import command
 from shoal.base.text import counted
-from shoal.features.alarms.rules import MAX_TARGETS, MAX_TYPES, TEXT_CHARACTERS, URL_CHARACTERS, AlarmRule
+from shoal.features.alarms.rules import (
+    MAX_TARGETS,
+    MAX_TYPES,
+    NOBODY,
+    TEXT_CHARACTERS,
+    URL_CHARACTERS,
+    AlarmRule,
+)
 from shoal.features.alarms.views import Sensors
 from shoal_host.arguments.amounts import DURATIONS_MS, Amount
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
@@ -26,6 +35,7 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 _NAMED_SENSORS: Final = 20
+_URL_LIMITS: Final = f"at most {MAX_TARGETS} URLs of {URL_CHARACTERS} characters"
 _OPTIONS: Final[dict[str, tuple[set[str], set[str]]]] = {
     "silent": ({"stream", "for"}, {"type"}),
     "value": ({"field"}, {"stream", "type", "above", "below", "equals", "for"}),
@@ -78,8 +88,8 @@ def alarm() -> None:
     metavar="URL",
     envvar="SHOAL_NOTIFY",
     show_envvar=True,
-    help="URL to notify; may be repeated. Other users can see options with `ps`, so prefer the environment "
-    "for a URL with a secret.",
+    help="URL to notify in place of the default targets, or `none` or `default`; may be repeated. Other users can "
+    "see options with `ps`, so prefer the environment for a URL with a secret.",
 )
 @click.option(
     "--heartbeat",
@@ -100,15 +110,33 @@ def set_(
     a node finds a critical problem, as `shoal status` shows them.
 
     A URL to notify is `http(s)://HOST/PATH`, `mqtt(s)://USER:PASSWORD@HOST/TOPIC`, or
-    `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`.
+    `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`. Without --notify, the alarm uses the default targets
+    of `shoal alarm notify`. Only with --heartbeat does it keep targets of its own.
     """
     options["type"] = options.pop("types") or None
     options["warnings"] = options["warnings"] or None
     source = click.get_current_context().get_parameter_source("heartbeat")
     if kind != "problem" and source is click.core.ParameterSource.ENVIRONMENT:
         options["heartbeat"] = None
-    rule = _rule(kind, {option: value for option, value in options.items() if value is not None}, notify)
-    made = _with_alarms(target, lambda alarms: alarms.set(name, rule))
+    if "default" in notify and len(notify) > 1:
+        raise click.UsageError("--notify default cannot be combined with other targets")
+    given = {option: value for option, value in options.items() if value is not None}
+    rule = _rule(kind, given, () if "default" in notify else notify)
+
+    async def replace(alarms: RemoteAlarms) -> tuple[Alarm, tuple[str, ...]]:
+        listed = [] if notify else (await alarms.list()).alarms
+        own = tuple(url for each in listed if each.name == name for url in each.notify)
+        if own and rule.heartbeat:
+            return await alarms.set(name, msgspec.structs.replace(rule, notify=own)), ()
+        return await alarms.set(name, rule), own
+
+    made, dropped = _with_alarms(target, replace)
+    if dropped:
+        note(
+            one_line(
+                f"{name} no longer has --notify {' '.join(dropped)}, because this command did not repeat it"
+            )
+        )
     if as_json:
         print_json(made)
         return
@@ -119,8 +147,14 @@ def set_(
         note(one_line(f"warning: {name}: {made.warning}"))
     if made.heartbeat:
         note(one_line(f"{made.heartbeat} gets a heartbeat every minute: `shoal alarm test` tries it"))
-    if not notify:
-        note("nobody is notified: add --notify URL, or check `shoal alarm list`")
+    if made.notify or made.default_targets:
+        note(one_line(f"{name} notifies {_told(made)}"))
+    else:
+        note(f"nobody is notified: {_how_to_notify(target)}")
+
+
+def _how_to_notify(target: Target) -> str:
+    return f"set default targets with {command(target.store, 'alarm', 'notify', 'URL')}, or use --notify URL"
 
 
 def _rule(kind: str, given: dict[str, Any], notify: tuple[str, ...]) -> AlarmRule:
@@ -145,11 +179,56 @@ def _rule(kind: str, given: dict[str, Any], notify: tuple[str, ...]) -> AlarmRul
         if "$.heartbeat" in str(error):
             raise click.UsageError(f"--heartbeat takes at most {URL_CHARACTERS} characters") from error
         if "$.notify" in str(error):
-            raise click.UsageError(
-                f"--notify takes at most {MAX_TARGETS} URLs of {URL_CHARACTERS} characters"
-            ) from error
+            raise click.UsageError(f"--notify takes {_URL_LIMITS}") from error
         expected = "a percentage from 0 to less than 100" if kind == "disk" else "a whole number of events"
         raise click.UsageError(f"--above takes {expected}") from error
+
+
+@alarm.command(
+    "notify",
+    epilog=examples(
+        "shoal alarm notify https://example.org/hook", "shoal alarm notify", "shoal alarm notify --none"
+    ),
+)
+@click.argument("urls", metavar="[URL]...", nargs=-1)
+@click.option("--none", is_flag=True, help="Remove the default targets.")
+@target_options
+def notify_(target: Target, urls: tuple[str, ...], *, none: bool, as_json: bool) -> None:
+    """Replace the default targets with these URLs, or list them.
+
+    They serve every alarm that has no --notify of its own. A store without a `problem` alarm also gets one, `trouble`.
+
+    Other users can see arguments with `ps`. With - in place of the URLs, they are read from standard input.
+    To keep a target, repeat it as the list shows it.
+    """
+    if urls and none:
+        raise click.UsageError("give either URLs or --none")
+    if urls == ("-",):
+        typed = click.prompt("URLs", hide_input=True, err=True) if sys.stdin.isatty() else sys.stdin.read()
+        if not (urls := tuple(typed.split())):
+            raise click.UsageError("standard input has no URL")
+    if len(urls) > MAX_TARGETS or any(len(url) > URL_CHARACTERS for url in urls):
+        raise click.UsageError(f"give {_URL_LIMITS}")
+    found = _with_alarms(
+        target, lambda alarms: alarms.set_default_targets(urls) if urls or none else alarms.default_targets()
+    )
+    if as_json:
+        print_json(found)
+        return
+    click.echo(one_line(f"Default targets: {' '.join(found.notify) or 'none'}"))
+    if found.alarms:
+        which = "use them" if found.notify else "notify nobody"
+        click.echo(one_line(f"Alarms that {which}: {', '.join(found.alarms)}"))
+    if found.created:
+        click.echo(
+            f"Created the alarm {found.created}, which tells of outages, and of problems that last 5 minutes."
+        )
+    if urls and found.alarms:
+        note(
+            one_line(
+                f"send a test with {command(target.store, 'alarm', 'test', found.created or found.alarms[0])}"
+            )
+        )
 
 
 @alarm.command("list", epilog=examples("shoal alarm list"))
@@ -171,8 +250,14 @@ def list_(target: Target, *, as_json: bool) -> None:
             note(one_line(f"{each.name} cannot notify {each.delivery_error}"))
 
 
+def _told(shown: Alarm) -> str:
+    if shown.default_targets:
+        return f"{' '.join(shown.default_targets)} (default)"
+    return "nobody (--notify none)" if shown.notify == [*NOBODY] else " ".join(shown.notify) or "nobody"
+
+
 def _targets(shown: Alarm) -> str:
-    return " ".join([*shown.notify, f"(heartbeat {shown.heartbeat})"] if shown.heartbeat else shown.notify)
+    return f"{_told(shown)} (heartbeat {shown.heartbeat})" if shown.heartbeat else _told(shown)
 
 
 def _watched(sensors: Sensors) -> str:
@@ -209,7 +294,7 @@ def send_test(target: Target, name: str, *, as_json: bool) -> None:
                 ("target", "result"), [(each.target, each.error or "sent") for each in tested.results]
             )
         else:
-            note("this alarm notifies nobody: set it again with --notify URL")
+            note(f"this alarm notifies nobody: {_how_to_notify(target)}")
 
 
 @alarm.command(epilog=examples("shoal alarm remove hot"))

@@ -34,7 +34,7 @@ if TYPE_CHECKING:
 
 SET_AGAIN: Final = (
     "access tokens: create them with `shoal tokens create`",
-    "the secrets of alarms, inputs and outputs: set each one that has a login or a webhook again",
+    "the secrets of alarms, default targets, inputs and outputs: set each one that has a login or a webhook again",
     "the keys of microcontrollers: run `shoal mp provision --all`",
 )
 _ON_AN_EARLIER_CARD: Final = (
