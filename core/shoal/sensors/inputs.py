@@ -11,7 +11,8 @@ from shoal.types import Event
 class Uptime(NamedTuple):
     """How long an input has been connected in all, now and when it was last interrupted, if it ever was.
 
-    `disconnected` names what is not connected at the moment, such as `input home`.
+    `disconnected` names what is not connected at the moment, such as `input home` or `Zigbee2MQTT (zigbee2mqtt)`.
+    For a sensor behind a bridge, the time in which the bridge counts as offline is an interruption too.
     """
 
     total_ms: int

@@ -46,6 +46,6 @@ def all_clear(cause: str) -> str | None:
     if kind.startswith(_OF_STORES):
         store, _, name = name.partition("/")
         of_store = "" if store == "main" else f" of store {store}"
-    if kind == "connector-failing":
+    if kind == "connector-failing" and name.startswith(("input/", "output/")):
         name = name.replace("/", " ", 1)
     return _BY_CAUSE[kind].format(short(name) + of_store)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Final, Literal, NamedTuple, Protocol, runtime_checkable
+from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol, runtime_checkable
 
 from msgspec.structs import asdict
 
@@ -16,6 +16,9 @@ from shoal.features.connectors.views import Counts, Status
 from shoal.sensors.inputs import Uptime
 from shoal.store.local import LocalStore
 from shoal.types import Event, timestamp
+
+if TYPE_CHECKING:
+    from shoal.features.connectors.mqtt.bridges import Bridges
 
 RATE_WINDOW_S: Final = 60
 ERROR_CHARACTERS: Final = 500
@@ -53,6 +56,11 @@ class Connector(Protocol):
 @runtime_checkable
 class Gathering(Protocol):
     """An input, which may let received messages wait before it stores them."""
+
+    bridges: Bridges
+
+    def disconnected(self) -> dict[str, list[str]]:
+        """Return `Status.disconnected`."""
 
     def stores(self, event: Event) -> bool:
         """Whether the event has a topic that this input stores in the event's stream."""
@@ -96,16 +104,17 @@ class Activity:
         reason = self.safe(reason)
         if self.state != "failing" or reason != self.error:
             _log.warning("%s is failing and will be retried: %s", self.label, reason)
-        self._earlier_uptime_ms = self._uptime_ms()
+        self._earlier_uptime_ms = self.uptime_ms()
         self.state, self.error, self._error_us = "failing", reason, self._clock.wall().epoch_us
 
     def uptime(self, heard_us: int) -> Uptime:
         """Return the uptime. The connector's start counts as an interruption for a sensor last heard before it."""
         is_unbroken = self.state == "running" and self.error is None and heard_us >= self._started_us
         disconnected = None if self.state == "running" else self.label
-        return Uptime(self._uptime_ms(), None if is_unbroken else self._earlier_uptime_ms, disconnected)
+        return Uptime(self.uptime_ms(), None if is_unbroken else self._earlier_uptime_ms, disconnected)
 
-    def _uptime_ms(self) -> int:
+    def uptime_ms(self) -> int:
+        """Return how long the connector has been running in all."""
         current_ms = self._clock.monotonic_ms() - self._connected_at_ms if self.state == "running" else 0
         return self._earlier_uptime_ms + current_ms
 

@@ -11,6 +11,7 @@ from contextlib import suppress
 from itertools import count
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from shoal.base.backoff import backoff
@@ -28,8 +29,10 @@ from shoal.features.connectors.definitions import (
 )
 from shoal.features.connectors.outputs.changes import carry_over
 from shoal.features.connectors.views import Counts, Input, Output, Status, of_connector
+from shoal.model.series.series import value_at
 from shoal.outbound.attempt import reason_for
 from shoal.outbound.urls import hide_secrets, lacks_secrets
+from shoal.sensors.inputs import Uptime
 from shoal.types import Event
 
 REMOTE_TIMEOUT_S: Final = 10.0
@@ -95,10 +98,14 @@ class RunningConnector:
             self._task.cancel()
             await asyncio.wait([self._task])
 
+    @property
+    def _input(self) -> Gathering | None:
+        created: object = self._created
+        return created if isinstance(created, Gathering) else None
+
     async def store_waiting(self) -> None:
         """Store the messages that the connector is gathering, if any."""
-        created: object = self._created
-        if isinstance(created, Gathering):
+        if created := self._input:
             await created.store_waiting()
 
     async def stores(self, event: Event) -> bool:
@@ -107,6 +114,11 @@ class RunningConnector:
             created: object = await self.connector()
             return isinstance(created, Gathering) and created.stores(event)
         return False
+
+    def uptime(self, event: Event) -> Uptime:
+        """Return the uptime for an event that this input `stores`."""
+        own, topic = self.activity.uptime(event.epoch_us), str(value_at(event.metadata, ("topic",)))
+        return created.bridges.uptime(topic, own) if (created := self._input) else own
 
     async def test(self) -> str | None:
         """Try to connect to the remote system. Return the reason for a failure, or None on success."""
@@ -149,7 +161,13 @@ class RunningConnector:
             await self.status(RECOUNT_WAIT_S)
         status = asdict(self.activity.status(self._counts))
         status["warnings"] = [*self._counts.warnings, *warnings_about(self.definition)]
-        return [*of_connector(context.store.name, kind, context.name, self.definition.url, status)]
+        found = [*of_connector(context.store.name, kind, context.name, self.definition.url, status)]
+        if created := self._input:
+            bridges = created.bridges
+            if self.activity.state == "failing" and bridges.waits:
+                found[0].data["hides"] = [bridges.finding(base).cause for base in bridges.waits]
+            found += map(bridges.finding, bridges.offline())
+        return found
 
     async def view(self) -> Input | Output:
         """Return the connector's definition and status for API responses, with the URL's secrets hidden."""
@@ -159,6 +177,9 @@ class RunningConnector:
         view = Input if isinstance(self.definition, InputDefinition) else Output
         status = await self.status()
         warnings = [*status.warnings, *warnings_about(self.definition)]
+        if created := self._input:
+            warnings += (str(created.bridges.finding(base)) for base in created.bridges.offline())
+            status = replace(status, disconnected=created.disconnected() or UNSET)
         status = replace(status, last_change=self.last_change, warnings=warnings)
         return view(name=self._context.name, status=status, **fields)
 

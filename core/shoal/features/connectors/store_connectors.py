@@ -100,7 +100,7 @@ class StoreConnectors:
         """Return the uptime of the input that stores such events, if there is one."""
         for stored, running in [*self._connectors.values()]:
             if stored.kind == "input" and await running.stores(event):
-                return running.activity.uptime(event.epoch_us)
+                return running.uptime(event)
         return None
 
     async def views(self, kind: Kind) -> list[Input | Output]:
@@ -151,11 +151,11 @@ class StoreConnectors:
             await self._replace(f"{kind}/{name}", None)
 
     async def findings(self) -> list[Finding]:
-        """Return the findings of all connectors."""
+        """Return the findings of all connectors. A bridge that several inputs hear has only one."""
         found = await asyncio.gather(
             *(each.findings(stored.kind) for stored, each in self._connectors.values())
         )
-        return [finding for each in found for finding in each]
+        return [*{finding.cause: finding for each in found for finding in each}.values()]
 
     async def stats(self) -> dict[str, float]:
         """Return the metrics of all connectors, with keys of the form `name:store:connector`."""

@@ -63,6 +63,9 @@ class Status(Counts, frozen=True, kw_only=True):
     `transferred`, the rate and the times are reset when the leader changes. `last_error` is kept after the connector
     recovers, so check `state` to see whether the connector is still failing. `last_change` says what the latest
     replacement of the definition under this leader did to the connector's progress.
+
+    `disconnected` appears while an input fails, or a Zigbee2MQTT bridge behind it is offline. It maps the name of
+    that input or bridge to the patterns of the streams that get no readings.
     """
 
     state: Literal["starting", "running", "failing"]
@@ -72,6 +75,7 @@ class Status(Counts, frozen=True, kw_only=True):
     last_error: str | None
     last_error_at: str | None
     last_change: str | None = None
+    disconnected: dict[str, list[str]] | msgspec.UnsetType = msgspec.UNSET
 
 
 class Input(InputDefinition, frozen=True, kw_only=True, forbid_unknown_fields=False):

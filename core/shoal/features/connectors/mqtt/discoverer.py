@@ -157,6 +157,10 @@ class Discoverer:
         self._renames = Renames(self._unsaved)
         self._changed.set()
 
+    def topics(self) -> list[str]:
+        """Return the topics and filters of the discovered sensors."""
+        return [each.topic for found in self._catalogue.sources().values() for each in found if each.topic]
+
     def connected(self, session_began_ms: int, *, resumed: bool) -> None:
         """Prepare for a new connection."""
         self._asked, self.live, self._caught_up = set(), set(), False

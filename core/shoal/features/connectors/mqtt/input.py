@@ -14,9 +14,10 @@ from paho.mqtt.subscribeoptions import SubscribeOptions
 
 from shoal.base.backoff import backoff
 from shoal.base.futures import cancel_and_wait
-from shoal.errors import InvalidRequest
+from shoal.errors import InvalidRequest, Unavailable
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import MAX_TOPICS, InputDefinition, server_of
+from shoal.features.connectors.mqtt.bridges import Bridges
 from shoal.features.connectors.mqtt.discoverer import LARGEST_DESCRIPTION, STANDING, Discoverer, forget
 from shoal.features.connectors.mqtt.inbox import Inbox
 from shoal.features.connectors.mqtt.link import Link, open_link, remedy_for
@@ -70,6 +71,7 @@ class MqttInput:
         if definition.discover:
             self._discoverer = Discoverer(definition, self._mapping, context)
             self._filters, self._largest = self._discoverer.filters, max(self._largest, LARGEST_DESCRIPTION)
+        self.bridges = Bridges(context, self._server, definition.exclude)
         self._gather_ms = definition.gather_ms
         self._inbox: Inbox | None = None
         self._denied: dict[str, str] = {}
@@ -95,12 +97,28 @@ class MqttInput:
         is_wanted = mapping.discovers or mapping.is_own_topic(topic)
         return is_wanted and mapping.stream_of(topic) == event.stream_id
 
+    def disconnected(self) -> dict[str, list[str]]:
+        """Map the input if it fails, or else each offline bridge, to the patterns of the streams behind it."""
+        activity, bridges, mapping = self._context.activity, self.bridges, self._mapping
+
+        def streams(base: str | None) -> list[str]:
+            topics = [*self._own_filters, *(self._discoverer.topics() if self._discoverer else ())]
+            topics += [f"{base}/#"] if base and mapping.is_own_topic(f"{base}/+") else []
+            found = (mapping.stream_of(each) for each in topics if base in (None, bridges.base_of(each)))
+            return sorted({each.replace("+", "*").replace("#", "*") for each in found if each})
+
+        if activity.state == "failing":
+            return {activity.label: streams(None)}
+        return {bridges.name(base): streams(base) for base in bridges.offline()}
+
     async def _stay_connected(self) -> None:
         failures = 0
         while True:
             if self._discoverer is not None:
                 self._filters = self._discoverer.filters
             saved = await self._recorder.prepare(self._filters)
+            for base, wait_ms in saved.bridges.items():
+                self.bridges.add(base, wait_ms)
             connected_ms = None
             try:
                 session = Session(saved.client_id, persistent=True)
@@ -187,6 +205,8 @@ class MqttInput:
             # An event's own time cannot be corrected later, so a clock that may be far off must not supply it.
             if self._gather_ms and (now := clock.wall()).quality != "unknown":
                 messages = [each._replace(arrived_us=now.epoch_us) for each in messages]
+            for message in messages:
+                self.bridges.hear(message)
             if discoverer is not None:
                 before, messages = discoverer.filters, await discoverer.read(messages)
                 if discoverer.filters is not before:
@@ -209,6 +229,10 @@ class MqttInput:
             while True:
                 while discoverer is not None and discoverer.is_due:
                     await self._follow(receiver, discoverer)
+                if session.bridges != self.bridges.waits:
+                    with suppress(Unavailable):  # It is tried again, and must not end the connection.
+                        await self._recorder.change_session(bridges=(waits := dict(self.bridges.waits)))
+                        session = msgspec.structs.replace(session, bridges=waits)
                 await receiver.receive()
                 self._recorder.heard_ms = clock.epoch_ms()
                 if clock.monotonic_ms() - checked_ms >= STABLE_MS:

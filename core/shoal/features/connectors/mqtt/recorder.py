@@ -47,7 +47,7 @@ class SavedSession(msgspec.Struct):
     have been missed, until the retained ones have been fetched.
 
     `client_id` is left out of backups, so that no release makes a copy that takes over the original's session.
-    `carried_id` repeats it for a restore that replaces the original.
+    `carried_id` repeats it for a restore that replaces the original. `bridges` is `Bridges.waits`.
     """
 
     input_id: str = ""
@@ -59,6 +59,7 @@ class SavedSession(msgspec.Struct):
     one_connection: bool = False
     fetched: bool = False
     carried_id: str = ""
+    bridges: dict[str, int] = {}
 
 
 class _LastBatch(msgspec.Struct):

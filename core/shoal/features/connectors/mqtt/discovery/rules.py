@@ -10,6 +10,8 @@ FILTERS: Final = (
     "homeassistant/+/+/+/config",
     "+/bridge/devices",
     "+/+/bridge/devices",
+    "+/bridge/state",
+    "+/+/bridge/state",
     "tasmota/discovery/+/config",
     "tele/+/SENSOR",
     "tele/+/STATE",

@@ -1,0 +1,143 @@
+"""Follows what Zigbee2MQTT's bridges say about themselves, because no sensor behind a dead one can report."""
+
+from __future__ import annotations
+
+import re
+import shlex
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Final
+
+from shoal.base.findings import Finding
+from shoal.features.connectors.connector import ConnectorContext
+from shoal.features.connectors.mqtt.discovery.rules import is_noise
+from shoal.features.connectors.mqtt.packets import Message
+from shoal.features.connectors.mqtt.topics import covers
+from shoal.outbound.urls import Server
+from shoal.sensors.inputs import Uptime
+
+OFFLINE_MS: Final = 20_000
+KNOWN_OFFLINE_MS: Final = 10_000
+"""A new leader must find a dead bridge again before the alarms call its problem solved."""
+STALE_OFFLINE_MS: Final = 3_600_000
+"""The wait after a replay of an `offline` that readings have contradicted. A quiet home reports about hourly."""
+MAX_BRIDGES: Final = 32
+
+_USUAL_BASE: Final = "zigbee2mqtt"
+_MAX_UNLISTED: Final = 1_000
+_TOPIC: Final = re.compile(rb"((?:[^/]{1,100}/)?[^/]{1,100})/bridge/(state|devices)")
+_STATE: Final = re.compile(rb'(?:^|"state"\s*:\s*")(online|offline)\b')
+
+
+@dataclass
+class _Bridge:
+    """Times are the input's uptime, so a bridge is not blamed for the time in which nobody could hear it."""
+
+    due_ms: int | None = None
+    """From when it counts as offline."""
+    back_ms: int = 0
+    missed_ms: int = 0
+
+
+class Bridges:
+    """The bridges that one input hears, by their base topic.
+
+    `waits` says for each how long a replayed `offline` must stand. Save it, and give it to `add` on the next leader.
+    """
+
+    def __init__(self, context: ConnectorContext, server: Server, exclude: Iterable[str]) -> None:
+        self._context, self._activity, self._server, self._exclude = (
+            context,
+            context.activity,
+            server,
+            exclude,
+        )
+        self._bridges: dict[str, _Bridge] = {}
+        self._unlisted: set[str] = set()
+        self.waits: dict[str, int] = {}
+
+    def add(self, base: str, wait_ms: int = OFFLINE_MS) -> None:
+        """Watch a bridge, unless the input excludes all its topics."""
+        has_room = len(self._bridges) < MAX_BRIDGES or base == _USUAL_BASE
+        if (
+            has_room
+            and base not in self.waits
+            and not any(covers(each, f"{base}/#") for each in self._exclude)
+        ):
+            self._bridges[base], self.waits[base] = _Bridge(), wait_ms
+            if base in self._unlisted:
+                self._went(base, wait_ms)
+
+    def hear(self, message: Message) -> None:
+        """Take in any message, in the order of arrival."""
+        if found := _TOPIC.fullmatch(message.topic):
+            base = found[1].decode(errors="replace")
+            # Other programs have a `bridge/state` too.
+            if base == _USUAL_BASE or (found[2] == b"devices" and b'"friendly_name"' in message.payload):
+                self.add(base)
+            if found[2] == b"state" and ((said := _STATE.search(message.payload)) or not message.size):
+                self._said(base, message, offline=said is not None and said[1] == b"offline")
+        elif self._bridges and message.size and not (message.replayed or message.dup):
+            topic = message.topic.decode(errors="replace")
+            base = self.base_of(topic)
+            if base and self._bridges[base].due_ms and not is_noise(_USUAL_BASE + topic.removeprefix(base)):
+                self._came_back(base, STALE_OFFLINE_MS)
+
+    def _said(self, base: str, message: Message, *, offline: bool) -> None:
+        if base not in self._bridges:  # Its list of devices may follow.
+            keep = offline and len(self._unlisted) < _MAX_UNLISTED
+            (self._unlisted.add if keep else self._unlisted.discard)(base)
+        elif not offline:  # An `online` that is not retained may leave an old `offline` at the broker.
+            self._came_back(
+                base, STALE_OFFLINE_MS if message.shows_retain and not message.retained else OFFLINE_MS
+            )
+        elif not (message.replayed and self._bridges[base].due_ms):
+            self._went(base, self.waits[base] if message.replayed else OFFLINE_MS)
+
+    def _went(self, base: str, wait_ms: int) -> None:
+        bridge, due_ms = self._bridges[base], self._activity.uptime_ms() + wait_ms
+        bridge.due_ms = min(bridge.due_ms or due_ms, due_ms)
+        self.waits[base] = wait_ms if wait_ms == STALE_OFFLINE_MS else KNOWN_OFFLINE_MS
+
+    def _came_back(self, base: str, wait_ms: int) -> None:
+        bridge, now_ms = self._bridges[base], self._activity.uptime_ms()
+        if bridge.due_ms is not None and bridge.due_ms <= now_ms:
+            bridge.back_ms, bridge.missed_ms = now_ms, bridge.missed_ms + now_ms - bridge.due_ms
+        bridge.due_ms, self.waits[base] = None, wait_ms
+
+    def base_of(self, topic: str) -> str:
+        """Return the base topic of the bridge that a topic belongs to, or ""."""
+        return max((each for each in self._bridges if topic.startswith(f"{each}/")), key=len, default="")
+
+    def offline(self) -> list[str]:
+        """Return the bridges that count as offline. There are none while the input itself does not work."""
+        now_ms = self._activity.uptime_ms() if self._activity.state == "running" else 0
+        return [base for base, each in self._bridges.items() if each.due_ms and each.due_ms <= now_ms]
+
+    def name(self, base: str) -> str:
+        """Return what messages call a bridge."""
+        return f"Zigbee2MQTT ({self._activity.safe(base)})"
+
+    def uptime(self, topic: str, of_input: Uptime) -> Uptime:
+        """Take the outages of a topic's bridge out of the input's uptime."""
+        bridge = self._bridges.get(base := self.base_of(topic), _Bridge())
+        if bridge.due_ms is not None and bridge.due_ms <= of_input.total_ms:
+            total_ms = bridge.due_ms - bridge.missed_ms
+            return Uptime(total_ms, total_ms, of_input.disconnected or self.name(base))
+        if not bridge.back_ms:
+            return of_input
+        interrupted_ms = max(of_input.interrupted_ms or 0, bridge.back_ms) - bridge.missed_ms
+        return Uptime(of_input.total_ms - bridge.missed_ms, interrupted_ms, of_input.disconnected)
+
+    def finding(self, base: str) -> Finding:
+        """Report a bridge as offline, in the same way for all inputs that have the broker's address."""
+        host, port, topic = self._server.host, self._server.port, self._activity.safe(f"{base}/bridge/state")
+        emptying = shlex.join(("mosquitto_pub", "-h", host, "-p", str(port), "-t", topic, "-r", "-n"))
+        remedy = (
+            f"Check its log and its adapter, and restart it. If it is retired, empty its state: `{emptying}`"
+        )
+        subject = f"{self.name(base)} at {host}:{port}"
+        what = f"{subject} is offline, so its sensors cannot report"
+        return Finding("connector-failing", "warning", what, remedy, subject).in_store(
+            self._context.store.name
+        )
