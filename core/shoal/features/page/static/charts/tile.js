@@ -74,6 +74,8 @@ export class Tile {
 	group = null;
 	/** The heading above the tile, if it has one on every screen. */
 	heading = null;
+	/** Whether the sensor's input or bridge is not connected. */
+	isCutOff = false;
 
 	/** `context` has the view's `rangeMs` and `screen`, and its callbacks for `changed` charts and `edited` streams. */
 	constructor(context) {
@@ -184,7 +186,7 @@ export class Tile {
 		if (!info) return h("h3", {}, control);
 		const silent = isSilent(stream);
 		const repeatsTitle = stream.title.toLowerCase().endsWith(first.title.toLowerCase());
-		const warnings = [...warningsOf(stream), silent && "silent"].filter(Boolean);
+		const warnings = [...warningsOf(stream), this.isCutOff ? "not connected" : silent && "silent"].filter(Boolean);
 		// A second line would make the whole row taller, so a warning takes the place of a recent time.
 		const hasRoom = !PHONE.matches && !warnings.length && !isFiring(stream);
 		const about = [
@@ -194,7 +196,7 @@ export class Tile {
 		].filter(Boolean);
 		const unit = first.unit && [" ", h("span", {}, text(first.unit, 20))];
 		const length = valueText(info).length + first.unit.length / 2;
-		const style = [silent && "old", length > LONG_VALUE && "long"].filter(Boolean).join(" ");
+		const style = [(silent || this.isCutOff) && "old", length > LONG_VALUE && "long"].filter(Boolean).join(" ");
 		return [
 			h("h3", {}, control),
 			h("strong", { class: style }, text(valueText(info), 40), unit),

@@ -1,0 +1,34 @@
+"""Tests that a tile shows when its sensor's bridge or input is not connected."""
+
+from __future__ import annotations
+
+import time
+
+from playwright.sync_api import expect
+
+from tests.support.fixtures.page import SCREENSHOTS, card, check_view
+from tests.support.home.connected import connected
+from tests.support.home.house import Home
+
+
+def test_a_leak_sensor_behind_a_dead_bridge_or_broker_is_not_simply_dry(page, tmp_path) -> None:
+    home = Home(time.time())
+    with connected(home, tmp_path) as (node, broker):
+        page.goto(node.url)
+        leak, fridge = (card(page, name).first.locator(".head") for name in ("Bathroom leak", "Fridge"))
+        expect(leak).to_contain_text("dry")
+        broker.publish_all(home.kill_bridge(), retain=True)
+        expect(leak).to_contain_text("not connected", timeout=45_000)
+        expect(leak.locator("strong")).to_have_class("old")
+        expect(fridge).not_to_contain_text("not connected")
+        expect(page.get_by_text("Zigbee2MQTT (zigbee2mqtt) is not connected")).to_be_visible()
+        page.screenshot(path=SCREENSHOTS / "dead-bridge.png")
+
+        broker.publish_all(home.restart_bridge(), retain=True)
+        expect(leak).not_to_contain_text("not connected")
+
+        broker.kill()
+        expect(leak).to_contain_text("not connected")
+        expect(fridge).to_contain_text("not connected")
+        check_view(page, "dead-broker")
+        page.close()
