@@ -2,21 +2,96 @@
 
 from __future__ import annotations
 
+import json
 import re
 from datetime import UTC, datetime, timedelta
+from http.server import BaseHTTPRequestHandler, HTTPServer
+from queue import Queue
+from threading import Thread
 
 import msgspec
+import pytest
 from playwright.sync_api import expect
 
 from shoal import ANY_VERSION, NewEvent
 from shoal.base.findings import Finding
-from tests.support.fixtures.page import card, check_view, fill, press
+from tests.support.fixtures.page import card, check_view, confirm, fill, press
 
 HOT = {"condition": {"kind": "value", "field": "celsius", "above": 30}, "for_ms": 0, "notify": []}
 
 
 def measure(store, stream: str, **data) -> None:
     store.streams.append(stream, ANY_VERSION, [NewEvent("measured", data)])
+
+
+@pytest.fixture
+def phone():
+    """The URL of a webhook, and a queue of the texts that it gets."""
+    texts = Queue()
+
+    class Handler(BaseHTTPRequestHandler):
+        def do_POST(self) -> None:
+            texts.put(json.loads(self.rfile.read(int(self.headers["Content-Length"])))["text"])
+            self.send_response(204)
+            self.end_headers()
+
+    with HTTPServer(("127.0.0.1", 0), Handler) as server:
+        Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}/secret-topic", texts
+        server.shutdown()
+
+
+def test_a_new_user_sets_a_phone_and_an_alarm_and_gets_its_message(
+    page, visit, store, phone, expected_errors
+) -> None:
+    url, texts = phone
+    shown, dialog = url.replace("secret-topic", "***"), page.get_by_role("dialog")
+    measure(store, "attic", celsius=20)
+    visit("alarms")
+    check_view(page, "defaults-none")
+    press(page, "New alarm")
+    expect(dialog).to_contain_text("It notifies nobody")
+    press(page, "Cancel")
+    press(page, "Set targets")
+    expected_errors.append("alarm-targets")
+    fill(page, {"Notify": "my phone"})
+    press(page, "Save")
+    expect(dialog.get_by_role("alert")).to_contain_text("must begin with")
+    fill(page, {"Notify": url})
+    check_view(page, "defaults-form")
+    press(page, "Save")
+    expect(page.get_by_text("The new alarm trouble tells you")).to_be_visible()
+    confirm(card(page, "Default targets"), "Send a test", "gets a test message")
+    assert texts.get(timeout=20) == "[test] trouble: this is a test"
+    press(page, "New alarm")
+    fill(page, {"Name": "hot", "Field": "celsius", "Above": "30"})
+    expect(dialog).to_contain_text(f"It notifies the default targets: {shown}")
+    check_view(page, "defaults-new-alarm")
+    press(page, "Save")
+    expect(card(page, "Default targets")).to_contain_text("hot, trouble")
+    press(page, "Set targets")
+    expect(page.get_by_label("Notify", exact=True)).to_have_value(shown)
+    press(page, "Save")
+    expect(dialog).to_have_count(0)
+    measure(store, "attic", celsius=31)
+    assert texts.get(timeout=20) == "[firing] hot: celsius in attic is 31, above 30"
+    check_view(page, "defaults")
+    assert "secret-topic" not in page.content()
+
+
+def test_editing_keeps_an_alarm_with_the_defaults_or_with_nobody(page, visit, node, store_name) -> None:
+    path = f"/v1/stores/{store_name}"
+    node.call("PUT", f"{path}/alarm-targets", {"notify": ["http://127.0.0.1:1/a"]})
+    node.call("PUT", f"{path}/alarms/muted", HOT | {"notify": ["none"]})
+    visit("alarms")
+    expect(card(page, "muted")).to_contain_text("only on this page")
+    expect(card(page, "muted").get_by_role("button")).to_have_text(["Edit", "Remove"])
+    for name, notify in (("muted", ["none"]), ("trouble", [])):
+        press(card(page, name), "Edit")
+        fill(page, {"For at least (minutes)": "7"})
+        press(page, "Save")
+        expect(card(page, name)).to_contain_text("7 minutes")
+        assert node.call("GET", f"{path}/alarms/{name}")["notify"] == notify
 
 
 def test_an_incident_that_has_ended_is_listed_under_the_title_of_its_stream(

@@ -17,6 +17,7 @@ import {
 	hint,
 	link,
 	notice,
+	problem,
 	row,
 	stack,
 	text,
@@ -32,6 +33,13 @@ const SEVERITIES = [
 	["true", "Critical problems and warnings"],
 ];
 
+const TARGET_FORMS =
+	"One address per line: https://ntfy.sh/TOPIC, https://HOST/PATH, mqtt://HOST/TOPIC or smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS";
+
+const words = (typed) => typed.match(/\S+/g) ?? [];
+const lines = (targets) => targets.map((target) => h("div", {}, text(target, 200)));
+const targetsOf = ({ notify, default_targets }) => default_targets ?? notify.filter((target) => target !== "none");
+const targetsArea = (targets) => h("textarea", { name: "notify", rows: 2, spellcheck: "false" }, targets?.join("\n"));
 const limit = (label, name, more) => field(label, name, { type: "number", step: "any", ...more });
 const streamField = (required) => field("Stream", "stream", { required, placeholder: "kitchen or bed-*" });
 const typesField = () => field("Event types", "types", { placeholder: "any" });
@@ -85,7 +93,7 @@ export function alarmsView(_parameters, signal) {
 		alarms.sort((one, other) => urgency(other) - urgency(one));
 		if (alarms.length)
 			return [
-				cards(alarms.map((alarm) => alarmCard(alarm, hasGlobalRole("admin") && actions(alarm, results, list.refresh)))),
+				cards(alarms.map((alarm) => alarmCard(alarm, hasGlobalRole("admin") && actions(alarm, results, refresh)))),
 				await incidents(alarms),
 			];
 		return card(
@@ -95,11 +103,39 @@ export function alarmsView(_parameters, signal) {
 			),
 		);
 	});
+	const defaults = polled(signal, 5000, async () => defaultsCard(await defaultTargets(), results, refresh));
+	const refresh = () => Promise.all([list.refresh(), defaults.refresh()]);
 	return [
-		heading("Alarms", hasGlobalRole("admin") && button("New alarm", () => openAlarmDialog(list.refresh))),
+		heading("Alarms", hasGlobalRole("admin") && button("New alarm", () => openAlarmDialog(refresh))),
 		results,
 		list,
+		defaults,
 	];
+}
+
+/** A leader of an earlier release lacks the route, and has no default targets. */
+const defaultTargets = () =>
+	get(inStore("alarm-targets")).catch((error) => {
+		if (error.fields?.code !== "not-found") throw error;
+		return { notify: [], alarms: [] };
+	});
+
+function defaultsCard({ notify, alarms }, results, refresh) {
+	async function save(typed) {
+		const { created } = await request("PUT", inStore("alarm-targets"), { body: { notify: words(typed.notify) } });
+		patch(results, created && notice(`The new alarm ${created} tells you of outages and of the board's problems.`));
+		await refresh();
+	}
+	const change = () =>
+		openDialog("Default targets", labelled("Notify", targetsArea(notify), TARGET_FORMS), "Save", save);
+	return card(
+		"Default targets",
+		notify.length
+			? facts({ Notifies: lines(notify), "Used by": text(alarms.join(", ") || "no alarm", 2000) })
+			: hint("None yet. Enter the address of your phone once, and every alarm without its own targets notifies it."),
+		hasGlobalRole("admin") &&
+			row(button("Set targets", change), notify.length > 0 && alarms.length > 0 && testButton(alarms[0], results)),
+	);
 }
 
 function watched({ count: total, titles, qualifiers }) {
@@ -115,7 +151,8 @@ const isRed = (alarm) => alarm.firing.some((each) => !isWarning(alarm, each));
 const urgency = (alarm) => (isRed(alarm) ? (alarm.problem ? 2 : 3) : Math.sign(alarm.firing.length));
 
 function alarmCard(alarm, controls) {
-	const { name, description, notify, firing, more, delivery_error } = alarm;
+	const { name, description, firing, more, delivery_error } = alarm;
+	const targets = targetsOf(alarm);
 	const caseOf = (each) =>
 		(isWarning(alarm, each) ? warning : firingNotice)(text(each.message, 1500), h("br"), "Since ", time(each.since));
 	// The top of the page already shows lost sensors.
@@ -130,7 +167,7 @@ function alarmCard(alarm, controls) {
 		facts({
 			Rule: text(description, 400),
 			...(alarm.sensors && { Watches: watched(alarm.sensors) }),
-			Notifies: notify.length ? notify.map((target) => h("div", {}, text(target, 200))) : "only on this page",
+			Notifies: alarm.default_targets ? "the default targets" : targets.length ? lines(targets) : "only on this page",
 			Heartbeat: alarm.heartbeat && text(alarm.heartbeat, 200),
 		}),
 		stack(
@@ -145,8 +182,7 @@ function alarmCard(alarm, controls) {
 	);
 }
 
-function actions(alarm, results, refresh) {
-	const { name, notify } = alarm;
+function testButton(name, results) {
 	async function test() {
 		const response = await request("POST", inStore("alarms", name, "test"));
 		patch(
@@ -157,15 +193,34 @@ function actions(alarm, results, refresh) {
 					: notice("The test was delivered to ", text(target)),
 			),
 		);
+		results.scrollIntoView({ block: "nearest" });
 	}
+	return confirmButton("Send a test", ["Everybody whom ", text(name), " notifies gets a test message."], test);
+}
+
+function actions(alarm, results, refresh) {
+	const { name } = alarm;
 	return row(
 		button("Edit", () => openAlarmDialog(refresh, alarm)),
-		notify.length > 0 &&
-			confirmButton("Send a test", ["Everybody whom ", text(name), " notifies gets a test message."], test),
+		targetsOf(alarm).length > 0 && testButton(name, results),
 		confirmButton("Remove", [text(name), " is deleted, and notifies nobody from now on."], () =>
 			request("DELETE", inStore("alarms", name)).then(refresh),
 		),
 	);
+}
+
+/** Says who is told while `input` has an alarm's own targets. It stands first, where a phone shows it too. */
+function whoIsTold(input) {
+	const [told, defaults] = [stack(), defaultTargets()];
+	function describe({ notify }) {
+		const own = words(input.value);
+		if (own.length) return hint(own[0] === "none" ? "It notifies nobody." : "It notifies only the addresses below.");
+		if (notify.length) return notice("It notifies the default targets: ", text(notify.join(", "), 1000));
+		return warning("It notifies nobody. Enter an address below, or set default targets under Alarms.");
+	}
+	input.oninput = async () => patch(told, await defaults.then(describe, problem));
+	input.oninput();
+	return told;
 }
 
 /** The dialog for changing `existing`, or for a new alarm whose fields start with the values in `suggested`. */
@@ -192,7 +247,7 @@ export function openAlarmDialog(refresh, existing, suggested) {
 		condition.warnings &&= true;
 		const heartbeat = (condition.kind === "problem" && existing?.heartbeat) || undefined;
 		await request("PUT", inStore("alarms", name), {
-			body: { condition, for_ms: Math.round(minutes * 60_000), notify: notify.match(/\S+/g) ?? [], heartbeat },
+			body: { condition, for_ms: Math.round(minutes * 60_000), notify: words(notify), heartbeat },
 		});
 		await refresh();
 	}
@@ -201,7 +256,9 @@ export function openAlarmDialog(refresh, existing, suggested) {
 		: suggested;
 	choose(values?.kind ?? "value", values);
 	const kinds = Object.entries(KINDS).map(([kind, { label }]) => [kind, label]);
+	const targets = targetsArea(existing?.notify);
 	const content = [
+		whoIsTold(targets),
 		field("Name", "name", {
 			required: true,
 			placeholder: "too-hot",
@@ -210,11 +267,7 @@ export function openAlarmDialog(refresh, existing, suggested) {
 		}),
 		labelled("When", select({ name: "kind", onchange: ({ target }) => choose(target.value) }, kinds, values?.kind)),
 		details,
-		labelled(
-			"Notify",
-			h("textarea", { name: "notify", rows: 2, spellcheck: "false" }, existing?.notify.join("\n")),
-			"One address per line: https://HOST/PATH, mqtt://HOST/TOPIC or smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS",
-		),
+		labelled("Notify", targets, `Empty for the default targets, or none for nobody. ${TARGET_FORMS}`),
 	];
 	openDialog(existing ? "Edit the alarm" : "New alarm", content, "Save", save);
 }
