@@ -155,6 +155,17 @@ async def test_a_node_grows_to_three_and_a_copy_of_the_authority_replaces_it(boa
     await boards.join("five", *await boards.invite(f"five --ca-dir copy {boards.at('two')}"))
 
 
+async def test_a_default_target_on_the_first_board_is_named_though_no_alarm_uses_it(boards: Boards) -> None:
+    await boards.begin()
+    url = f"http://localhost:{free_port()}"
+    await boards.run(f"alarm notify {url}/topic {boards.at('one')}")
+    await boards.run(f"alarm remove trouble {boards.at('one')}")
+    inviter, _ = await boards.invite("two --data-dir one", first=True)
+    warning = await asyncio.wait_for(until(inviter.stderr, "the default target"), 30)
+    assert f"{url}/*** belongs to one board" in warning
+    assert "`shoal alarm notify --help`" in warning
+
+
 async def test_a_new_authority_is_refused_until_the_members_have_it_as_in_the_manual(boards: Boards) -> None:
     manual = await asyncio.to_thread(
         (Path(__file__).parents[2] / "docs/operate/cluster.md").read_text, "utf-8"

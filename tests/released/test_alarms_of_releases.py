@@ -108,12 +108,33 @@ async def test_a_problem_alarm_waits_for_the_update_and_its_confirmation(tmp_pat
 
 
 @pytest.mark.slow
-@pytest.mark.parametrize("commit", ["b6116b1", "0c4588e"])
+async def test_default_targets_wait_for_the_confirmation_and_then_serve_earlier_alarms(tmp_path):
+    release, data_dir = await asyncio.to_thread(built, "7f06faf"), tmp_path / "board"
+    async with webhook() as hook:
+        for above, is_released in ((10, True), (20, False), (30, True)):
+            running = released_node(data_dir, release) if is_released else running_node(data_dir)
+            async with running as node, shoal.connect(node.url) as store:
+                await set_alarm(node, "hot", HOT | {"above": above})
+                with pytest.raises(InvalidRequest, match="needs feature level 7: update every node"):
+                    await store.alarms.set_default_targets([hook.url])
+                with pytest.raises(InvalidRequest, match="needs feature level 7: update every node"):
+                    await store.alarms.set("muted", AlarmRule(ProblemCondition(), notify=("none",)))
+                assert [*await firing(node)] == ["hot"]
+        async with running_node(data_dir) as node, shoal.connect(node.url) as store:
+            await node.call("POST", "/v1/cluster/confirm", {"level": LATEST_LEVEL})
+            assert (await store.alarms.set_default_targets([hook.url])).alarms == ["hot", "trouble"]
+            await measure(node, "oven", 31)
+            assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("commit", ["b6116b1", "0c4588e", "7f06faf"])
 async def test_the_released_client_lists_alarms_with_new_fields(commit, tmp_path):
     release = await asyncio.to_thread(built, commit)
     async with running_node(tmp_path) as node:
         await set_alarm(node, "trouble", {"kind": "problem"})
-        await set_alarm(node, "leak", LEAK)
+        await node.call("PUT", "/v1/alarm-targets", {"notify": ["http://127.0.0.1:1/a"]})
+        await set_alarm(node, "leak", LEAK, "none")
         await set_alarm(node, "quiet", QUIET, for_ms=60_000)
         program = "from shoal_host.group import main; main()"
         client = await asyncio.create_subprocess_exec(
@@ -141,6 +162,8 @@ async def test_the_release_leads_with_the_alarms_that_todays_code_has_saved(leve
         for condition in (LEAK, QUIET):
             refused = await node.call("PUT", "/v1/alarms/new", {"condition": condition, "for_ms": 1})
             assert "update every node, then run `shoal cluster confirm`" in refused.json["detail"]
+        refused = await node.call("PUT", "/v1/alarm-targets", {"notify": [hook.url]})
+        assert "needs feature level 7" in refused.json["detail"]
         await measure(node, "oven", 20)
         # The new leader may repeat the firing notification.
         while (text := await hook.next()).startswith("[firing]"):

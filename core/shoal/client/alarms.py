@@ -68,7 +68,7 @@ class RemoteAlarms:
     async def set_default_targets(self, urls: Sequence[str]) -> DefaultTargets:
         """Replace the default targets. A store without a `problem` alarm also gets the alarm `trouble`."""
         body = msgspec.json.encode({"notify": urls})
-        return await self._defaults(Request("PUT", "/alarm-targets", Effect.KEYED, body=body))
+        return await self._defaults(Request("PUT", "/alarm-targets", Effect.ONCE, body=body))
 
     async def _defaults(self, request: Request) -> DefaultTargets:
         try:

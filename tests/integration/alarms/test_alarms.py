@@ -282,7 +282,7 @@ async def test_nothing_is_written_without_alarms_or_while_a_value_hovers(node, h
 
 @pytest.mark.soak
 async def test_the_server_does_not_import_evaluation_or_delivery_code():
-    unwanted = {"smtplib", "paho", "shoal.features.alarms.running_alarm"}
+    unwanted = {"smtplib", "paho", "shoal.features.alarms.running_alarm", "shoal.features.alarms.state"}
     program = f"import sys, shoal.server.shoald; sys.exit(bool({unwanted} & set(sys.modules)))"
     assert await (await asyncio.create_subprocess_exec(sys.executable, "-c", program)).wait() == 0
 

@@ -134,6 +134,37 @@ async def test_a_wrong_key_changes_nothing_and_without_one_the_rest_is_listed(se
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize("way", ["with the key", "over the original", "without the key"])
+async def test_default_targets_and_what_waits_for_them_are_restored(services, way):
+    first, new, _ = services
+    async with webhook() as hook:
+        hook.status = 503
+        async with first.running() as node:
+            await node.call("PUT", "/v1/alarm-targets", {"notify": [hook.url]})
+            await set_alarm(node, "warm", WARM)
+            await set_alarm(node, "muted", WARM, "none")
+            await measure(node, "freezer", 9)
+            await poll(node, "/v1/alarms/warm", lambda alarm: alarm["delivery_error"])
+            await backed_up(node)
+        for file in await first.files("*.s*"):
+            assert SECRET.encode() not in await asyncio.to_thread(file.read_bytes)
+        new = first if way == "over the original" else new
+        report = await new.restore(*(("--key-file", first.key) if way == "with the key" else ()))
+        hook.status = 200
+        advice = [each.partition(" with the")[0] for each in report["set_again"] if "alarm" in each]
+        async with new.running() as node:
+            if way == "without the key":
+                assert advice.pop() == "the default targets of alarms: repeat `shoal alarm notify`"
+                assert "secrets" in (await node.call("GET", "/v1/alarms/warm")).json["delivery_error"]
+                await node.call("PUT", "/v1/alarm-targets", {"notify": [hook.url]})
+            assert advice == []
+            while "[firing] warm" not in await hook.next():
+                pass
+            assert (await node.call("GET", "/v1/alarm-targets")).json["alarms"] == ["trouble", "warm"]
+        assert len({each["id"] for each in hook.attempts if each["alarm"] == "warm"}) == 1
+
+
+@pytest.mark.slow
 async def test_going_back_revives_nothing_that_was_revoked(services):
     first, second, third = services
     tokens = early, late = [await add(first.data, "append") for _ in range(2)]

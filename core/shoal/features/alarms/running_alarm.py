@@ -124,9 +124,8 @@ class RunningAlarm:
 
     def use_defaults(self, defaults: Mapping[int, str]) -> None:
         """Follow the store's default targets, unless the alarm has its own. The evaluation is not disturbed."""
-        if not self.state.rule.notify and [*defaults.items()] != [*self.state.defaults.items()]:
+        if self.state.follow(defaults):
             self.withdraw()
-            self.state.retarget(self.state.rule, defaults)
             self._changed()
             self._connect()
             self._retargeted.set()

@@ -116,8 +116,14 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         state.retarget(rule, defaults or {})
         return state
 
+    def follow(self, defaults: Mapping[int, str]) -> bool:
+        """Use the store's `defaults` unless the rule has targets, and return whether that has changed anything."""
+        if is_behind := not self.rule.notify and [*defaults.items()] != [*self.defaults.items()]:
+            self.retarget(self.rule, defaults)
+        return is_behind
+
     def retarget(self, rule: AlarmRule, defaults: Mapping[int, str]) -> None:
-        """Change this state as `with_rule` does. A URL that remains a target keeps its queued notifications."""
+        """Change the rule and the defaults. A URL that remains a target keeps its queued notifications."""
         former = self.targets
         self.rule, self.defaults = rule, {} if rule.notify else {**defaults}
         before, targets = dict(zip(former, self.waiting, strict=True)), self.targets

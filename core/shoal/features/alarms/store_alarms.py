@@ -97,8 +97,9 @@ class StoreAlarms:
 
             upgrade_losses(self._store.name, states)
         for name, state in states.items():
+            if state.follow(self._defaults):
+                self._writer.changed(name)
             self._start(name, state)
-            self._alarms[name].use_defaults(self._defaults)
 
     async def close(self) -> None:
         """Stop evaluating and delivering."""
