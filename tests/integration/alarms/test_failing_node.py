@@ -26,7 +26,7 @@ WORN = OSError(errno.EROFS, "Read-only file system")
 def hurried(monkeypatch, tmp_path):
     hurry(monkeypatch)
     monkeypatch.setenv("RUNTIME_DIRECTORY", str(tmp_path))
-    for name in ("INTERVAL_S", "PAUSED_S"):
+    for name in ("INTERVAL_S", "PAUSED_S", "REPEAT_S"):
         monkeypatch.setattr(heartbeat, name, 0.02)
 
 
@@ -117,8 +117,8 @@ async def test_a_heartbeat_is_secret_writes_nothing_and_pauses_on_a_full_disk(tm
             node, hook.text = HttpNode(shoald.urls[0], session), "OK (not found)"
             assert "no such check" in await shown(node, "trouble", "delivery_error")
             hook.text, hook.status = SECRET, 404
-            await beats(hook)
-            await beats(hook)
+            for _ in range(4):  # five beats, each with its repeat
+                await beats(hook)
             health = (await node.call("GET", "/v1/health")).body.decode()
             assert "responded with 404" in health
             assert SECRET not in listed + health + caplog.text

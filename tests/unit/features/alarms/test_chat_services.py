@@ -24,7 +24,7 @@ def note(text):
 )
 def test_a_plain_webhook_gets_exactly_the_notification(url):
     notification = note("<*>" * 1000)
-    assert compose(url, notification)[:3] == (url, msgspec.to_builtins(notification), {})
+    assert compose(url, notification, " (at 08:00 UTC)")[:2] == (url, msgspec.to_builtins(notification))
 
 
 @pytest.mark.parametrize("url", [DISCORD, SLACK, TELEGRAM])
@@ -74,3 +74,19 @@ def test_google_chat_gets_only_the_text():
 def test_ntfy_shows_the_text_unless_the_url_has_its_own_template():
     assert compose("https://ntfy.sh/a?priority=high", note("hot")).headers["X-Message"] == "{{.text}}"
     assert not compose("https://ntfy.sh/a?tpl=1&m={{.message}}", note("hot")).headers
+
+
+@pytest.mark.parametrize(
+    ("query", "headers"),
+    [
+        ("", {"X-Template": "yes", "X-Message": "{{.text}} (late)"}),
+        ("?up=0", {"X-Template": "yes", "X-Message": "{{.text}} (late)"}),
+        ("?tpl=1&title={{.alarm}}", {"X-Message": "{{.text}} (late)"}),
+        ("?m={{.message}}", {"X-Template": "yes"}),
+        ("?template=yes&message=hot", {}),
+        ("?up=1", {}),
+        ("?p=5&unifiedpush=true", {}),
+    ],
+)
+def test_any_host_may_be_ntfy_and_no_header_overrides_the_url(query, headers):
+    assert compose(f"http://nas.test/a{query}", note("hot"), " (late)").headers == headers

@@ -6,10 +6,13 @@ from random import Random
 
 import pytest
 
+from shoal.base.findings import parked_events
 from shoal.features.alarms.notify.groups import combine, room_for
-from shoal.features.alarms.rules import AlarmRule, AwayCondition
+from shoal.features.alarms.rules import AlarmRule, AwayCondition, ProblemCondition
 from shoal.features.alarms.state import Notice
 from shoal.features.alarms.views import notification_of
+
+AT = " (at 2027-01-01 08:00 UTC)"
 
 
 def sent(*lines):
@@ -69,6 +72,57 @@ def test_every_group_fits_and_no_name_makes_a_line():
                 for _ in range(draw.randint(2, 40))
             )
         )
-        text = combine(waiting, 990).text
+        text = combine(waiting, 990, lambda _: draw.choice(["", AT])).text
         assert len(text) <= 990
         assert "\nx" not in text
+
+
+def problems(kind, messages):
+    return [
+        notification_of(
+            Notice(name, "firing", f"warning: {kind} main/{name}", message, "t"),
+            "main",
+            "trouble",
+            AlarmRule(ProblemCondition()),
+        )
+        for name, message in messages.items()
+    ]
+
+
+def lost(titles):
+    advice = "Check the sensor, or hide its tile if it is retired"
+    return problems(
+        "alarm-sensor-lost", {f"s{n}": f"{each} was removed. {advice}" for n, each in enumerate(titles)}
+    )
+
+
+def test_advice_goes_first_and_only_if_the_group_is_too_long():
+    titles = [f"St. Mary No. {n}" for n in range(12)]
+    assert combine(lost(titles[:3]), 990).text.count("hide its tile") == 3
+    leak = sent("firing leak Dr. No is wet", "over leak Dr. No is wet")
+    assert {*combine(lost(titles) + leak, 990, lambda _: " (at 08:00)").text.splitlines()[1:]} == {
+        *(f"[firing] trouble: {title} was removed (at 08:00)" for title in titles),
+        *(f"{each.text} (at 08:00)" for each in leak),
+    }
+
+
+def test_advice_of_several_sentences_goes_completely_and_a_name_stays():
+    found = {
+        name: parked_events("main", "subscription", name, 2) for name in (f"St. Ann{n}" for n in range(9))
+    }
+    messages = {name: f"{each.what}. {each.remedy.capitalize()}" for name, each in found.items()}
+    lines = combine(problems("subscription-parked", messages), 990).text.splitlines()
+    assert lines[1:] == [f"[firing] trouble: {each.what}" for each in found.values()]
+
+
+def test_a_flood_leaves_a_line_for_an_alarm_that_is_over_and_each_line_keeps_its_time():
+    waiting = lost(f"{'Long ' * 20}{n}" for n in range(40)) + sent("over leak Cellar")
+    *lines, leak, more = combine(waiting, 990, lambda _: AT).text.splitlines()[1:]
+    assert leak == f"[over] leak: Cellar{AT}"
+    assert all(line.endswith(f"was removed{AT}") for line in lines)
+    assert more.startswith(f"and {40 - len(lines)} more")
+
+
+def test_a_long_notification_keeps_its_id_and_its_time():
+    only = combine(sent(f"firing hot {'x' * 2000}"), 990, lambda _: AT)
+    assert (only.id, len(only.text) <= 990, only.text.endswith(AT)) == ("0", True, True)

@@ -28,7 +28,7 @@ _DISCORD_MARKUP: Final = re.compile(r"[\\*_~`|<]|(?<=\])\(|:(?=\w+:)")
 _DISCORD_NO_PREVIEWS: Final = 1 << 2
 _SLACK_PATH: Final = re.compile(r"/services/T\w*/B\w*/[\w-]+/?")
 _TELEGRAM_PATH: Final = re.compile(r"/bot[^/]+/sendMessage", re.IGNORECASE)
-_NTFY_OWN_FORMAT: Final = {"tpl", "template", "x-template", "m", "message", "x-message", "up", "unifiedpush"}
+_NTFY_UNIFIED_PUSH: Final = re.compile(r"[?&](up|(x-)?unifiedpush)=(?i:1|yes|true)(&|$)")
 
 
 class Post(NamedTuple):
@@ -41,8 +41,8 @@ class Post(NamedTuple):
     is_for_people: bool = True
 
 
-def compose(url: str, notification: Notification) -> Post:
-    """Build the request that posts `notification` to the webhook at `url`."""
+def compose(url: str, notification: Notification, when: str = "") -> Post:
+    """Build the request that posts `notification` to the webhook at `url`. ntfy shows `when` after the text."""
     parts, fields = urlsplit(url), msgspec.structs.asdict(notification)
     host, text = parts.hostname or "", shorten(notification.text)
     if discord := _DISCORD_PATH.fullmatch(parts.path):
@@ -60,14 +60,20 @@ def compose(url: str, notification: Notification) -> Post:
     # Google Chat refuses unknown fields. It cannot escape mentions, so a zero-width space breaks them up.
     if host == "chat.googleapis.com":
         return Post(url, {"text": text.replace("<", "<\N{ZERO WIDTH SPACE}")})
+    if is_unified_push(url):
+        return Post(url, fields, is_for_people=False)
+    # Any webhook may be ntfy, and others ignore these headers. A header would override the URL's own parameter.
     query = parse_qs(parts.query)
-    if host.startswith("ntfy.") and not _NTFY_OWN_FORMAT & query.keys():
-        return Post(url, fields | {"text": text}, {"X-Template": "yes", "X-Message": "{{.text}}"})
-    # The URL uses an ntfy template. Shorten the text, because ntfy allows only 4,096 bytes.
-    if has_template := query.get("m") == ["{{.text}}"]:
-        fields["text"] = text
-    is_ntfy = has_template or (host.startswith("ntfy.") and not {"up", "unifiedpush"} & query.keys())
-    return Post(url, fields, is_for_people=is_ntfy)
+    headers = {} if query.keys() & {"tpl", "template", "x-template"} else {"X-Template": "yes"}
+    headers |= {} if query.keys() & {"m", "message", "x-message"} else {"X-Message": "{{.text}}" + when}
+    is_ntfy = host.startswith("ntfy.") or query.get("m") == ["{{.text}}"]
+    # ntfy allows only 4,096 bytes.
+    return Post(url, fields | {"text": text} if is_ntfy else fields, headers, is_for_people=is_ntfy)
+
+
+def is_unified_push(url: str) -> bool:
+    """Return whether the URL asks ntfy to pass the body on to a program."""
+    return bool(_NTFY_UNIFIED_PUSH.search(url))
 
 
 def shorten(text: str, characters: int = MAX_CHARACTERS) -> str:

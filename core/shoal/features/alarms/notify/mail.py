@@ -14,7 +14,7 @@ from email.policy import SMTP
 from typing import Any, Final
 
 from shoal.base.address import is_loopback
-from shoal.features.alarms.notify.outcome import Outcome
+from shoal.features.alarms.notify.outcome import Delivery, Outcome
 from shoal.features.alarms.notify.targets import Mailbox
 from shoal.features.alarms.views import Notification
 from shoal.outbound.attempt import TIMED_OUT, Attempt, ExchangeFailed, ResponseTimeout, verifying_context
@@ -91,10 +91,9 @@ def greeting_name(host_name: str, address: str) -> str:
     return f"[IPv6:{address.partition('%')[0]}]" if ":" in address else f"[{address}]"
 
 
-def send_mail(
-    target: Mailbox, notification: Notification, reached: frozenset[str], attempt: Attempt
-) -> Outcome:
-    """Send to the recipients that are not in `reached`. Raises ExchangeFailed, OSError."""
+def transmit(target: Mailbox, delivery: Delivery, attempt: Attempt) -> Outcome:
+    """Send to the recipients that have not been reached. Raises ExchangeFailed, OSError."""
+    notification, reached, _ = delivery
     try:
         with closing(_connect(target.server, attempt)) as smtp:
             _log_in(smtp, target.server)

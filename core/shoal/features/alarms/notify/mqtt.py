@@ -6,17 +6,16 @@ from contextlib import closing
 
 import msgspec
 
-from shoal.features.alarms.notify.outcome import Outcome
+from shoal.features.alarms.notify.outcome import Delivery, Outcome
 from shoal.features.alarms.notify.targets import Topic
-from shoal.features.alarms.views import Notification
 from shoal.outbound.attempt import Attempt
 from shoal.outbound.mqtt import CLOSED_ON_PUBLISH, MESSAGE_REFUSALS, ConnectionEnded, connect
 
 
-def publish(target: Topic, notification: Notification, attempt: Attempt) -> Outcome:
+def transmit(target: Topic, delivery: Delivery, attempt: Attempt) -> Outcome:
     """Publish a notification at QoS 1, and wait for the broker's acknowledgement. Raises ExchangeFailed, OSError."""
     with closing(connect(target.server, attempt)) as connection:
-        connection.publish(target.name, msgspec.json.encode(notification), qos=1)
+        connection.publish(target.name, msgspec.json.encode(delivery.notification), qos=1)
         try:
             connection.read_until(lambda: bool(connection.publish_results), CLOSED_ON_PUBLISH)
             _, reason = connection.publish_results[0]

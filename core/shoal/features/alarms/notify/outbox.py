@@ -12,9 +12,11 @@ from typing import Final, NamedTuple, TypeAlias
 from shoal.base.backoff import backoff
 from shoal.base.clock import Clock
 from shoal.errors import Unavailable
+from shoal.features.alarms.notify.ages import Ages
+from shoal.features.alarms.notify.chat_services import MAX_CHARACTERS
 from shoal.features.alarms.notify.groups import NAMES_CHARACTERS, combine, room_for
 from shoal.features.alarms.notify.outcome import Outcome
-from shoal.features.alarms.notify.sending import NOT_RESTORED, deliver, send
+from shoal.features.alarms.notify.sending import NOT_RESTORED, deliver, try_briefly
 from shoal.features.alarms.state import AlarmState, Notice
 from shoal.features.alarms.views import AlarmTest, Notification
 from shoal.outbound.urls import hide_secrets, lacks_secrets
@@ -23,6 +25,8 @@ from shoal.outbound.views import TargetResult
 RETRY_FIRST_S: Final = 1.0
 RETRY_MAX_S: Final = 300.0
 SLOW_S: Final = 15.0
+FAILED_MS: Final = 30_000
+"""How long a target may fail before a heartbeat pauses. Such a target is retried this often, to end the pause."""
 
 _log = logging.getLogger("shoal.alarms")
 
@@ -42,22 +46,29 @@ class Source(NamedTuple):
 
 
 SharedQueues: TypeAlias = "MutableMapping[str, _TargetQueue]"
-"""The queues of the URLs that people read. All alarms of a store share them."""
+"""A queue for each URL, which all alarms of a store share. They use it only if people read that URL."""
 
 
 class Outbox:
     """Delivers one alarm's notices to its targets. Start `run` as a task, and call `wake` after queuing a notice."""
 
     def __init__(self, source: Source, shared: SharedQueues | None = None) -> None:
-        self._source = source
+        self._source, self._ages = source, Ages(source.state, source.clock)
+        self._shared: list[_TargetQueue] = []
         self._queues: list[_TargetQueue] = []
         for index, url in enumerate(source.state.targets):
-            queue = _TargetQueue(url, source.save)
-            if queue.room and shared is not None:
-                queue = shared.setdefault(url, queue)
+            queue = _TargetQueue(_Target(url, source.clock), source.save, is_shared=True)
+            self._shared.append(queue := queue if shared is None else shared.setdefault(url, queue))
+            queue.target.alarms[source.name] = source.state, index, self._ages
+            if index in source.state.groups:  # an earlier leader has recognised ntfy
+                queue.target.room = queue.room or MAX_CHARACTERS
+            if (
+                not queue.room
+            ):  # a program that fails on one alarm's notification still gets those of the others
+                queue = _TargetQueue(queue.target, source.save, is_shared=False)
             queue.sources[source.name] = source, index
             self._queues.append(queue)
-        self._testing = asyncio.Lock()
+        self.testing = asyncio.Lock()
 
     @property
     def error(self) -> str | None:
@@ -68,8 +79,13 @@ class Outbox:
         """Return whether notifications wait for every target because of an error."""
         return bool(self._queues) and all(queue.is_failing for queue in self._queues)
 
+    def has_failed(self) -> bool:
+        """Return whether there are targets, and each has failed for `FAILED_MS`, with any alarm's notifications."""
+        return bool(self._queues) and all(queue.target.has_failed() for queue in self._queues)
+
     def wake(self) -> None:
         """Wake the delivery tasks, so that they check for new notices."""
+        asyncio.get_running_loop().call_soon(self._ages.note)  # the caller may queue its notice afterwards
         for queue in self._queues:
             queue.woken.set()
 
@@ -77,22 +93,63 @@ class Outbox:
         """Keep other alarms from delivering this one's notices."""
         for queue in self._queues:
             del queue.sources[self._source.name]
+            queue.target.alarms.pop(self._source.name, None)  # without their secrets, two URLs can be equal
 
     async def run(self) -> None:
         """Deliver notices until cancelled."""
         self.wake()
         async with asyncio.TaskGroup() as tasks:
-            for queue in self._queues:
-                tasks.create_task(queue.run())
+            for index in range(len(self._queues)):
+                tasks.create_task(self._run(index))
+
+    async def _run(self, index: int) -> None:
+        own, shared = self._queues[index], self._shared[index]
+        await own.run()  # returns if the webhook turns out to be ntfy
+        shared.sources |= own.sources
+        self._queues[index] = shared
+        shared.woken.set()
+        await shared.run()
 
     async def test(self, notice: Notice) -> AlarmTest:
         """Send a test notification once to each of the alarm's destinations, without storing it."""
         notification = self._source.notification(notice)
-        async with self._testing:  # one test at a time, to limit the number of sender threads
-            errors = await asyncio.gather(*(send(queue.url, notification) for queue in self._queues))
+        async with self.testing:  # one test at a time, to limit the number of sender threads
+            outcomes = await asyncio.gather(*(try_briefly(queue.url, notification) for queue in self._queues))
+            for queue, outcome in zip(self._queues, outcomes, strict=True):
+                queue.target.learn(outcome)
         return AlarmTest(
-            [TargetResult(queue.shown, error) for queue, error in zip(self._queues, errors, strict=True)]
+            [
+                TargetResult(queue.shown, each.error)
+                for queue, each in zip(self._queues, outcomes, strict=True)
+            ]
         )
+
+
+class _Target:
+    """What the alarms of a store know about one URL, whether or not they share its queue."""
+
+    def __init__(self, url: str, clock: Clock) -> None:
+        self.url, self.room = url, 0 if lacks_secrets(url) else room_for(url)
+        self.alarms: dict[str, tuple[AlarmState, int, Ages]] = {}
+        self._now_ms, self._is_partial = clock.monotonic_ms, False
+        # What has waited since before a restart counts at once, so that a restart interrupts no pause.
+        self._worked_ms = self._now_ms() - (0 if lacks_secrets(url) else FAILED_MS)
+
+    def learn(self, outcome: Outcome) -> None:
+        self.room = MAX_CHARACTERS if outcome.is_ntfy else self.room
+        self._is_partial = outcome.status == "partial"
+        if outcome.status in {"delivered", "partial"}:
+            self._worked_ms = self._now_ms()
+
+    def has_failed(self) -> bool:
+        """Return whether it has accepted nothing for `FAILED_MS`, although something has waited for that long."""
+        waits_ms = (
+            ages.age_ms(state.waiting_for(index)[0])
+            for state, index, ages in self.alarms.values()
+            if state.waiting[index]
+        )
+        is_needed = lacks_secrets(self.url) or max(waits_ms, default=0) >= FAILED_MS
+        return is_needed and not self._is_partial and self._now_ms() - self._worked_ms >= FAILED_MS
 
 
 class _Part(NamedTuple):
@@ -111,12 +168,12 @@ class _TargetQueue:
     after a later one is accepted, which proves that the URL is right.
     """
 
-    def __init__(self, url: str, save: Callable[[], Awaitable[None]]) -> None:
-        self.url, self.shown = url, hide_secrets(url)
-        self.room = 0 if lacks_secrets(url) else room_for(url)
+    def __init__(self, target: _Target, save: Callable[[], Awaitable[None]], *, is_shared: bool) -> None:
+        self.target, self._is_shared = target, is_shared
+        self.url, self.shown = target.url, hide_secrets(target.url)
         self.sources: dict[str, tuple[Source, int]] = {}
         """The alarms by name, each with the index of this URL among its targets."""
-        self.error = NOT_RESTORED if lacks_secrets(url) else None
+        self.error = NOT_RESTORED if lacks_secrets(self.url) else None
         self.is_failing = False
         self.woken = asyncio.Event()
         self._save = save
@@ -125,9 +182,13 @@ class _TargetQueue:
         self._failures = self._last_number = 0
         self._running = asyncio.Lock()
 
+    @property
+    def room(self) -> int:
+        return self.target.room if self._is_shared else 0
+
     async def run(self) -> None:
         async with self._running:  # another alarm's task continues when this one is cancelled
-            while True:
+            while self.room == self.target.room:
                 self.woken.clear()
                 if not any(source.state.waiting[target] for source, target in self.sources.values()):
                     await self.woken.wait()
@@ -178,11 +239,16 @@ class _TargetQueue:
             source.changed()
 
     def _notification(self, message: _Message) -> Notification:
-        return combine([part.source.notification(part.notice) for part in message], self.room)
+        waiting = [part.source.notification(part.notice) for part in message]
+        return combine(waiting, self.room, self._when) if self.room else waiting[0]
+
+    def _when(self, notification: Notification) -> str:
+        return self.target.alarms[notification.alarm][2].when(notification)
 
     async def _pause(self, outcome: Outcome) -> None:
         self._failures += 1
-        pause_s = backoff(self._failures, RETRY_FIRST_S, RETRY_MAX_S)
+        is_urgent = any(state.rule.heartbeat for state, _, _ in self.target.alarms.values())
+        pause_s = backoff(self._failures, RETRY_FIRST_S, FAILED_MS / 1_000 if is_urgent else RETRY_MAX_S)
         if outcome.status == "failed":
             await sleep(max(pause_s, outcome.retry_after_s))
         else:  # The recipient's server is reachable, so retry early if a new notification is queued.
@@ -220,6 +286,8 @@ class _TargetQueue:
                 self._failures = 0
             self._outcomes[key] = outcome._replace(reached=reached | outcome.reached)
             loss = self._remove_finished() or loss
+            if self.room != self.target.room:
+                break
         # If this save fails, the alarm's evaluation task retries it and reports the error.
         with suppress(Unavailable):
             await self._save()
@@ -232,10 +300,15 @@ class _TargetQueue:
             self.is_failing = True
 
         timer = asyncio.get_running_loop().call_later(SLOW_S, report_delay)
+        notification = self._notification(message)
         try:
-            return await deliver(self.url, self._notification(message), reached)
+            outcome = await deliver(
+                self.url, notification, reached, "" if self.room else self._when(notification)
+            )
         finally:
             timer.cancel()
+        self.target.learn(outcome)
+        return outcome
 
     def _remove_finished(self) -> str | None:
         """Remove notifications from the front of the queue, until one is found that must still be sent.

@@ -3,19 +3,13 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Callable
 from typing import Final, NamedTuple
-from urllib.parse import SplitResult, parse_qs, unquote, urlsplit
+from urllib.parse import parse_qs, unquote, urlsplit
 
 from shoal.outbound.urls import ESCAPE, Server, parse_server
 
-_PORTS: Final = {"http": 80, "https": 443, "mqtt": 1883, "mqtts": 8883, "smtp": 25, "smtps": 465}
 _ADDRESS: Final = re.compile(r"[A-Za-z0-9_+'-]+(\.[A-Za-z0-9_+'-]+)*@[A-Za-z0-9-]+(\.[A-Za-z0-9-]+)*")
-
-
-class Webhook(NamedTuple):
-    """A URL to post to."""
-
-    url: str
 
 
 class Topic(NamedTuple):
@@ -33,18 +27,32 @@ class Mailbox(NamedTuple):
     recipients: list[str]
 
 
-Target = Webhook | Topic | Mailbox
+class Scheme(NamedTuple):
+    """How the targets of a URL scheme are read and reached.
+
+    `module` names the neighbour whose `transmit` sends to a parsed target. `room` is how long a message for people may
+    be. It is 0 if programs read the messages, and None if that depends on the service.
+    """
+
+    port: int
+    parse: Callable[[Server, str], str | Topic | Mailbox]
+    module: str
+    room: int | None
 
 
-def parse_target(url: str) -> Target:
-    """Parse the URL of a notification target. Raises ValueError."""
-    server, parts = parse_server(url, _PORTS), urlsplit(url)
-    if parts.scheme.startswith("http"):
-        return Webhook(url)
-    return _topic(server, parts) if parts.scheme.startswith("mqtt") else _mailbox(server, parts)
+def scheme_of(url: str) -> Scheme:
+    """Return the scheme of a valid target."""
+    return _SCHEMES[urlsplit(url).scheme]
 
 
-def _topic(server: Server, parts: SplitResult) -> Topic:
+def parse_target(url: str) -> str | Topic | Mailbox:
+    """Parse the URL of a notification target. A webhook stays its URL. Raises ValueError."""
+    server = parse_server(url, {name: each.port for name, each in _SCHEMES.items()})
+    return scheme_of(url).parse(server, url)
+
+
+def _topic(server: Server, url: str) -> Topic:
+    parts = urlsplit(url)
     name = unquote(parts.path[1:])
     if "@" in parts.path:  # probably part of an unescaped password, which must not be shown as the topic
         raise ValueError(f"write @ in a topic as %40; {ESCAPE}")
@@ -53,7 +61,8 @@ def _topic(server: Server, parts: SplitResult) -> Topic:
     return Topic(server, name)
 
 
-def _mailbox(server: Server, parts: SplitResult) -> Mailbox:
+def _mailbox(server: Server, url: str) -> Mailbox:
+    parts = urlsplit(url)
     # Keep + literal, because it is valid in e-mail addresses and `parse_qs` would decode it as a space.
     query = parse_qs(parts.query.replace("+", "%2B"), keep_blank_values=True)
     if parts.path not in {"", "/"} or query.keys() != {"from", "to"} or len(query["from"]) > 1:
@@ -64,3 +73,13 @@ def _mailbox(server: Server, parts: SplitResult) -> Mailbox:
     if not (server.user + server.password).isascii():
         raise ValueError("the user and password for a mail server must be ASCII")
     return Mailbox(server, sender, recipients)
+
+
+_SCHEMES: Final = {
+    "http": Scheme(80, lambda _, url: url, "webhook", None),
+    "https": Scheme(443, lambda _, url: url, "webhook", None),
+    "mqtt": Scheme(1883, _topic, "mqtt", 0),
+    "mqtts": Scheme(8883, _topic, "mqtt", 0),
+    "smtp": Scheme(25, _mailbox, "mail", 100_000),
+    "smtps": Scheme(465, _mailbox, "mail", 100_000),
+}

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import asyncio
 import ssl
 import time
 from collections.abc import Mapping
+from contextlib import suppress
 from email.utils import mktime_tz, parsedate_tz
 from http import HTTPStatus
 from typing import Final, Literal
@@ -13,10 +15,9 @@ from urllib.parse import urljoin, urlsplit
 import aiohttp
 import msgspec
 
-from shoal.features.alarms.notify.chat_services import Post, compose
-from shoal.features.alarms.notify.outcome import Outcome
-from shoal.features.alarms.views import Notification
-from shoal.outbound.attempt import Attempt, ExchangeFailed
+from shoal.features.alarms.notify.chat_services import Post, compose, is_unified_push
+from shoal.features.alarms.notify.outcome import Delivery, Outcome
+from shoal.outbound.attempt import Attempt, ExchangeFailed, verifying_context
 from shoal.types import JSON
 
 RETRY_AFTER_MAX_S: Final = 3600.0
@@ -35,15 +36,20 @@ _HINTS: Final = {
 }
 
 
-async def request(
-    url: str, notification: Notification | None, attempt: Attempt, tls: ssl.SSLContext | None
+def transmit(url: str, delivery: Delivery | None, attempt: Attempt) -> Outcome:
+    """Post a notification once, or GET a heartbeat's URL for None. Raises ExchangeFailed, OSError."""
+    tls = verifying_context() if url.lower().startswith("https:") else None
+    return asyncio.run(_request(url, delivery, attempt, tls))
+
+
+async def _request(
+    url: str, delivery: Delivery | None, attempt: Attempt, tls: ssl.SSLContext | None
 ) -> Outcome:
-    """Post a notification once, or GET a heartbeat's URL. Raises ExchangeFailed, OSError."""
     method, sent, body = "GET", Post(url, {}, hint="check the URL"), None
     headers = {"User-Agent": "shoal", "Accept-Encoding": "identity"}
-    if notification is not None:
-        method, sent = "POST", compose(url, notification)
-        headers |= {"Content-Type": JSON, "Idempotency-Key": notification.id, **sent.headers}
+    if delivery is not None:
+        method, sent = "POST", compose(url, delivery.notification, delivery.when)
+        headers |= {"Content-Type": JSON, "Idempotency-Key": delivery.notification.id, **sent.headers}
         body = msgspec.json.encode(sent.body)
     timeout = aiohttp.ClientTimeout(total=attempt.left_s())
     jar = aiohttp.DummyCookieJar()  # A real jar would log the text of a malformed cookie.
@@ -54,9 +60,10 @@ async def request(
                 method, sent.url, data=body, headers=headers, ssl=tls or True, allow_redirects=False
             ) as response,
         ):
-            if notification is None and await response.content.read(len(_UNKNOWN_CHECK)) == _UNKNOWN_CHECK:
+            if delivery is None and await response.content.read(len(_UNKNOWN_CHECK)) == _UNKNOWN_CHECK:
                 return Outcome("failed", "the server has no such check: copy its URL again")
-            return _outcome(sent, response.status, response.headers)
+            is_ntfy = not is_unified_push(url) and await _is_from_ntfy(response)
+            return _outcome(sent, response.status, response.headers)._replace(is_ntfy=is_ntfy)
     except aiohttp.ClientConnectorCertificateError as error:
         raise error.certificate_error from None
     except aiohttp.ClientConnectorError as error:
@@ -71,6 +78,18 @@ async def request(
         raise ExchangeFailed(
             "the server's response is not valid HTTP: check the scheme and the port"
         ) from None
+
+
+async def _is_from_ntfy(response: aiohttp.ClientResponse) -> bool:
+    """Return whether the body is one of ntfy's, which are one line: the published message, or an error."""
+    if response.content_type == JSON:
+        with suppress(Exception):  # the status has decided the outcome, however bad or slow the body is
+            match msgspec.json.decode(await asyncio.wait_for(response.content.readline(), 1)):
+                case {"id": str(), "time": int(), "event": "message", "topic": str()}:
+                    return True
+                case {"code": int(code), "http": response.status, "error": str()}:
+                    return code // 100 == response.status
+    return False
 
 
 def _outcome(request: Post, status: int, headers: Mapping[str, str]) -> Outcome:

@@ -1,0 +1,52 @@
+"""Knows how long notices have waited, even if the clock is set meanwhile, and says when they happened."""
+
+from __future__ import annotations
+
+from datetime import UTC, datetime
+from typing import Final
+
+from shoal.base.clock import BUILD_EPOCH_US, Clock
+from shoal.base.text import counted
+from shoal.features.alarms.state import AlarmState, Notice
+
+LATE_MS: Final = 15_000
+
+
+class Ages:
+    """The ages of an alarm's notices. Call `note` soon after one is queued."""
+
+    def __init__(self, state: AlarmState, clock: Clock) -> None:
+        self._state, self._clock = state, clock
+        # The monotonic time of each notice. Those that were already waiting have only their stored time.
+        self._began_ms: dict[str, int | None] = dict.fromkeys(each.id for each in state.outbox)
+
+    def note(self) -> None:
+        """Tie the new notices to the monotonic clock."""
+        known, now_ms = self._began_ms, self._clock.monotonic_ms()
+        self._began_ms = {
+            each.id: known[each.id] if each.id in known else now_ms - self.age_ms(each)
+            for each in self._state.outbox
+        }
+
+    def age_ms(self, notice: Notice) -> int:
+        """Return how long a notice has waited. One that is dated in the future is from before a clock was reset."""
+        if (began_ms := self._began_ms.get(notice.id)) is not None:
+            return self._clock.monotonic_ms() - began_ms
+        return abs(self._clock.epoch_ms() - round(datetime.fromisoformat(notice.time).timestamp() * 1_000))
+
+    def when(self, notice: Notice) -> str:
+        """Return what a late notice's text ends with, such as ` (at 08:05 CET)`, in the machine's time zone."""
+        if (age_ms := self.age_ms(notice)) <= LATE_MS:
+            return ""
+        now, at = self._clock.wall(), datetime.fromisoformat(notice.time)
+        if self._began_ms.get(notice.id) is not None:
+            if now.quality == "unknown":
+                minutes = age_ms // 60_000
+                return f" ({counted(minutes, 'minute') if minutes else f'{age_ms // 1_000} seconds'} ago)"
+            at = datetime.fromtimestamp((now.epoch_us // 1_000 - age_ms) / 1_000, UTC)
+        if at.timestamp() * 1e6 < BUILD_EPOCH_US:
+            return " (earlier, when the clock was not set)"
+        at, today = at.astimezone(), datetime.fromtimestamp(now.epoch_us / 1e6, UTC).astimezone().date()
+        day = "" if at.date() == today and now.quality != "unknown" else f"{at.date()} "
+        zone = at.tzname() or ""  # some zones have no abbreviation, and Windows gives a translated name
+        return f" (at {day}{at:%H:%M} {zone if zone.isascii() and zone.isalpha() else f'UTC{at:%z}'})"
