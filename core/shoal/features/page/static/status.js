@@ -8,7 +8,7 @@ import { address, finding, firingNotice, link, noticeOf, stack, text, warning } 
 
 const NO_RESPONSE = "The node does not respond, so this page may be out of date. It keeps trying.";
 const SLOW_MS = 1400;
-const SHOWN_ALARMS = 3;
+const SHOWN_ALARMS = 5;
 const ELSEWHERE = ["no-cluster", "no-quorum", "no-leader", "identity-conflict", "disk-full", "alarm-sensor-lost"];
 
 /** The cluster, the alarms and the offset of the node's clock. Each update dispatches an event. */
@@ -111,11 +111,11 @@ function otherProblems(shown) {
 		const hasWarning = ["member-down ", `connector-failing ${session.store}/`].some((each) => cause.startsWith(each));
 		return !hasWarning && !seen.has(cause) && seen.add(cause);
 	};
-	const cases = status.alarms.flatMap((alarm) => (alarm.problem ? alarm.firing : []));
+	const cases = status.alarms.flatMap((alarm) => (alarm.problem ? alarm.firing : [])).sort(latestFirst);
 	return Object.entries({ critical: "Critical", warning: "Warning" }).map(([level, title]) => {
 		const [first, ...others] = cases.filter((each) => each.subject.startsWith(level) && isNew(each));
 		const more = others.length > 0 && `, and ${others.length} more`;
-		return first && noticeOf(level)(link("alarms", {}, title), ": ", text(first.message, 100), more);
+		return first && noticeOf(level)(link("alarms", {}, title), ": ", current(first, 100), more);
 	});
 }
 
@@ -129,20 +129,30 @@ function retentionLinks(suggested) {
 	return (links.length ? links : [link("retention", {}, "Set retention")]).map((each) => [h("br"), each]);
 }
 
+const latestFirst = (a, b) => Date.parse(b.since) - Date.parse(a.since);
+
+/** What a firing subject says now. Screen readers announce it once, and not whenever its value changes. */
+function current({ since, message, latest }, limit) {
+	const isTold = [...document.querySelectorAll("#status [data-since]")].some((each) => each.dataset.since === since);
+	return h("span", { "data-since": since, "aria-live": isTold && "off" }, text(latest ?? message, limit));
+}
+
 async function alarmWarnings() {
 	const { alarms } = await request("GET", inStore("alarms"));
 	if (JSON.stringify(alarms) !== JSON.stringify(status.alarms)) {
 		status.alarms = alarms;
 		status.dispatchEvent(new Event("alarms"));
 	}
-	const firing = alarms.filter((alarm) => alarm.firing.length && !alarm.problem);
-	const shown = firing.slice(0, SHOWN_ALARMS).map((alarm) => {
+	const firing = alarms
+		.filter((alarm) => alarm.firing.length && !alarm.problem)
+		.map((alarm) => ({ alarm, first: [...alarm.firing].sort(latestFirst)[0] }))
+		.sort((a, b) => latestFirst(a.first, b.first));
+	const shown = firing.slice(0, SHOWN_ALARMS).map(({ alarm, first }) => {
 		const others = alarm.firing.length - 1 + (alarm.more?.count ?? 0);
-		const first = text(alarm.firing[0].message, 200);
 		return firingNotice(
 			link("alarms", {}, "Alarm ", text(alarm.name)),
 			": ",
-			first,
+			current(first, 200),
 			others > 0 && `, and ${others.toLocaleString("en")} more`,
 		);
 	});
