@@ -234,6 +234,7 @@ def test_all_that_a_removed_board_did_continues_or_is_reported(pi, token, shoal,
     for stream in ("board-raspberrypi", "ds18b20-01"):
         continues(shoal, stream, second)
     alarms = commands(TUTORIAL, "4.")[0].replace("https://ntfy.sh", f"http://{HOST}")
+    alarms += "\nshoal alarm set trouble problem --warnings --for 5m"
     second.run(alarms.replace("--for 5m", "--for 20s"), f"{token}\n")
     members = json.loads(shoal("cluster status --json"))["cluster"]["members"]
     (first,) = {each["id"] for each in members} - boards.keys()
