@@ -124,6 +124,21 @@ async def test_a_heartbeat_removes_no_target(tmp_path):
         assert "no longer has --notify none" in await alarm(node, "set trouble problem")
 
 
+async def test_a_former_default_that_another_alarm_notifies_gets_only_that_alarm(tmp_path):
+    async with webhook() as phone, webhook() as hook, running_node(tmp_path) as node:
+        await set_defaults(node, phone.as_phone)
+        await set_alarm(node, "hot", HOT)
+        await set_alarm(node, "own", HOT | {"above": 40}, phone.as_phone)
+        hook.status = 503
+        await set_defaults(node, hook.url)
+        await measure(node, "oven", 31)
+        await shown(node, "hot", "delivery_error")
+        await measure(node, "oven", 41)
+        assert await phone.next() == "[firing] own: celsius in oven is 41, above 40"
+        hook.status = 200
+        assert await hook.next() == FIRING
+
+
 @pytest.mark.parametrize(
     ("name", "condition", "limit", "created"),
     [
