@@ -175,6 +175,7 @@ async def test_nothing_but_its_own_readings_revives_one_of_two_bridges(site, bas
         await home.hear(*((f"{base}/{each}", "1") for each in noise), (f"{base}/leak", ""))
         await home.hear((f"{other}/leak", DRY), (PLUG, POWER), (f"{base}2/leak", DRY))
         assert await home.after(20) == [f"Zigbee2MQTT ({base})"]
+        assert f"({base})" in all_clear((await home.warnings())[0].cause)
         views = await home.connectors.views("input")
         assert [each.status.disconnected for each in views] == [
             {f"Zigbee2MQTT ({base})": [streams]} for streams in (f"all/{base}/*", f"home/{base}/leak")
