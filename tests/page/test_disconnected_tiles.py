@@ -21,7 +21,7 @@ def test_a_leak_sensor_behind_a_dead_bridge_or_broker_is_not_simply_dry(page, tm
         expect(leak).to_contain_text("not connected", timeout=45_000)
         expect(leak.locator("strong")).to_have_class("old")
         expect(fridge).not_to_contain_text("not connected")
-        expect(page.get_by_text("Zigbee2MQTT (zigbee2mqtt) is not connected")).to_be_visible()
+        expect(page.locator("#status")).to_contain_text("Failing connectors: Zigbee2MQTT (zigbee2mqtt)")
         page.screenshot(path=SCREENSHOTS / "dead-bridge.png")
 
         broker.publish_all(home.restart_bridge(), retain=True)

@@ -224,7 +224,7 @@ def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt, ses
     else:
         connection.connect(server.host, server.port, keepalive_s)
     try:
-        connection.read_until(lambda: bool(reasons), "check the scheme and the port")
+        connection.read_until(lambda: bool(reasons), "check that it runs, and the scheme and the port")
     except BaseException:
         connection.close()
         raise

@@ -11,13 +11,15 @@ from shoal.types import Event
 class Uptime(NamedTuple):
     """How long an input has been connected in all, now and when it was last interrupted, if it ever was.
 
-    `disconnected` names what is not connected at the moment, such as `input home` or `Zigbee2MQTT (zigbee2mqtt)`.
+    `route` names what a sensor reports through, nearest first, such as `Zigbee2MQTT (zigbee2mqtt)` and `input home`.
+    `disconnected` is the one of these that is to blame if nothing can arrive at the moment.
     For a sensor behind a bridge, the time in which the bridge counts as offline is an interruption too.
     """
 
     total_ms: int
     interrupted_ms: int | None
     disconnected: str | None
+    route: tuple[str, ...]
 
 
 class Inputs(NamedTuple):

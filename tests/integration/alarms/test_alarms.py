@@ -259,7 +259,7 @@ async def test_a_backup_has_the_alarms_without_their_secrets(node, hook, tmp_pat
     async with running_node(place / "data") as new:
         await measure(new, "oven", 31)
         await shown(new, "hot", "firing")
-        assert "set the alarm again" in await shown(new, "hot", "delivery_error")
+        assert "set it again" in await shown(new, "hot", "delivery_error")
         await set_alarm(new, "hot", HOT, hook.url)
         assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
 

@@ -13,13 +13,15 @@ from random import Random
 import msgspec
 import pytest
 
-from shoal.features.alarms import running_alarm
+from shoal.features.alarms import event_probes, running_alarm
 from shoal.features.alarms.rules import AlarmRule
 from shoal.features.alarms.runner import AlarmRunner
 from shoal.features.connectors.definitions import InputDefinition
+from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.running_connector import RunningConnector
 from shoal.features.connectors.store_connectors import ConnectorRunner
 from shoal.http import findings
+from shoal.model.descriptions.overrides import OverrideChange
 from shoal.node.forecast.watch import GrowthWatch
 from shoal.server.shoald import Shoald
 from shoal.storage.dependencies import Dependencies
@@ -30,23 +32,44 @@ from tests.support.fixtures.http_node import configured
 from tests.support.simulation.seeds import FIRST_SEED
 from tests.support.waiting import until
 
-STEP_MS, DAY = 3_600_000, 24
+STEP_MS, DAY, SLOT = 3_600_000, 24, 60
 ROOMS = ("attic", "bath", "hall", "study")
+RUSH = 30  # openings of the door within ten minutes
 ALARMS = {
     "hot": {"kind": "value", "field": "temperature", "above": 30},
     "frost": {"kind": "value", "field": "temperature", "below": -30},
     "overload": {"kind": "value", "field": "power", "above": 3_000},
     "leak": {"kind": "value", "field": "water_leak", "equals": "wet"},
+    "door": {"kind": "value", "field": "contact", "equals": "open"},
     "trouble": {"kind": "problem", "warnings": True},
 }
-POLLING_TASKS = 10  # one for each alarm, the `silent` one included, and the surveys of four
+POLLING_TASKS = 13  # one for each alarm, the two `silent` ones included, and the surveys of five
+BRIDGE = "Zigbee2MQTT (zigbee2mqtt)"
 NEWS = {
-    "cut": (None, "the board was off for up to"),
-    "restart": (None, None),
-    "broker": ("input home is failing", "the problem with input home is solved"),
-    "probe": ("Freezer has had no usable reading", "Freezer reports again"),
-    "battery": ("Attic has been silent", "Attic reports again"),
-    "leak": ("Cellar is wet", "Cellar is dry"),
+    "cut": ([], ["the board was off for up to"]),
+    "restart": ([], []),
+    "broker": (
+        ["input home is failing", "because input home was disconnected"],
+        ["the problem with input home is solved", "input home is connected again"],
+    ),
+    "bridge": (
+        ["is offline, so its sensors cannot report", f"because {BRIDGE} was disconnected"],
+        [f"the problem with {BRIDGE}", f"{BRIDGE} is connected again"],
+    ),
+    "probe": (["Freezer has had no usable reading"], ["Freezer reports again"]),
+    "battery": (
+        ["attic has been silent", "attic has had no event"],
+        ["attic reports again", "attic gets events again"],
+    ),
+    "leak": (["Cellar is wet"], ["Cellar is dry"]),
+    "retired": (
+        ["shed is 35", "shed has been silent", "shed has had no event"],
+        [
+            "hot: Room shed is hidden and silent",
+            "still: Room shed is hidden and silent",
+            "shed is no longer watched",
+        ],
+    ),
 }
 
 
@@ -54,6 +77,7 @@ class Home:
     def __init__(self, directory, draw):
         self.directory, self.draw, self.clock = directory, draw, FakeClock()
         self.stack, self.sleepers = AsyncExitStack(), []
+        self.openings, self.has_shed = 0, True
         self.failure = draw.choice([{}, {"temperature": None}, {"temperature": "unavailable"}])
 
     async def sleep(self, _seconds):
@@ -71,6 +95,19 @@ class Home:
         await connectors.set("input", "home", InputDefinition(url="mqtt://127.0.0.1", topics=("#",)))
         self.input = connectors.get("input", "home").activity
         self.input.failed("the broker has not started yet")
+        self.bridges = (await connectors.get("input", "home").connector()).bridges
+
+    async def switch(self, changed, causes):
+        if "broker" in changed:
+            self.input.failed("connection refused") if "broker" in causes else self.input.succeeded()
+            await self.poll(5_000)
+        if "bridge" in changed:
+            state = b"offline" if "bridge" in causes else b"online"
+            self.bridges.hear(Message(b"zigbee2mqtt/bridge/state", state, len(state)))
+        if "retired" in changed - causes:
+            await self.store.descriptions.change_override(
+                "home/zigbee2mqtt/room/shed", OverrideChange(hidden=True)
+            )
 
     async def stop(self, *, orderly):
         if not orderly:
@@ -105,16 +142,26 @@ class Home:
             )
             for at, data in enumerate(messages, 1 - len(messages))
         ]
-        if is_wired or self.input.state == "running":
+        if is_wired or (self.input.state == "running" and not self.bridges.offline()):
             await self.store.streams.append(f"home/{topic}", ANY_VERSION, events)
+            self.openings += min(6, messages.count({"contact": False}))
 
     async def report(self, step, causes, changed):
         draw = self.draw
         probe = self.failure if "probe" in causes else {"temperature": draw.uniform(-20, -17)}
         sent = [self.send("freezer", {"uptime": step} | probe, is_wired=True)]
         sent += [
-            self.send(room, {"temperature": draw.uniform(18, 24)}) for room in ROOMS["battery" in causes :]
+            self.send(f"room/{room}", {"temperature": draw.uniform(18, 24)})
+            for room in ROOMS["battery" in causes :]
         ]
+        if self.has_shed:  # its last reading is too hot
+            self.has_shed = "retired" not in causes
+            sent.append(
+                self.send("room/shed", {"temperature": draw.uniform(18, 24) if self.has_shed else 35})
+            )
+        if step % DAY in {7, 17}:
+            count = RUSH if step % (7 * DAY) == 17 else 1
+            sent.append(self.send("porch", *[{"contact": False}, {"contact": True}] * count))
         if "leak" in changed or step % 12 == 0:
             sent.append(self.send("cellar", {"water_leak": "leak" in causes, "battery": 90}))
         for plug in ("washer", "dryer"):
@@ -127,14 +174,26 @@ class Home:
 
 def plan(draw):
     """Return each cause with its steps. The probe stays broken through some of the others."""
-    causes = ["cut", "cut", "cut", "broker", "broker", "restart", "restart", "leak", "battery"]
+    causes = [
+        "cut",
+        "cut",
+        "cut",
+        "broker",
+        "broker",
+        "restart",
+        "restart",
+        "leak",
+        "battery",
+        "bridge",
+        "retired",
+    ]
     draw.shuffle(causes)
     periods = []
     for number, cause in enumerate(causes):
-        first = (2 + 3 * number) * DAY + draw.randrange(DAY // 2)
+        first = 2 * DAY + SLOT * number + draw.randrange(DAY // 2)
         length = 1 if cause == "restart" else draw.randint(1 if cause == "cut" else 8, DAY + 10)
         periods.append((cause, range(first, first + length)))
-    first = (1 + 3 * draw.randrange(4)) * DAY + DAY // 2
+    first = 2 * DAY + SLOT * draw.randrange(4) - 6
     return [*periods, ("probe", range(first, first + 15 * DAY))]
 
 
@@ -146,6 +205,9 @@ async def home(tmp_path, monkeypatch):
     made = Home(tmp_path, Random(FIRST_SEED))
     hurry(monkeypatch)
     monkeypatch.setattr(running_alarm, "sleep_in_step", made.sleep)
+    monkeypatch.setattr(
+        event_probes, "SCAN_COST", 10**6
+    )  # a survey does not sleep until its alarm has scanned
     monkeypatch.setattr(RunningConnector, "start", lambda _: None)
     # The disk of the machine that runs the test is not the home's.
     monkeypatch.setattr(findings, "_of_board", nothing)
@@ -156,6 +218,7 @@ async def home(tmp_path, monkeypatch):
         for name, condition in ALARMS.items():
             await made.set(name, condition, made.phone.as_phone)
         await made.set("quiet", {"kind": "silent", "stream": "*/freezer"}, made.program.url, 2 * STEP_MS)
+        await made.set("still", {"kind": "silent", "stream": "*/room/*"}, made.phone.as_phone, 5 * STEP_MS)
         yield made
 
 
@@ -182,24 +245,24 @@ async def test_the_phone_hears_of_every_cause_and_of_nothing_else(home):
             await home.poll(5_000)
             home.phone.status = 200
             await home.delivered()
-        if "broker" in changed:
-            home.input.failed("connection refused") if "broker" in causes else home.input.succeeded()
-            await home.poll(5_000)
+        await home.switch(changed, causes)
         await home.poll(STEP_MS)
         await home.report(step, causes, changed)
         await home.poll()
         await home.delivered()
         for each in home.phone.attempts:
             heard.setdefault(each["id"], (step, each["text"]))
-    unexplained = [*heard.values()]
+    lines = [(step, line) for step, text in heard.values() for line in text.splitlines()["\n" in text :]]
+    doors = [line.partition(" ")[0] for _, line in lines if "] door: " in line]
+    assert doors == ["[firing]", "[over]"] * home.openings
+    unexplained = [(step, line) for step, line in lines if "] door: " not in line]
     for cause, steps in periods:
-        for first, words in zip((steps.start, steps.stop), NEWS[cause], strict=True):
-            if words is not None:
+        for first, news in zip((steps.start, steps.stop), NEWS[cause], strict=True):
+            for words in news:
                 told = [
-                    (step, text) for step, text in unexplained if first <= step <= first + 6 and words in text
+                    (step, line) for step, line in unexplained if first <= step <= first + 6 and words in line
                 ]
-                assert len(told) == 1, (cause, steps, heard.values())
-                assert "\n" not in told[0][1]
+                assert len(told) == 1, (cause, steps, words, unexplained)
                 unexplained.remove(told[0])
     assert unexplained == []
     assert home.program.attempts == []
@@ -221,7 +284,10 @@ async def test_restarts_hide_no_sensor_that_died_in_a_power_cut(home):
             await home.poll(pause_ms)
         await home.delivered()
         told.append(
-            [len(home.program.attempts), *(name in str(home.phone.attempts) for name in ("Attic", "Freezer"))]
+            [
+                len(home.program.attempts),
+                *(name in str(home.phone.attempts) for name in ("attic has been silent", "Freezer")),
+            ]
         )
         await home.stop(orderly=True)
     assert told == [[0, False, False], [1, False, False], [1, False, False], [1, True, True]]

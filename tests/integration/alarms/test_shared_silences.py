@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import pytest
 
+from shoal.features.connectors.mqtt.packets import Message
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.alarms import GOOD, report, with_inputs
 
@@ -96,3 +97,25 @@ async def test_the_next_leader_continues_the_incident(tmp_path, connects_at_once
         assert await node.after(60) == []
         await send(node, "home/a", "home/b", "home/c")
         assert await node.after() == [BACK]
+
+
+async def test_a_dead_bridge_keeps_its_incidents_while_the_broker_is_away_too(inputs):
+    node, home, _ = inputs
+    home.succeeded()
+    await send(node, "home/zigbee2mqtt/a", "home/zigbee2mqtt/b")
+    await node.set(QUIET, 600)
+    await node.set({"kind": "problem", "warnings": True}, name="trouble")
+    bridges = (await node.connectors.get("input", "home").connector()).bridges
+    bridges.hear(Message(b"zigbee2mqtt/bridge/state", b"offline", 7))
+
+    async def after_an_hour():
+        node.clock.advance(3_600_000)
+        node.found["n1"] = await node.connectors.findings()
+        return await node.after(5)
+
+    silence, problem = sorted(await after_an_hour())
+    assert "because Zigbee2MQTT (zigbee2mqtt) was disconnected" in silence
+    assert "is offline" in problem
+    home.failed("refused")
+    (news,) = await after_an_hour()
+    assert news.startswith("firing: input home is failing")

@@ -27,6 +27,7 @@ pytestmark = pytest.mark.slow
 
 STATE, LEAK, PLUG = "zigbee2mqtt/bridge/state", "zigbee2mqtt/leak", "tele/plug/SENSOR"
 NAME = "Zigbee2MQTT (zigbee2mqtt)"
+ROUTE = (NAME, "input home")
 DRY, POWER = '{"water_leak":false}', '{"ENERGY":{"Power":3}}'
 
 
@@ -142,18 +143,18 @@ async def test_a_bridge_is_one_finding_from_20_seconds_until_it_is_back(home, de
 async def test_the_uptime_stands_still_only_behind_the_bridge_and_never_goes_back(home):
     await home.hear(last_will())
     await home.after(50)
-    assert await home.uptime() == (20_000, 20_000, NAME)
+    assert await home.uptime() == (20_000, 20_000, NAME, ROUTE)
     plug = await home.uptime(PLUG)
     assert (plug.total_ms, plug.disconnected) == (50_000, None)
     await home.hear((STATE, "online"))
     await home.after(5)
-    assert await home.uptime() == (25_000, 20_000, None)
+    assert await home.uptime() == (25_000, 20_000, None, ROUTE)
     await home.reconnect()
     await home.after(1)
-    assert await home.uptime() == (26_000, 25_000, None)
+    assert await home.uptime() == (26_000, 25_000, None, ROUTE)
     await home.hear(last_will())
     await home.after(100)
-    assert await home.uptime() == (46_000, 46_000, NAME)
+    assert await home.uptime() == (46_000, 46_000, NAME, ROUTE)
 
 
 async def test_a_brief_restart_is_no_interruption(home):
@@ -161,7 +162,7 @@ async def test_a_brief_restart_is_no_interruption(home):
     await home.after(19)
     await home.hear((STATE, "online"), retain=True)
     assert await home.after(60) == []
-    assert await home.uptime() == await home.uptime(PLUG)
+    assert await home.uptime() == (await home.uptime(PLUG))._replace(route=ROUTE)
 
 
 @pytest.mark.parametrize("base", ["zigbee2mqtt", "z2m", "house/zigbee", "zigbee2mqtt/shed"])
@@ -262,7 +263,7 @@ async def test_a_lost_broker_is_the_only_finding_and_its_time_does_not_count(hom
     await home.becomes("failing")
     assert await home.after(60) == ["input/home"]
     assert (await home.warnings())[0].data["hides"] == [bridge.cause]
-    assert await home.uptime() == (20_000, 20_000, "input home")
+    assert await home.uptime() == (20_000, 20_000, "input home", ROUTE)
     assert (await home.status()).disconnected == {"input home": ["home/end", f"home/{PLUG}", f"home/{LEAK}"]}
     await asyncio.to_thread(home.site.broker.start)
     await home.becomes("running")

@@ -166,7 +166,6 @@ class _Silence:
     version: int = NO_STREAM
     began_us: int | None = None
     timeline: Timeline = field(default_factory=Timeline)
-    input: str | None = None
     awaited_ms: int | None = None
     """The uptime of its input from which the stream is awaited, while it shares that input's incident."""
 
@@ -280,10 +279,9 @@ class SilenceProbe(_EventProbe[SilentCondition]):
         uptime = await uptime_behind(self._store, self._members, stream_id)
         if uptime is None or uptime.interrupted_ms is None:
             return None
-        source = uptime.disconnected or silence.input
-        if source is None:
+        blamed = (each for each in uptime.route if each == uptime.disconnected or each in self._inputs)
+        if (source := next(blamed, None)) is None:
             return None
-        silence.input = source
         # Further interruptions only pause the wait. It begins again if the input was replaced.
         if silence.awaited_ms is None or silence.awaited_ms > uptime.interrupted_ms:
             silence.awaited_ms = uptime.interrupted_ms
@@ -347,7 +345,7 @@ class SilenceProbe(_EventProbe[SilentCondition]):
                 unnoticed_ms = min(self._quiet_pause_ms, max(0, now.epoch_us - newest.epoch_us) // 1_000)
                 silence.seen_ms, silence.began_us = self._now_ms() - unnoticed_ms, newest.epoch_us
                 silence.age_ms = age_ms(newest, now, just_arrived=self._started)
-                silence.awaited_ms = silence.input = None
+                silence.awaited_ms = None
                 # `fired_at` is the stream's version if the alarm was firing before a restart. Only a later event may
                 # clear the alarm, because a clock change can make an old event look recent.
                 fired_at = self._fired_at.get(stream_id)

@@ -236,6 +236,8 @@ class ProblemProbe(Probe[ProblemCondition]):
         found = [each for each in chain(*filter(None, reports)) if each.level != "info"]
         ignored = self._ignored_kinds(is_cut_off=was_cut_off or self.is_cut_off())
         lasting = {subject for each in found for subject in self._observe(each, ignored)}
+        # While the broker is away, nobody knows whether a dead bridge has returned.
+        lasting |= {f"warning: {cause}" for each in found for cause in each.data.get("hides", ())}
         self._inherited -= lasting
         for subject in self.evaluator.holding:
             if not (subject in lasting or subject.endswith(unknown) or self._may_recur(subject, found)):

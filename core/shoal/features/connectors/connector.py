@@ -110,8 +110,10 @@ class Activity:
     def uptime(self, heard_us: int) -> Uptime:
         """Return the uptime. The connector's start counts as an interruption for a sensor last heard before it."""
         is_unbroken = self.state == "running" and self.error is None and heard_us >= self._started_us
-        disconnected = None if self.state == "running" else self.label
-        return Uptime(self.uptime_ms(), None if is_unbroken else self._earlier_uptime_ms, disconnected)
+        interrupted_ms = None if is_unbroken else self._earlier_uptime_ms
+        return Uptime(
+            self.uptime_ms(), interrupted_ms, None if self.state == "running" else self.label, (self.label,)
+        )
 
     def uptime_ms(self) -> int:
         """Return how long the connector has been running in all."""

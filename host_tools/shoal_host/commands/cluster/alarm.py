@@ -269,7 +269,7 @@ def _watched(sensors: Sensors) -> str:
 
 
 def _states(shown: Alarm) -> list[str]:
-    states = [f"firing: {firing.message}" for firing in shown.firing]
+    states = [f"firing: {firing.latest or firing.message}" for firing in shown.firing]
     if shown.more is not None:
         states.append(f"firing: {shown.more.message}")
     if shown.warning is not None:

@@ -60,11 +60,10 @@ class Outbox:
             queue = _TargetQueue(_Target(url, source.clock), source.save, is_shared=True)
             self._shared.append(queue := queue if shared is None else shared.setdefault(url, queue))
             queue.target.alarms[source.name] = source.state, index, self._ages
-            if index in source.state.groups:  # an earlier leader has recognised ntfy
+            if index in source.state.groups and not lacks_secrets(url):  # an earlier leader recognised ntfy
                 queue.target.room = queue.room or MAX_CHARACTERS
-            if (
-                not queue.room
-            ):  # a program that fails on one alarm's notification still gets those of the others
+            # A program that fails on one alarm's notification still gets those of the others.
+            if not queue.room:
                 queue = _TargetQueue(queue.target, source.save, is_shared=False)
             queue.sources[source.name] = source, index
             self._queues.append(queue)

@@ -11,7 +11,7 @@ from shoal.outbound import attempt
 from shoal.outbound.attempt import Attempt, reason_for
 from shoal.outbound.urls import lacks_secrets
 
-NOT_RESTORED = "backups omit a target's secrets: set the alarm again with the full URL"
+NOT_RESTORED = "backups omit a target's secrets: set it again with the full URL"
 
 
 async def send(url: str, notification: Notification | None) -> str | None:

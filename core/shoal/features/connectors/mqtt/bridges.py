@@ -46,12 +46,8 @@ class Bridges:
     """
 
     def __init__(self, context: ConnectorContext, server: Server, exclude: Iterable[str]) -> None:
-        self._context, self._activity, self._server, self._exclude = (
-            context,
-            context.activity,
-            server,
-            exclude,
-        )
+        self._context, self._activity = context, context.activity
+        self._server, self._exclude = server, exclude
         self._bridges: dict[str, _Bridge] = {}
         self._unlisted: set[str] = set()
         self.waits: dict[str, int] = {}
@@ -120,14 +116,16 @@ class Bridges:
 
     def uptime(self, topic: str, of_input: Uptime) -> Uptime:
         """Take the outages of a topic's bridge out of the input's uptime."""
-        bridge = self._bridges.get(base := self.base_of(topic), _Bridge())
-        if bridge.due_ms is not None and bridge.due_ms <= of_input.total_ms:
-            total_ms = bridge.due_ms - bridge.missed_ms
-            return Uptime(total_ms, total_ms, of_input.disconnected or self.name(base))
-        if not bridge.back_ms:
+        if (bridge := self._bridges.get(base := self.base_of(topic))) is None:
             return of_input
-        interrupted_ms = max(of_input.interrupted_ms or 0, bridge.back_ms) - bridge.missed_ms
-        return Uptime(of_input.total_ms - bridge.missed_ms, interrupted_ms, of_input.disconnected)
+        total_ms, interrupted_ms, disconnected, route = of_input
+        if bridge.due_ms is not None and bridge.due_ms <= total_ms:
+            total_ms = interrupted_ms = bridge.due_ms - bridge.missed_ms
+            disconnected = disconnected or self.name(base)
+        elif bridge.back_ms:
+            total_ms -= bridge.missed_ms
+            interrupted_ms = max(interrupted_ms or 0, bridge.back_ms) - bridge.missed_ms
+        return Uptime(total_ms, interrupted_ms, disconnected, (self.name(base), *route))
 
     def finding(self, base: str) -> Finding:
         """Report a bridge as offline, in the same way for all inputs that have the broker's address."""

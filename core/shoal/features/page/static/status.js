@@ -11,8 +11,11 @@ const SLOW_MS = 1400;
 const SHOWN_ALARMS = 5;
 const ELSEWHERE = ["no-cluster", "no-quorum", "no-leader", "identity-conflict", "disk-full", "alarm-sensor-lost"];
 
-/** The cluster, the alarms and the offset of the node's clock. Each update dispatches an event. */
-export const status = Object.assign(new EventTarget(), { cluster: null, alarms: [], aheadMs: 0 });
+/**
+ * The cluster, the alarms, the patterns of the streams whose input or bridge is not connected, and the offset of the
+ * node's clock. Each update dispatches an event.
+ */
+export const status = Object.assign(new EventTarget(), { cluster: null, alarms: [], cutOff: [], aheadMs: 0 });
 
 /** Events carry the node's time, which may differ from the viewer's. */
 export const nodeNowMs = () => Date.now() + status.aheadMs;
@@ -170,6 +173,12 @@ async function connectorWarnings() {
 			return { [kind]: [] };
 		});
 	const [{ inputs }, { outputs }] = await Promise.all([list("inputs"), list("outputs")]);
-	const names = [...inputs, ...outputs].filter((each) => each.status.state === "failing").map((each) => each.name);
+	const cutOff = inputs.flatMap((each) => Object.values(each.status.disconnected ?? {}).flat());
+	if (JSON.stringify(cutOff) !== JSON.stringify(status.cutOff)) {
+		status.cutOff = cutOff;
+		status.dispatchEvent(new Event("cutOff"));
+	}
+	const failing = (each) => (each.status.state === "failing" ? each.name : Object.keys(each.status.disconnected ?? {}));
+	const names = [...new Set([...inputs, ...outputs].flatMap(failing))];
 	return names.length > 0 && warning(link("connectors", {}, "Failing connectors"), ": ", text(names.join(", "), 200));
 }

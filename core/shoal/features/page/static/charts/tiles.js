@@ -1,6 +1,6 @@
 // Arranges the tiles of streams in groups, and folds away the streams that are hidden or have only diagnostics.
 
-import { get, hasGlobalRole, inStore } from "../api.js";
+import { hasGlobalRole } from "../api.js";
 import { h, patch } from "../dom.js";
 import { count, qualified, visible } from "../format.js";
 import { repeat } from "../polling.js";
@@ -12,7 +12,6 @@ import { arrange, PHONE, Tile, warningsOf, wholeWords } from "./tile.js";
 
 const TILE_REM = 17;
 const TICK_MS = 10_000;
-const INPUTS_MS = 5000;
 const NAMED_WARNINGS = 5;
 const KEPT_EVENTS = 5000;
 
@@ -118,12 +117,10 @@ function foldedWarnings(streams) {
 export function sensorTiles(context, signal) {
 	const tiles = new Map();
 	let [streams, search, duringRead] = [[], "", []];
-	/** Pairs of an input or a bridge that is not connected, and the patterns of its streams. */
-	let disconnected = [];
 	const tileOf = (stream) => {
 		if (!tiles.has(stream.stream_id)) tiles.set(stream.stream_id, new Tile(context));
 		const fits = (each) => (each.includes("*") ? matches(each, stream.stream_id) : each === stream.stream_id);
-		const isCutOff = disconnected.some(([, patterns]) => patterns.some(fits));
+		const isCutOff = status.cutOff.some(fits);
 		return Object.assign(tiles.get(stream.stream_id), { stream, isCutOff });
 	};
 	const grids = [tileGrid(tileOf), foldedGrid("Only diagnostics", tileOf, draw), foldedGrid("Hidden", tileOf, draw)];
@@ -139,8 +136,7 @@ export function sensorTiles(context, signal) {
 	function draw() {
 		const focused = document.activeElement;
 		const folded = streams.filter((each) => !each.hidden && !isProminent(each));
-		const cutOff = ([name]) => warning(link("connectors", {}, text(name)), " is not connected, so its values are old.");
-		patch(warnings, streams.length > 0 && disconnected.map(cutOff), foldedWarnings(folded));
+		patch(warnings, foldedWarnings(folded));
 		main.show(streams.filter(isProminent));
 		diagnostics.show(folded);
 		hidden.show(streams.filter((each) => each.hidden && hasGlobalRole("admin")));
@@ -171,19 +167,9 @@ export function sensorTiles(context, signal) {
 		duringRead = [...duringRead, ...events].slice(-KEPT_EVENTS);
 		apply(events);
 	}
-	async function readInputs() {
-		const found = await get(inStore("inputs")).then(
-			({ inputs }) => inputs.flatMap((each) => Object.entries(each.status.disconnected ?? {})),
-			() => disconnected, // The warnings above every view report the failure.
-		);
-		if (JSON.stringify(found) === JSON.stringify(disconnected)) return;
-		disconnected = found;
-		draw();
-	}
 
-	if (hasGlobalRole("read")) repeat(signal, INPUTS_MS, readInputs);
 	addEventListener("resize", place, { signal });
-	status.addEventListener("alarms", draw, { signal });
+	for (const news of ["alarms", "cutOff"]) status.addEventListener(news, draw, { signal });
 	PHONE.addEventListener("change", draw, { signal });
 	repeat(signal, TICK_MS, () => {
 		for (const tile of tiles.values()) if (context.screen.shows(tile.element)) tile.draw();
