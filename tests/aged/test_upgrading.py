@@ -8,7 +8,10 @@ from tests.support.aged.checks import check, check_outsiders, lead, settle
 from tests.support.aged.past import install
 
 PREVIOUS = ("to-be-upgraded-7f06faf",)
-EARLIER = (*PREVIOUS, *(f"to-be-upgraded-{commit}" for commit in ("58db03c", "0c4588e", "99698b2", "b6116b1")))
+EARLIER = (
+    *PREVIOUS,
+    *(f"to-be-upgraded-{commit}" for commit in ("58db03c", "0c4588e", "99698b2", "b6116b1")),
+)
 
 
 @pytest.mark.aged(kinds=EARLIER)
