@@ -246,6 +246,8 @@ async def test_a_token_expires_by_uptime_if_the_clock_is_not_trusted(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
     issuer.clock.set_wall(0, "unknown")
+    # The server ages its tokens once as it starts, which must not meet this one.
+    await until(lambda: any(seconds == AGE_S for seconds, _ in issuer.sleeps.waiting))
     token = await token_of(issuer, lifetime_s=5 * AGE_S, created_us=0)
     for _ in range(5):
         assert (await asyncio.to_thread(JoinTokens(issuer.directory).tokens))[0].is_valid(None)
