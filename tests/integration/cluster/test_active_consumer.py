@@ -4,14 +4,17 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack, asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 
 import shoal
 from shoal.base.futures import cancel_and_wait
+from shoal.client.subscriptions.consumer_requests import ConsumerRequests, _Known
 from shoal.errors import AlreadyExists
 from shoal.model.capabilities import ACTIVE_CONSUMER
 from shoal.model.delivery import consumers
+from shoal.testing.clock import FakeClock
 from tests.support.fixtures.cluster import in_process_cluster, until
 from tests.support.fixtures.consumers import append
 from tests.support.fixtures.http_node import running_node
@@ -44,7 +47,7 @@ async def busy_consumer_and_standby(cluster):
         waiting = asyncio.create_task(anext(await stack.enter_async_context(standby)))
         stack.push_async_callback(cancel_and_wait, waiting)
         known = stores[1].subscriptions._requests._running
-        await until(lambda: known and known["s", "standby"].active)
+        await until(lambda: known and known["s", "standby"].headers)
         yield stores[0], active, event, waiting
 
 
@@ -133,3 +136,16 @@ async def test_a_single_node_does_not_wait_for_a_former_consumer(tmp_path):
         assert (await node.call("POST", f"{ONE}/pull", {}, headers={ACTIVE_CONSUMER: "%00"})).status == 400
         pulled = await node.call("POST", f"{ONE}/pull", {"consumer": "b"}, headers={ACTIVE_CONSUMER: "a"})
     assert len(pulled.json["events"]) == 1
+
+
+async def test_a_pull_that_is_retried_names_the_consumer_that_was_seen_while_it_waited():
+    async def fetch(request, _):
+        known.see_active("other")
+        assert request.headers[ACTIVE_CONSUMER] == "other"
+        return SimpleNamespace(events=[])
+
+    requests = ConsumerRequests(
+        SimpleNamespace(fetch=fetch, options=SimpleNamespace(clock=FakeClock(), attempt_ms=1))
+    )
+    known = requests._running["s", "standby"] = _Known()
+    assert await requests.pull("s", {"consumer": "standby", "wait_ms": 0}) == []

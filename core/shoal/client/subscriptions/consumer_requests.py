@@ -11,7 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from dataclasses import dataclass
+from collections import ChainMap
+from dataclasses import dataclass, field
 from typing import Any, Final
 from urllib.parse import quote
 from uuid import uuid4
@@ -40,14 +41,16 @@ _log = logging.getLogger(__package__)
 
 @dataclass(slots=True)
 class _Known:
-    """What a running consumer knows: whether its name was generated, and which consumer was last seen active."""
+    """What a running consumer knows: whether its name was generated, and which consumer was last seen active.
+
+    Its requests share `headers`, so that one which is retried at a new leader has what was learnt while it waited.
+    """
 
     is_unique: bool = False
-    active: str = ""
+    headers: dict[str, str] = field(default_factory=dict)
 
-    @property
-    def headers(self) -> dict[str, str]:
-        return {ACTIVE_CONSUMER: quote(self.active, safe="")} if self.active else {}
+    def see_active(self, name: str) -> None:
+        self.headers[ACTIVE_CONSUMER] = quote(name, safe="")
 
 
 class ConsumerRequests:
@@ -66,8 +69,8 @@ class ConsumerRequests:
         # With the key, a repeat gets the events of the lost response, which `ack_through` would otherwise cover unseen.
         key, path = f"{self._id}-{uuid4().hex}", f"/subscriptions/{path_segment(name)}/pull"
         known = self._running.get((name, str(fields["consumer"]))) or _Known()
+        headers = ChainMap({PULL_ID: key}, known.headers)
         while True:
-            headers = {PULL_ID: key, **known.headers}
             try:
                 events = await self._send(
                     Request("POST", path, Effect.LEASED, body=body, wait_ms=wait_ms, headers=headers)
@@ -78,7 +81,7 @@ class ConsumerRequests:
                 await self._transport.options.sleep(REFUSED_PAUSE_MS / 1_000)
             else:
                 if events:
-                    known.active = fields["consumer"]
+                    known.see_active(fields["consumer"])
                 return events
 
     async def _send(self, request: Request) -> list[Delivered]:
@@ -129,7 +132,8 @@ class ConsumerRequests:
                 # Either the node is too old for keep-alives, or the next pull reports the error.
                 await asyncio.sleep((FIRST_KEEP_ALIVE_MS if error.retryable else wait_ms) / 1_000)
                 return
-            known.active = active or known.active
+            if active:
+                known.see_active(active)
             if wait_ms and active not in {None, logged, consumer}:
                 _log.warning(
                     "subscription %r: consumer %r is on standby while %r is active: only one receives events",
