@@ -11,7 +11,7 @@ from shoal.types import Event
 class Uptime(NamedTuple):
     """How long an input has been connected in all, now and when it was last interrupted, if it ever was.
 
-    `route` names what a sensor reports through, nearest first, such as `Zigbee2MQTT (zigbee2mqtt)` and `input home`.
+    `route` names what a sensor reports through, nearest first, such as a bridge and then `input home`.
     `disconnected` is the one of these that is to blame if nothing can arrive at the moment.
     For a sensor behind a bridge, the time in which the bridge counts as offline is an interruption too.
     """

@@ -183,7 +183,7 @@ async def test_new_defaults_neither_restart_a_wait_nor_repeat_a_notification(tmp
         ((B,), [1], {0: 8}),
         ((B, ELSEWHERE, A), [1, 0, 2], {0: 8, 2: 7}),
         ((C, B), [2, 1], {1: 8}),  # a corrected secret
-        ((ELSEWHERE,), [0], {}),
+        ((ELSEWHERE,), [2], {}),
         ((), [], {}),
     ],
 )

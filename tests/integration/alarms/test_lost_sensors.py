@@ -183,7 +183,8 @@ async def test_two_dead_topics_of_one_server_are_both_named(node):
         ("freezer", "celsius", -127),
         ("freezer", "DS18B20.Temperature", -127.0),
         ("freezer", "waterTemp", "-127.00"),
-        ("freezer", "temp_2", -127),
+        ("freezer", "watertemp", -127),
+        ("esp/temperature/freezer", "value", -127),
         ("esp/sensor/freezer_temperature/state", "value", -127),
     ],
 )

@@ -44,7 +44,7 @@ ALARMS = {
     "trouble": {"kind": "problem", "warnings": True},
 }
 POLLING_TASKS = 13  # one for each alarm, the two `silent` ones included, and the surveys of five
-BRIDGE = "Zigbee2MQTT (zigbee2mqtt)"
+BRIDGE = "Zigbee2MQTT (zigbee2mqtt) at 127.0.0.1:1883"
 NEWS = {
     "cut": ([], ["the board was off for up to"]),
     "restart": ([], []),

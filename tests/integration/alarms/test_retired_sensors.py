@@ -146,3 +146,19 @@ async def test_a_hidden_probe_that_keeps_sending_its_failure_is_not_retired(node
         await node.add("oven", -127)
         found += await told(node, 60)
     assert found == ["firing: celsius in oven is -127, below 3"]
+
+
+@pytest.mark.parametrize(("condition", "for_s"), [(HOT, 0), (QUIET | {"stream": "*ove*"}, 300)])
+async def test_a_device_that_has_taken_a_former_name_is_not_retired(node, condition, for_s):
+    await report(node, "oven", WARM)
+    await announce(
+        node, StreamDescription("stove", continues="oven"), StreamDescription("oven", device="new")
+    )
+    await node.set(condition, for_s)
+    found = []
+    for _ in range(6):
+        await node.add("stove", 20)
+        found += await told(node, 100)
+    assert [each.partition(":")[0] for each in found] == ["firing"]
+    await change(node, "stove", continues="oven")
+    assert await told(node) == ["over: oven is continued by stove, which this alarm watches"]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from types import SimpleNamespace
+
 import pytest
 
 from shoal.features.connectors.mqtt.packets import Message
@@ -114,8 +116,16 @@ async def test_a_dead_bridge_keeps_its_incidents_while_the_broker_is_away_too(in
         return await node.after(5)
 
     silence, problem = sorted(await after_an_hour())
-    assert "because Zigbee2MQTT (zigbee2mqtt) was disconnected" in silence
+    assert "because Zigbee2MQTT (zigbee2mqtt) at 127.0.0.1:1883 was disconnected" in silence
     assert "is offline" in problem
     home.failed("refused")
     (news,) = await after_an_hour()
     assert news.startswith("firing: input home is failing")
+
+
+async def test_the_grace_after_a_crash_does_not_end_the_incident(inputs):
+    node, home, _ = inputs
+    await begin_outage(node, home)
+    assert await node.after(1) == [SHARED]
+    node.alarms.get("a")._probe._outages = SimpleNamespace(grace_left_ms=lambda *_: 600_000)
+    assert await node.after(60) == []

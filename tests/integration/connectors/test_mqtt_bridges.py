@@ -82,7 +82,15 @@ class Leader:
 
     async def uptime(self, topic=LEAK):
         page = await self.site.store.streams.read_page(f"home/{topic}", None, 1, "backward")
-        return await self.connectors.uptime(page.events[0])
+        uptime = await self.connectors.uptime(page.events[0])
+        place = f" at {self.site.url[7:]}"
+        assert len(uptime.route) == 1 or uptime.route[0].endswith(place), (
+            "two brokers may have the same base topic"
+        )
+        route = tuple(each.removesuffix(place) for each in uptime.route)
+        return uptime._replace(
+            disconnected=uptime.disconnected and uptime.disconnected.removesuffix(place), route=route
+        )
 
     async def status(self):
         return (await self.connectors.get("input", "home").view()).status
@@ -319,3 +327,11 @@ async def test_the_will_of_a_killed_bridge_is_heard(home):
 
     await asyncio.to_thread(die)
     await eventually(is_found)
+
+
+async def test_the_finding_continues_while_a_changed_input_checks_the_bridge_again(home):
+    await home.hear(last_will(), retain=True)
+    await home.flush()
+    assert await home.after(20) == [NAME]
+    await home.add("home", "shed/#", discover=True)
+    assert await home.after(0) == await home.after(60) == [NAME]

@@ -259,10 +259,12 @@ class SilenceProbe(_EventProbe[SilentCondition]):
                 self._retired.add(stream_id)
                 if self.evaluator.holds(stream_id):
                     self.evaluator.forget(stream_id, f"{await self._title(stream_id)} {why}")
-            elif self._is_overdue(silent_ms) and not self.evaluator.holds(stream_id):
-                if not is_single and (source := await self._input_to_blame(stream_id, silence)):
+            elif not self.evaluator.holds(stream_id):
+                is_overdue = self._is_overdue(silent_ms)
+                source = None if is_single else await self._input_to_blame(stream_id, silence)
+                if source and (is_overdue or source in self._inputs):  # an outage's grace ends no incident
                     behind.setdefault(source, []).append(stream_id)
-                else:
+                elif is_overdue:
                     await self._report_silence(stream_id, silence.version)
         await self._report_inputs(behind, now_ms)
 

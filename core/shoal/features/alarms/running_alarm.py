@@ -158,6 +158,8 @@ class RunningAlarm:
 
     def _firing(self, subject: str, incident: Incident) -> Firing:
         latest = self._probe.evaluator.latest(subject)
+        if latest and not self._probe.evaluator.holds(subject):
+            latest += ", and the incident ends if that lasts"
         is_news = latest not in {"", incident.message}
         return Firing(subject, incident.since, incident.message, latest if is_news else msgspec.UNSET)
 

@@ -126,10 +126,10 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         """Change the rule and the defaults. A URL that remains a target keeps its queued notifications."""
         former = self.targets
         self.rule, self.defaults = rule, {} if rule.notify else {**defaults}
-        before, targets = dict(zip(former, self.waiting, strict=True)), self.targets
-        # Compare URLs without their secrets, so that a URL keeps its queued notifications when its password changes.
-        replaced = {hide_secrets(url): waiting for url, waiting in before.items() if url not in targets}
-        self.waiting = [before.get(url, replaced.get(hide_secrets(url), 0)) for url in targets]
+        before, targets = [*zip(former, self.waiting, strict=True)], self.targets
+        # A new target takes over from a removed one, which may have been replaced because it did not work.
+        orphaned = max((waiting for url, waiting in before if url not in targets), default=0)
+        self.waiting = [dict(before).get(url, orphaned) for url in targets]
         self.groups = {
             targets.index(url): numbers
             for at, numbers in self.groups.items()

@@ -171,7 +171,7 @@ def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> It
 
     # A `problem` alarm only repeats other findings.
     if alarm["firing"] and (alarm.get("problem") or alarm["condition"])["kind"] != "problem":
-        shown = [each["message"] for each in alarm["firing"][:_SUBJECTS_NAMED]]
+        shown = [each.get("latest", each["message"]) for each in alarm["firing"][:_SUBJECTS_NAMED]]
         more = len(alarm["firing"]) - len(shown) + (alarm.get("more") or {"count": 0})["count"]
         what = f"is firing: {'; '.join(shown)}{f'; and {more:,} more' if more else ''}"
         yield finding("alarm-firing", "warning", what, f"remove the cause; {details} shows the rule")

@@ -24,6 +24,7 @@ from shoal.model.descriptions.types import Override, StreamDescription
 from shoal.model.series.latest import is_unusable
 from shoal.model.series.series import field_name, field_path, interpretations, number_in
 from shoal.model.series.sieve import Sieve
+from shoal.sensors.guesses import BARE
 from shoal.sensors.home_assistant import described_by
 from shoal.sensors.latest import read_latest
 from shoal.sensors.namesakes import namesakes_of
@@ -46,7 +47,7 @@ FIRST_CONNECTION_MS: Final = 12 * 3_600_000
 """The longest wait for a sensor after its input has started, so that a nightly restart cannot hide its loss."""
 PROBE_FAILURE: Final = -127
 """What the common libraries for the DS18B20 report as the temperature of a probe that does not respond."""
-_TEMPERATURE: Final = re.compile(r"°[CF]|(?<![a-z])temp|Temp|TEMP|temperatur")
+_TEMPERATURE: Final = re.compile(r"°[CF]|(?<![a-z])temp|temp(?![a-z])|Temp|TEMP|temperatur|(?i:ds18)")
 _CACHED_WORDINGS: Final = 512
 _NAMED_TYPES: Final = 4
 _FORMER_TYPE_US: Final = 86_400_000_000
@@ -216,7 +217,8 @@ class WatchedSensors:
         if value != PROBE_FAILURE or self._index.field_override(stream_id, self._path).valid:
             return False
         said = self._index.described(stream_id).fields.get(field.field)
-        return bool(_TEMPERATURE.search(f"{field.field} {field.label} {field.unit} {said and said.quantity}"))
+        name = stream_id if field.field == BARE and not (field.unit or field.diagnostic) else field.field
+        return bool(_TEMPERATURE.search(f"{name} {field.label} {field.unit} {said and said.quantity}"))
 
     def why_retired(self, stream_id: str) -> str | None:
         """Return why the incident of a stream ends although its last reading meets the condition."""

@@ -120,3 +120,10 @@ def test_two_rings_between_two_evaluations_are_two_incidents():
 def test_a_state_must_still_last_for_its_time():
     steps = [(0, True), (99, False), (100, True), (200, True), (201, False), (202, True), (203, False)]
     assert play(Evaluator(100, [], of_state=True), steps) == [(200, True), (201, False)]
+
+
+def test_a_target_that_replaces_a_dead_one_gets_its_notices():
+    state = AlarmState(AlarmRule(AwayCondition()), 0, [0], defaults={1: "http://dead"})
+    state.record(Notice("1", "firing", "s", "", ""))
+    assert state.follow({2: "smtp://new"})
+    assert state.waiting == [1]

@@ -35,6 +35,8 @@ class _Bridge:
 
     due_ms: int | None = None
     """From when it counts as offline."""
+    was_offline: bool = False
+    """Whether the input's predecessor has left it offline. Its finding continues while it is checked again."""
     back_ms: int = 0
     missed_ms: int = 0
 
@@ -60,7 +62,7 @@ class Bridges:
             and base not in self.waits
             and not any(covers(each, f"{base}/#") for each in self._exclude)
         ):
-            self._bridges[base], self.waits[base] = _Bridge(), wait_ms
+            self._bridges[base], self.waits[base] = _Bridge(was_offline=wait_ms == KNOWN_OFFLINE_MS), wait_ms
             if base in self._unlisted:
                 self._went(base, wait_ms)
 
@@ -99,7 +101,7 @@ class Bridges:
         bridge, now_ms = self._bridges[base], self._activity.uptime_ms()
         if bridge.due_ms is not None and bridge.due_ms <= now_ms:
             bridge.back_ms, bridge.missed_ms = now_ms, bridge.missed_ms + now_ms - bridge.due_ms
-        bridge.due_ms, self.waits[base] = None, wait_ms
+        bridge.due_ms, bridge.was_offline, self.waits[base] = None, False, wait_ms
 
     def base_of(self, topic: str) -> str:
         """Return the base topic of the bridge that a topic belongs to, or ""."""
@@ -107,12 +109,20 @@ class Bridges:
 
     def offline(self) -> list[str]:
         """Return the bridges that count as offline. There are none while the input itself does not work."""
-        now_ms = self._activity.uptime_ms() if self._activity.state == "running" else 0
-        return [base for base, each in self._bridges.items() if each.due_ms and each.due_ms <= now_ms]
+        now_ms = self._activity.uptime_ms()
+        return [
+            base
+            for base, each in self._bridges.items()
+            if (each.due_ms and each.due_ms <= now_ms) or (each.was_offline and now_ms < OFFLINE_MS)
+            if self._activity.state != "failing"
+        ]
 
     def name(self, base: str) -> str:
         """Return what messages call a bridge."""
         return f"Zigbee2MQTT ({self._activity.safe(base)})"
+
+    def _subject(self, base: str) -> str:
+        return f"{self.name(base)} at {self._server.host}:{self._server.port}"
 
     def uptime(self, topic: str, of_input: Uptime) -> Uptime:
         """Take the outages of a topic's bridge out of the input's uptime."""
@@ -121,11 +131,11 @@ class Bridges:
         total_ms, interrupted_ms, disconnected, route = of_input
         if bridge.due_ms is not None and bridge.due_ms <= total_ms:
             total_ms = interrupted_ms = bridge.due_ms - bridge.missed_ms
-            disconnected = disconnected or self.name(base)
+            disconnected = disconnected or self._subject(base)
         elif bridge.back_ms:
             total_ms -= bridge.missed_ms
             interrupted_ms = max(interrupted_ms or 0, bridge.back_ms) - bridge.missed_ms
-        return Uptime(total_ms, interrupted_ms, disconnected, (self.name(base), *route))
+        return Uptime(total_ms, interrupted_ms, disconnected, (self._subject(base), *route))
 
     def finding(self, base: str) -> Finding:
         """Report a bridge as offline, in the same way for all inputs that have the broker's address."""
@@ -134,7 +144,7 @@ class Bridges:
         remedy = (
             f"Check its log and its adapter, and restart it. If it is retired, empty its state: `{emptying}`"
         )
-        subject = f"{self.name(base)} at {host}:{port}"
+        subject = self._subject(base)
         what = f"{subject} is offline, so its sensors cannot report"
         return Finding("connector-failing", "warning", what, remedy, subject).in_store(
             self._context.store.name

@@ -34,8 +34,7 @@ class Renames:
                     continue
                 if before.get(former) == stream:  # the device has its old name again
                     self._former.pop(former, None)
-                else:
-                    self._former.setdefault(stream, former)
+                self._former.setdefault(stream, former)
         self._former = dict([*self._former.items()][-KEPT:])
         if self._former == before:
             return {}
