@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from shoal.errors import Timeout
-from shoal.features.alarms import event_probes, fields, store_alarms
+from shoal.features.alarms import fields, silence_probe, store_alarms
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.types import NO_STREAM, NewEvent
 from shoal_host.group import main
@@ -115,7 +115,7 @@ async def test_silence_is_detected_per_stream_except_for_the_summaries_of_a_boar
 
 @pytest.mark.slow
 async def test_a_pattern_fires_if_it_matches_nothing_or_too_much(node, hook, monkeypatch):
-    monkeypatch.setattr(event_probes, "MAX_SUBJECTS", 2)
+    monkeypatch.setattr(silence_probe, "MAX_SUBJECTS", 2)
     await set_alarm(node, "none", {"kind": "silent", "stream": "x*"}, hook.url, for_ms=1)
     assert await hook.next() == "[firing] none: x* has had no event for 1 millisecond"
     await set_alarm(node, "all", {"kind": "silent", "stream": "*"}, hook.url, for_ms=600_000)

@@ -8,7 +8,7 @@ import cbor2
 import pytest
 
 from shoal.errors import InvalidRequest
-from shoal.features.alarms import evaluation, event_probes, fields, store_alarms
+from shoal.features.alarms import evaluation, event_probes, fields, store_alarms, value_probe
 from shoal.node import erasure
 from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, CBOR, NewEvent
@@ -230,7 +230,8 @@ async def test_a_wait_survives_restarts(tmp_path, monkeypatch, condition, level_
 
 
 async def test_a_stored_wait_reaches_further_back_than_the_events_that_are_read(tmp_path, monkeypatch):
-    monkeypatch.setattr(event_probes, "REPLAYED_EVENTS", 2)
+    for module in (event_probes, value_probe):
+        monkeypatch.setattr(module, "REPLAYED_EVENTS", 2)
     clock = FakeClock()
     async with stepped(tmp_path, clock) as node:
         await node.set(HOT, for_s=HOUR)
@@ -343,7 +344,8 @@ async def test_an_event_is_decoded_once_for_all_alarms(node, monkeypatch):
 
 
 async def test_a_rare_type_is_found_behind_many_other_events(node, monkeypatch):
-    monkeypatch.setattr(event_probes, "REPLAYED_EVENTS", 500)
+    for module in (event_probes, value_probe):
+        monkeypatch.setattr(module, "REPLAYED_EVENTS", 500)
     await node.add("oven", None, kind="battery")
     node.clock.advance(HOUR * 1_000)
     await node.add("oven", 40)
@@ -372,7 +374,8 @@ async def add_unrelated(node, stream="noise", count=250):
 @pytest.mark.parametrize("for_s", [0, 5])
 async def test_streams_beyond_the_limit_are_found_again_after_a_restart(tmp_path, monkeypatch, for_s):
     monkeypatch.setattr(evaluation, "MAX_FIRING", 2)
-    monkeypatch.setattr(event_probes, "PAGE", 2)
+    for module in (event_probes, value_probe):
+        monkeypatch.setattr(module, "PAGE", 2)
     clock = FakeClock()
     async with stepped(tmp_path, clock) as node:
         await node.set(HOT, for_s)
@@ -380,7 +383,7 @@ async def test_streams_beyond_the_limit_are_found_again_after_a_restart(tmp_path
             await node.add(f"k-{number}", 40)
         await add_unrelated(node, "a", 3)
         assert "and 3 more" in (await node.after(10))[-1]
-    monkeypatch.setattr(event_probes, "SCAN_COST", 1)
+    monkeypatch.setattr(value_probe, "SCAN_COST", 1)
     async with stepped(tmp_path, clock) as node:
         assert await node.after(10) == []
         assert node.alarms.get("a").view().warning == "has not checked all streams yet"
@@ -412,7 +415,8 @@ async def test_a_value_and_its_wait_are_found_behind_unrelated_events(node, stre
 async def test_a_backlog_is_evaluated_in_the_order_of_its_times(
     node, monkeypatch, readings, expected, one_append
 ):
-    monkeypatch.setattr(event_probes, "PAGE", 2 if one_append else 200)
+    for module in (event_probes, value_probe):
+        monkeypatch.setattr(module, "PAGE", 2 if one_append else 200)
     await node.set(HOT, for_s=600)
     events = [NewEvent("read", {"celsius": value}, occurred_at=START_US - s * 10**6) for value, s in readings]
     for batch in [events] if one_append else [[event] for event in events]:

@@ -8,7 +8,7 @@ import msgspec
 import pytest
 
 from shoal.base.findings import Finding
-from shoal.features.alarms import event_probes
+from shoal.features.alarms import value_probe
 from shoal.model.descriptions.overrides import OverrideChange
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.alarms import GOOD, HOT, report, stepped, with_inputs
@@ -39,7 +39,7 @@ async def lost(node, after_s=1):
     "failure", [{"uptime": 1}, {"celsius": None}, {"celsius": "fault"}, {"celsius": -127}]
 )
 async def test_a_probe_that_died_long_before_the_alarms_were_set_is_one_finding(node, monkeypatch, failure):
-    monkeypatch.setattr(event_probes, "SEARCHED_EVENTS", 20)
+    monkeypatch.setattr(value_probe, "SEARCHED_EVENTS", 20)
     await report(node, "probe", [GOOD] * 6 + [failure] * 40)
     await report(node, "other", [{"uptime": 1}] * 40)
     await override(node, "probe", valid=[-50, 50])

@@ -13,7 +13,7 @@ from random import Random
 import msgspec
 import pytest
 
-from shoal.features.alarms import event_probes, running_alarm
+from shoal.features.alarms import running_alarm, value_probe
 from shoal.features.alarms.rules import AlarmRule
 from shoal.features.alarms.runner import AlarmRunner
 from shoal.features.connectors.definitions import InputDefinition
@@ -205,9 +205,8 @@ async def home(tmp_path, monkeypatch):
     made = Home(tmp_path, Random(FIRST_SEED))
     hurry(monkeypatch)
     monkeypatch.setattr(running_alarm, "sleep_in_step", made.sleep)
-    monkeypatch.setattr(
-        event_probes, "SCAN_COST", 10**6
-    )  # a survey does not sleep until its alarm has scanned
+    # A survey does not sleep until its alarm has scanned.
+    monkeypatch.setattr(value_probe, "SCAN_COST", 10**6)
     monkeypatch.setattr(RunningConnector, "start", lambda _: None)
     # The disk of the machine that runs the test is not the home's.
     monkeypatch.setattr(findings, "_of_board", nothing)

@@ -1,6 +1,6 @@
 """Probes: each checks one alarm's condition, and reports the streams, nodes or subscriptions that meet it.
 
-The probes that read events are in `event_probes`.
+The probes that read events are in `silence_probe` and `value_probe`.
 """
 
 from __future__ import annotations

@@ -14,7 +14,6 @@ from shoal.base.findings import Finding
 from shoal.base.polling import sleep_in_step
 from shoal.errors import NotFound, ShoalError
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more, short
-from shoal.features.alarms.event_probes import PAUSE_FACTOR, SilenceProbe, ValueProbe
 from shoal.features.alarms.notify.heartbeat import Heartbeat
 from shoal.features.alarms.notify.outbox import Outbox, SharedQueues, Source
 from shoal.features.alarms.probes import (
@@ -36,7 +35,9 @@ from shoal.features.alarms.rules import (
     ValueCondition,
     describe,
 )
+from shoal.features.alarms.silence_probe import PAUSE_FACTOR, SilenceProbe
 from shoal.features.alarms.state import MAX_WAITING, AlarmState, Incident, Notice
+from shoal.features.alarms.value_probe import ValueProbe
 from shoal.features.alarms.views import (
     Alarm,
     AlarmTest,

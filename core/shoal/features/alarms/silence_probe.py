@@ -1,0 +1,273 @@
+"""The probe of a `silent` alarm, which also knows retired streams and disconnected inputs."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from dataclasses import dataclass, field
+from typing import Final
+
+from shoal.errors import ShoalError, StreamNotFound, StreamTombstoned
+from shoal.features.alarms.evaluation import (
+    MAX_SUBJECTS,
+    SETTLE_MS,
+    Evaluator,
+    Observation,
+    short,
+)
+from shoal.features.alarms.event_probes import EventProbe
+from shoal.features.alarms.probes import Probe, Sources, last_event, uptime_behind
+from shoal.features.alarms.retirement import why_retired
+from shoal.features.alarms.rules import SilentCondition
+from shoal.features.alarms.state import AlarmState
+from shoal.features.alarms.timeline import Reading, Timeline, age_ms, time_of
+from shoal.model.descriptions.index import DescriptionIndex
+from shoal.model.encoding.names import DEVICE_REPORTS
+from shoal.model.time.timestamps import EARLIEST_US, duration
+from shoal.types import NO_STREAM, Event
+
+PAUSE_FACTOR: Final = 20
+"""A probe for silent streams pauses after each check. The pause is the check's duration times this factor."""
+QUIET_PAUSE_MS: Final = 30_000
+"""The longest pause of a probe for silent streams while no stream is near its limit."""
+
+
+@dataclass(slots=True)
+class _Silence:
+    """Tracks how long a stream has had no new events.
+
+    The stream has been read up to `version`. At the time `seen_ms`, its latest event was `age_ms` old.
+    """
+
+    seen_ms: int
+    age_ms: int = 0
+    version: int = NO_STREAM
+    began_us: int | None = None
+    timeline: Timeline = field(default_factory=Timeline)
+    awaited_ms: int | None = None
+    """The uptime of its input from which the stream is awaited, while it shares that input's incident."""
+
+    def lasted_ms(self, now_ms: int) -> int:
+        unchanged_ms = now_ms - self.seen_ms
+        return unchanged_ms + (self.age_ms if unchanged_ms >= SETTLE_MS else 0)
+
+
+class SilenceProbe(EventProbe[SilentCondition]):
+    """Detects streams that receive no events, by comparing stream versions between polls."""
+
+    def __init__(self, condition: SilentCondition, state: AlarmState, sources: Sources) -> None:
+        super().__init__(condition, state, sources, condition.stream, condition.types)
+        # Pass a duration of 0, because this probe itself waits for `for_ms` before it reports a silent stream.
+        self.evaluator = Evaluator(0, state.firing, overflow=state.overflow)
+        self._fired_at = {name: incident.version for name, incident in state.firing.items()}
+        shared = {name for name, version in self._fired_at.items() if version is None} - {condition.stream}
+        self._inputs: dict[str, str | None] = dict.fromkeys(shared)
+        """The inputs whose overdue streams share an incident, each with one of them unless it was inherited."""
+        self._scanned_ms = 0
+        self._index = DescriptionIndex((), {})
+        self._retired: set[str] = set()
+        self._silences: dict[str, _Silence] = {}
+        self._versions: dict[str, int] | None = None
+        self._listed_at: tuple[int, int] | None = None
+        self._quiet_pause_ms = 0
+        self._unmatched_since_ms = self._stored_since_ms.get(condition.stream)
+        self._what = short(f"{' or '.join(condition.types)} event" if condition.types else "event")
+
+    @property
+    def waiting_since_ms(self) -> dict[str, int]:
+        """Map the pattern to the time at which it matched no stream, unless an event has counted since."""
+        return {} if self._unmatched_since_ms is None else {self._condition.stream: self._unmatched_since_ms}
+
+    def backdate(self, first_check_ms: int) -> None:
+        now_ms, now_us = self._now_ms(), self._clock.wall().epoch_us
+        for silence in self._silences.values():
+            if silence.seen_ms <= first_check_ms and silence.began_us is not None:
+                since_ms = now_ms - (now_us - silence.began_us) // 1_000
+                silence.age_ms = max(silence.age_ms, silence.seen_ms - since_ms)
+        if self._unmatched_since_ms is not None and self._unmatched_since_ms <= first_check_ms:
+            self._unmatched_since_ms = min([self._unmatched_since_ms, *self._stored_waits().values()])
+
+    async def poll(self) -> None:
+        pattern, began_ms = self._condition.stream, self._now_ms()
+        # Listing the streams wakes another thread, so an unchanged store is not asked again.
+        if (changes := (self._store.head, self._store.deletes)) != self._listed_at:
+            self._versions, self._listed_at = await self._list(), changes
+        if (versions := self._versions) is None:
+            self._observe_now(pattern, f"matches more than {MAX_SUBJECTS:,} streams: narrow it", holds=True)
+            return
+        self._silences = {name: each for name, each in self._silences.items() if name in versions}
+        for stream_id, version in versions.items():
+            if stream_id not in self._silences or version != self._silences[stream_id].version:
+                await self._check(stream_id, version)
+        if not self._started:
+            self._scanned_ms = self._now_ms()
+        await self._report_overdue(began_ms)
+        counted = any(each.timeline.latest for each in self._silences.values())
+        self.warning = None if counted else f"{short(pattern)} has had no {self._what} that this alarm counts"
+        if not versions:
+            # No stream matches, so the pattern may be misspelt. Warn now, and fire the alarm if this lasts for
+            # `_for_ms`.
+            self.warning = f"no stream matches {short(pattern)}"
+            if self._unmatched_since_ms is None:
+                self._unmatched_since_ms = began_ms
+        elif counted or self._unmatched_since_ms is None:  # a stream with only a crash does not end the wait
+            self._unmatched_since_ms = None
+            if pattern not in versions:
+                self._observe_now(pattern, "matches streams now", holds=False)
+        since_ms, is_reported = self._unmatched_since_ms, versions and self.evaluator.holding
+        if since_ms is not None and not is_reported and self._is_overdue(began_ms - since_ms):
+            for subject, version in (versions or {pattern: NO_STREAM}).items():
+                if subject not in self._retired:
+                    await self._report_silence(subject, version)
+        self._clear_all_but({*versions, *self._inputs, pattern}, "was deleted")
+        if self._started:
+            self._quiet_pause_ms = self._quiet_ms()
+            pause_ms = max(self._quiet_pause_ms, (self._now_ms() - began_ms) * PAUSE_FACTOR)
+            self.interval_s = max(Probe.interval_s, pause_ms / 1000)
+        self._started = True
+
+    async def _report_overdue(self, now_ms: int) -> None:
+        behind: dict[str, list[str]] = {}
+        self._retired.clear()
+        for stream_id, silence in self._silences.items():
+            if (silent_ms := silence.lasted_ms(now_ms)) < self._for_ms:
+                continue
+            is_single = stream_id == self._condition.stream
+            if not is_single and (why := await self._why_retired(stream_id)):
+                self._retired.add(stream_id)
+                if self.evaluator.holds(stream_id):
+                    self.evaluator.forget(stream_id, f"{await self._title(stream_id)} {why}")
+            elif not self.evaluator.holds(stream_id):
+                is_overdue = self._is_overdue(silent_ms)
+                source = None if is_single else await self._input_to_blame(stream_id, silence)
+                if source and (is_overdue or source in self._inputs):  # an outage's grace ends no incident
+                    behind.setdefault(source, []).append(stream_id)
+                elif is_overdue:
+                    await self._report_silence(stream_id, silence.version)
+        await self._report_inputs(behind, now_ms)
+
+    async def _why_retired(self, stream_id: str) -> str | None:
+        with suppress(ShoalError):  # silences must still be reported
+            self._index = await self._store.descriptions.index()
+        why = why_retired(self._index, stream_id, "silent", self._silences.__contains__)
+        last = await last_event(self._store, stream_id) if why and self._condition.types else None
+        sends_others = last and age_ms(last, self._clock.wall(), just_arrived=False) < self._for_ms
+        return None if sends_others else why
+
+    async def _input_to_blame(self, stream_id: str, silence: _Silence) -> str | None:
+        """Return the input whose incident an overdue stream shares, until that has been connected for `for_ms`."""
+        uptime = await uptime_behind(self._store, self._members, stream_id)
+        if uptime is None or uptime.interrupted_ms is None:
+            return None
+        blamed = (each for each in uptime.route if each == uptime.disconnected or each in self._inputs)
+        if (source := next(blamed, None)) is None:
+            return None
+        # Further interruptions only pause the wait. It begins again if the input was replaced.
+        if silence.awaited_ms is None or silence.awaited_ms > uptime.interrupted_ms:
+            silence.awaited_ms = uptime.interrupted_ms
+        return source if uptime.total_ms - silence.awaited_ms < self._for_ms else None
+
+    async def _report_inputs(self, behind: dict[str, list[str]], now_ms: int) -> None:
+        for source, (first, *others) in behind.items():
+            self._inputs[source] = first
+            who = await self._title(first) + (f" and {len(others):,} more have" if others else " has")
+            message = (
+                f"{who} had no {self._what} for {duration(self._for_ms)}, because {source} was disconnected"
+            )
+            self.evaluator.observe(Observation(source, holds=True, message=message, at_ms=now_ms))
+        # A new leader does not know at once which streams are overdue, least of all without a clock.
+        unsure_ms = SETTLE_MS + (self._for_ms if self._clock.wall().quality == "unknown" else 0)
+        for source in self._inputs.keys() - behind.keys():
+            if (witness := self._inputs[source]) is None and now_ms - self._scanned_ms < unsure_ms:
+                continue
+            del self._inputs[source]
+            uptime = await uptime_behind(self._store, self._members, witness) if witness else None
+            is_back = uptime is not None and not uptime.disconnected
+            self._observe_now(
+                source, "is connected again" if is_back else "no longer keeps a stream silent", holds=False
+            )
+
+    def _is_overdue(self, silent_ms: int) -> bool:
+        if silent_ms < self._for_ms:
+            return False
+        return not (self._outages and self._outages.grace_left_ms(silent_ms, self._for_ms))
+
+    def _quiet_ms(self) -> int:
+        """Return how long the next poll can wait, because no known stream can reach the limit before then."""
+        if self.warning or self.evaluator.holding or self._clock.wall().quality == "unknown":
+            return 0
+        now_ms = self._now_ms()
+        in_use = (each for name, each in self._silences.items() if name not in self._retired)
+        longest_ms = max((now_ms - each.seen_ms + each.age_ms for each in in_use), default=0)
+        return max(0, min(self._for_ms - longest_ms, self._for_ms // 100, QUIET_PAUSE_MS))
+
+    async def _check(self, stream_id: str, version: int) -> None:
+        """Restart a stream's silence timer if a new event has a later timestamp than all earlier events."""
+        silence, now = self._silences.get(stream_id) or _Silence(self._now_ms()), await self._now()
+        newest: Event | None = None
+        newest_us = EARLIEST_US
+
+        def take(event: Event) -> int | None:
+            nonlocal newest, newest_us
+            counts = self._condition.types or event.event_type not in DEVICE_REPORTS
+            if counts and (newest is None or time_of(event, now) > newest_us):
+                newest, newest_us = event, time_of(event, now)
+            return newest_us
+
+        await self._read_backward(stream_id, version, take, silence.version)
+        if newest is None:
+            if stream_id not in self._silences:
+                silence.age_ms = await self._stream_age_ms(stream_id)
+        else:
+            silence.timeline.follow_clock(newest_us, now.epoch_us)
+            if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
+                # The event has come during the last pause, even if the clock has jumped since.
+                unnoticed_ms = min(self._quiet_pause_ms, max(0, now.epoch_us - newest.epoch_us) // 1_000)
+                silence.seen_ms, silence.began_us = self._now_ms() - unnoticed_ms, newest.epoch_us
+                silence.age_ms = age_ms(newest, now, just_arrived=self._started)
+                silence.awaited_ms = None
+                # `fired_at` is the stream's version if the alarm was firing before a restart. Only a later event may
+                # clear the alarm, because a clock change can make an old event look recent.
+                fired_at = self._fired_at.get(stream_id)
+                if silence.age_ms < self._for_ms and (fired_at is None or newest.version > fired_at):
+                    await self._report_end(stream_id)
+        self._fired_at.pop(stream_id, None)
+        silence.version = version
+        self._silences[stream_id] = silence
+
+    async def _stream_age_ms(self, stream_id: str) -> int:
+        try:
+            page = await self._store.streams.read_page(stream_id, None, 1, consistency="local")
+        except (StreamNotFound, StreamTombstoned):  # the next poll reports the stream as deleted
+            return 0
+        return max(
+            (age_ms(event, self._clock.wall(), just_arrived=False) for event in page.events), default=0
+        )
+
+    async def _report_end(self, stream_id: str) -> None:
+        if self.evaluator.holds(stream_id):
+            message = f"{await self._title(stream_id)} gets events again"
+            self.evaluator.observe(Observation(stream_id, holds=False, message=message, at_ms=self._now_ms()))
+
+    async def _report_silence(self, subject: str, version: int) -> None:
+        if self.evaluator.holds(subject):
+            return
+        name = short(subject) if version == NO_STREAM else await self._title(subject)
+        message = f"{name} has had no {self._what} for {duration(self._for_ms)}"
+        self.evaluator.observe(
+            Observation(subject, holds=True, message=message, at_ms=self._now_ms(), version=version)
+        )
+
+    async def _list(self) -> dict[str, int] | None:
+        """Map each matching stream to its version. Return None if more than `MAX_SUBJECTS` streams match."""
+        found: dict[str, int] = {}
+        after = None
+        while True:
+            page = await self._list_page(after)
+            found |= {stream.stream_id: stream.version for stream in page.streams}
+            if len(found) > MAX_SUBJECTS:
+                return None
+            if (after := page.next) is None:
+                # Skip the `board-*-minutes` streams. They get only one summary per minute, and a board's outage is
+                # already reported for its main stream.
+                summaries = {f"{name}-minutes" for name in found if name.startswith("board-")}
+                return {name: version for name, version in found.items() if name not in summaries}

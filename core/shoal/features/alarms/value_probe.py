@@ -1,0 +1,341 @@
+"""The probe of a `value` alarm."""
+
+from __future__ import annotations
+
+import asyncio
+from typing import Final
+
+import msgspec
+
+from shoal.features.alarms.evaluation import (
+    MAX_FIRING,
+    MAX_SUBJECTS,
+    Observation,
+    short,
+)
+from shoal.features.alarms.event_probes import PAGE, REPLAYED_EVENTS, EventProbe
+from shoal.features.alarms.fields import Blank, Value
+from shoal.features.alarms.probes import Sources
+from shoal.features.alarms.rules import ValueCondition
+from shoal.features.alarms.state import AlarmState
+from shoal.features.alarms.timeline import Reading, Timeline, age_ms, time_of
+from shoal.features.alarms.watched_sensors import WatchedSensors
+from shoal.features.alarms.wording import judge, mismatch, unannounced
+from shoal.model.time.timestamps import EARLIEST_US
+from shoal.types import Event
+
+SEARCHED_EVENTS: Final = 1_000
+"""How many of a stream's events an alarm searches, at most, to find the stream's latest value.
+
+If the alarm names the stream explicitly, the larger limit `REPLAYED_EVENTS` applies.
+"""
+SCAN_COST: Final = 5_000
+"""The work budget of one poll for scanning streams. The unit is the cost of decoding one event."""
+LATE_WARNING_MS: Final = 600_000
+"""Warn once a stream's readings have arrived out of order for this long. A device clock reset can cause that."""
+
+
+class ValueProbe(EventProbe[ValueCondition]):
+    """Checks a field's value in every new matching event, so that no spike is missed.
+
+    When it starts, the probe also reads the latest value of every matching stream. That work is spread over several
+    polls.
+    """
+
+    def __init__(self, condition: ValueCondition, state: AlarmState, sources: Sources) -> None:
+        super().__init__(condition, state, sources, condition.stream, condition.types)
+        self.position = max(state.position, self._store.head - REPLAYED_EVENTS)
+        self._unscanned = [*state.firing, *state.pending]
+        self._searched_deeply = {*self._unscanned, condition.stream}
+        self._scan_after: str | None = ""
+        """The stream id after which the scan of all streams continues, or None once the scan has read every page."""
+        self.scanning = True
+        self._timelines: dict[str, Timeline] = {}
+        self._has_events = False
+        self._stream_with_value: str | None = None
+        self._mismatch: str | None = None
+        """A warning, set as long as nothing shows that the field can meet the condition."""
+        self._searched_for_text: set[str] = set()
+        self._unreadable: dict[str, tuple[tuple[int, int], str]] = {}
+        """Maps each stream whose latest value says nothing about the condition to ((time, position), problem)."""
+        self._late_ms: dict[str, tuple[int, int]] = {}
+        """For each stream whose readings keep arriving late: when the first and the latest late reading came."""
+        self._deletes: int | None = None
+        self._withheld: dict[str, Observation] = {}
+        """The last readings of streams that meet the condition, but may be retired. They count if that changes."""
+        self.sensors = WatchedSensors(condition, state, sources)
+
+    async def poll(self) -> None:
+        if (reworded := await self.sensors.reworded()) and self._condition.equals is not None:
+            # A word may now stand for the state that a stream is already in.
+            for stream_id in reworded:
+                self._timelines.pop(stream_id, None)
+            if self._stream_with_value in reworded:
+                self._stream_with_value, self._searched_for_text = None, set()
+            self._unscanned += sorted(reworded)
+            self.scanning = True
+        if (deletes := self._store.deletes) != self._deletes:
+            await self._forget_deleted_streams()
+            self._deletes = deletes
+        await self._continue_scan()
+        await self._read_new_events()
+        await self._follow_retirements()
+        if self._mismatch and self._stream_with_value:
+            await self._search_for_text(self._stream_with_value)
+        self._started = True
+        self.warning = self._warning()
+
+    async def _follow_retirements(self) -> None:
+        for stream_id in self.evaluator.holding:
+            if (why := self.sensors.why_retired(stream_id)) is not None:
+                last = self.evaluator.forget(stream_id, f"{await self._title(stream_id)} {why}")
+                if last is not None and last.message:
+                    self._withheld[stream_id] = last
+        for stream_id in [*self._withheld]:
+            if not self.sensors.may_be_retired(stream_id, scanning=self.scanning):
+                self.evaluator.observe(self._withheld.pop(stream_id))
+
+    async def _search_for_text(self, stream_id: str) -> None:
+        """End the warning about an unknown state if the stream has been in that state before."""
+        if stream_id in self._searched_for_text or len(self._searched_for_text) >= MAX_FIRING:
+            return
+        remaining = SEARCHED_EVENTS
+
+        def take(event: Event) -> int | None:
+            nonlocal remaining
+            remaining -= 1
+            value = self._fields.value(event, self._condition.field)
+            if isinstance(value, str) and value == self._condition.equals:
+                self._mismatch = None
+            return EARLIEST_US if remaining and self._mismatch else None
+
+        await self._read_backward(stream_id, None, take)
+        self._searched_for_text.add(stream_id)
+
+    async def _forget_deleted_streams(self) -> None:
+        # A stream may have been deleted and recreated, so rebuild its timeline when needed.
+        self._timelines.clear()
+        followed = {*self.evaluator.holding, *self._withheld, *self._unreadable, *self._late_ms}
+        for stream_id in filter(None, {*followed, self._stream_with_value}):
+            if not await self._store.streams.exists(stream_id, consistency="local"):
+                self._observe_now(stream_id, "was deleted", holds=False)
+                self._withheld.pop(stream_id, None)
+                self._unreadable.pop(stream_id, None)
+                self._late_ms.pop(stream_id, None)
+                # The deleted stream was our evidence that some stream has the alarm's field. Scan for another stream
+                # that has the field.
+                if stream_id == self._stream_with_value:
+                    self._stream_with_value, self._mismatch, self._has_events = None, None, False
+                    self._scan_after, self.scanning = "", True
+
+    async def _continue_scan(self) -> None:
+        self._cost = 0
+        while self.scanning and self._cost < SCAN_COST:
+            if self._unscanned:
+                if self._unscanned[-1] not in self._timelines:
+                    await self._rebuild_timeline(self._unscanned[-1], None)
+                self._unscanned.pop()
+            elif self._scan_after is None:
+                self.scanning = False
+            else:
+                page = await self._list_page(self._scan_after or None)
+                self._unscanned = [stream.stream_id for stream in reversed(page.streams)]
+                self._scan_after = page.next
+
+    async def _read_new_events(self) -> None:
+        """Evaluate the events after `self.position` in batches.
+
+        The events of one append stay in the same batch, unless the append is very large.
+        """
+        head, after = self._store.head, self.position
+        batch: list[tuple[Event, Value]] = []
+        while after < head:
+            events, after = await self._read_values(after)
+            await self.sensors.follow_names()  # one of the events may be the first of a namesake
+            for event, value in events:
+                if batch and self._ends_batch(batch[-1][0], event, len(batch)):
+                    await self._evaluate_batch(batch)
+                batch.append((event, value))
+            await asyncio.sleep(0)  # yield to other tasks, which a read served from memory never does
+        await self._evaluate_batch(batch)
+        self.position = after
+
+    def _ends_batch(self, last: Event, event: Event, size: int) -> bool:
+        if 0 <= event.epoch_us - last.epoch_us <= event.position - last.position:  # same append
+            return size >= REPLAYED_EVENTS
+        # An alarm with a duration (`for_ms`) evaluates delayed readings together, because any of them may show that the
+        # condition stopped holding. So end the batch only at `PAGE` events, or if `last` was not delayed.
+        return not self._for_ms or size >= PAGE or time_of(last, self._clock.wall()) == last.epoch_us
+
+    async def _evaluate_batch(self, batch: list[tuple[Event, Value]]) -> None:
+        """Evaluate the events of `batch` in the order in which they happened, then clear `batch`."""
+        now = self._clock.wall()
+        for event, value in sorted(batch, key=lambda each: time_of(each[0], now)):
+            await self._evaluate_event(event, value)
+        if batch:
+            self.position = batch[-1][0].position
+        batch.clear()
+
+    async def _read_values(self, after: int) -> tuple[list[tuple[Event, Value]], int]:
+        """Read one page of events, and return (event, field value) pairs and the next cursor.
+
+        Events that lack the field are omitted. The payloads of the returned events are cleared to save memory.
+        """
+        async with self._fields.reading:
+            page = await self._store.streams.read_events(
+                self._selection, after, self._page, consistency="local"
+            )
+            found: list[tuple[Event, Value]] = [
+                (event, value) for event in page.events if (value := self._value(event)) is not None
+            ]
+            for event, _ in found:
+                event.data_raw, event.metadata_raw = b"", None
+            return found, page.next
+
+    def _value(self, event: Event) -> Value:
+        if event.lost:  # a placeholder is selected whatever the type, and is not a sign of a misspelt field
+            return None
+        self._has_events = True
+        if (value := self._fields.value(event, self._condition.field)) not in {None, ()}:
+            self.sensors.add(event)
+        self.sensors.heard(event.stream_id)
+        return value
+
+    async def _rebuild_timeline(self, stream_id: str, start: int | None) -> None:
+        """Rebuild the record of how long a stream has met the alarm's condition, by reading its past events.
+
+        Events after `self.position` are ignored. Only the latest reading is passed on for evaluation.
+        """
+        timeline, now = Timeline(), await self._now()
+        latest: Event | None = None
+        remaining = REPLAYED_EVENTS if stream_id in self._searched_deeply else SEARCHED_EVENTS
+
+        def take(event: Event) -> int | None:
+            nonlocal latest, remaining
+            if event.position > self.position:
+                return EARLIEST_US
+            reading = self._reading(event, self._value(event), time_of(event, now), timeline)
+            if reading is not None and timeline.add(reading):
+                latest = event
+            if timeline.latest is None:
+                remaining -= 1
+                return EARLIEST_US if remaining else None
+            if not self._for_ms:
+                return timeline.latest.time_us
+            long_enough = timeline.held_ms(timeline.latest.time_us) >= self._for_ms
+            return timeline.since_us if long_enough else timeline.cleared_us
+
+        await self._read_backward(stream_id, start, take)
+        if not remaining:  # the sensor may have failed before all these events
+            self.sensors.consider(stream_id)
+        self._cache_timeline(stream_id, timeline)
+        if latest is not None and timeline.latest is not None:
+            if timeline.cleared_us > EARLIEST_US:
+                self.evaluator.move_wait(stream_id, 0)
+            held_ms = timeline.held_ms(timeline.latest.time_us)
+            age = age_ms(latest, now, just_arrived=False)
+            self._observe(stream_id, timeline.latest, held_ms, age, is_past=True)
+
+    async def _evaluate_event(self, event: Event, value: Value) -> None:
+        stream_id, now = event.stream_id, self._clock.wall()
+        time_us = time_of(event, now)
+        live = time_us >= event.epoch_us
+        if stream_id not in self._timelines:
+            if event.version and (self._for_ms or not live or self._condition.compare(value) is None):
+                await self._rebuild_timeline(stream_id, event.version - 1)
+            else:
+                self._cache_timeline(stream_id, Timeline())
+        timeline = self._timelines[stream_id]
+        timeline.follow_clock(time_us, now.epoch_us)
+        # An event that was not backdated counts as the newest reading, even if the clock was set back.
+        if live:
+            self._unreadable.pop(stream_id, None)
+        if (reading := self._reading(event, value, time_us, timeline)) is None:
+            return
+        held_ms, since_us = timeline.held_ms(time_us), timeline.since_us
+        if timeline.add(reading):
+            self._late_ms.pop(stream_id, None)
+            self._observe(stream_id, reading, held_ms, age_ms(event, now, just_arrived=self._started))
+            return
+        if stream_id in self._late_ms or len(self._late_ms) < MAX_FIRING:
+            now_ms = self._now_ms()
+            self._late_ms[stream_id] = self._late_ms.get(stream_id, (now_ms, now_ms))[0], now_ms
+        if timeline.since_us != since_us and timeline.latest is not None:
+            self.evaluator.move_wait(stream_id, timeline.held_ms(timeline.latest.time_us))
+
+    def _cache_timeline(self, stream_id: str, timeline: Timeline) -> None:
+        if len(self._timelines) >= MAX_SUBJECTS:
+            self._timelines.clear()  # timelines are rebuilt on demand
+        self._timelines[stream_id] = timeline
+
+    def _observe(
+        self, stream_id: str, reading: Reading, held_ms: int, age: int, *, is_past: bool = False
+    ) -> None:
+        observation = Observation(
+            stream_id, reading.holds, reading.message, self._now_ms(), None, held_ms, age
+        )
+        self._withheld.pop(stream_id, None)
+        is_news = is_past and reading.holds and not self.evaluator.holds(stream_id)
+        if is_news and self.sensors.may_be_retired(stream_id, scanning=True):
+            self._withheld[stream_id] = observation
+        else:
+            self.evaluator.observe(observation)
+
+    def _reading(self, event: Event, value: Value, time_us: int, timeline: Timeline) -> Reading | None:
+        """Evaluate the alarm's condition for `value`.
+
+        Return None if `value` is missing or cannot be compared. `_unreadable` tracks the streams whose latest value
+        cannot be compared, or is none of the sensor's states.
+        """
+        if value is None:
+            return None
+        stream_id, order = event.stream_id, (time_us, event.position)
+        if stream_id in self._unreadable and self._unreadable[stream_id][0] < order:
+            del self._unreadable[stream_id]
+        wording = self.sensors.wording(stream_id, event.event_type, value)
+        compared = judge(self._condition, value, wording)
+        problem = _incomparable(value) if compared is None else None
+        is_usable = compared is not None and self.sensors.accept(stream_id, value, time_us, wording)
+        if compared is not None and not compared[0]:
+            problem = unannounced(self._condition, value, wording)
+            # An unusable value can begin an incident, but not end one.
+            if not is_usable:
+                compared, problem = None, f"is {short(str(value))}, which is not usable: check the sensor"
+        if problem:
+            is_latest = timeline.latest is None or timeline.latest[:2] < order
+            if is_latest and len(self._unreadable) < MAX_SUBJECTS:
+                self._unreadable.setdefault(stream_id, (order, problem))
+        if compared is None:
+            return None
+        holds, message = compared
+        if self._mismatch or self._stream_with_value is None:
+            self._stream_with_value = stream_id
+            self._mismatch = None if holds else mismatch(self._condition, value, wording)
+        return Reading(time_us, event.position, holds, message)
+
+    def _warning(self) -> str | None:
+        name = short(self._condition.field)
+        if self.scanning:
+            return "has not checked all streams yet"
+        if self._unreadable:
+            stream_id, (_, problem) = next(iter(self._unreadable.items()))
+            return f"has {'' if self._stream_with_value else 'seen '}no value: {name} in {short(stream_id)} {problem}"
+        for stream_id, (first_ms, last_ms) in self._late_ms.items():
+            if last_ms - first_ms >= LATE_WARNING_MS:
+                return f"ignores readings in {short(stream_id)} dated before the latest reading: check their clock"
+        if self._stream_with_value:
+            return self._mismatch
+        if self._has_events:
+            return f"has seen no value: no recent event has the field {name}; check its spelling"
+        return "has seen no value: no event matches yet"
+
+
+def _incomparable(value: Value) -> str:
+    if isinstance(value, str):
+        shown = short(msgspec.json.encode(value).decode())
+        return f"is {shown}, which is not a number: use `equals` to compare strings"
+    if isinstance(value, Blank):
+        return "is null, as when a sensor reports nan: check the sensor"
+    if isinstance(value, int | float):
+        return "is not a finite number: check the sensor"
+    return "is not a single value: choose one of its nested fields"
