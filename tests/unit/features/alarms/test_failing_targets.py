@@ -168,7 +168,7 @@ async def test_targets_without_their_secrets_fail_although_nothing_waits(home):
 
 
 @pytest.mark.parametrize("url", [PHONE, HOOK])
-async def test_it_resumes_when_the_failing_alarm_is_removed_and_a_new_failure_counts_anew(home, url):
+async def test_it_resumes_when_the_failing_alarm_is_removed_and_a_new_failure_counts_again(home, url):
     home.add("leak", url)
     home.add("trouble", url, beats=True)
     home.fire("leak")

@@ -59,7 +59,7 @@ class Heartbeat:
         if not await self._can_write():
             return _PAUSED
         if self._outbox.has_failed():
-            async with self._outbox.testing:  # a test that is under way may show that a target works
+            async with self._outbox.testing:  # a test in flight may show that a target works
                 if self._outbox.has_failed():
                     return _UNHEARD
         reason = await send(self.url, None)
