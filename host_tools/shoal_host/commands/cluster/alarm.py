@@ -294,7 +294,7 @@ def send_test(target: Target, name: str, *, as_json: bool) -> None:
                 ("target", "result"), [(each.target, each.error or "sent") for each in tested.results]
             )
         else:
-            note(f"this alarm notifies nobody: {_how_to_notify(target)}")
+            note(f"this alarm notifies nobody: {_how_to_notify(target)} (--notify none ignores the defaults)")
 
 
 @alarm.command(epilog=examples("shoal alarm remove hot"))
