@@ -154,7 +154,12 @@ function alarmCard(alarm, controls) {
 	const { name, description, firing, more, delivery_error } = alarm;
 	const targets = targetsOf(alarm);
 	const caseOf = (each) =>
-		(isWarning(alarm, each) ? warning : firingNotice)(text(each.latest ?? each.message, 1500), h("br"), "Since ", time(each.since));
+		(isWarning(alarm, each) ? warning : firingNotice)(
+			text(each.latest ?? each.message, 1500),
+			h("br"),
+			"Since ",
+			time(each.since),
+		);
 	// The top of the page already shows lost sensors.
 	const lost = firing.filter(({ subject }) => alarm.problem && subject.startsWith("warning: alarm-sensor-lost "));
 	const others = firing.filter((each) => !lost.includes(each));
