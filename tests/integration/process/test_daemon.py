@@ -77,6 +77,7 @@ async def test_a_moved_log_file_is_reopened_on_sighup(tmp_path: Path) -> None:
     node = Shoald(tmp_path / "data")
     try:
         await node.start()
+        await until(lambda: "ready on" in node.log)  # HTTP responds before the line is printed
         moved = node.log_path.rename(tmp_path / "log.1")
         os.kill(node.pid, signal.SIGHUP)
         await until(lambda: "SIGHUP" in node.log)
