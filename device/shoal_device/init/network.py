@@ -6,6 +6,7 @@ import fcntl
 import socket
 import struct
 from contextlib import suppress
+from fnmatch import fnmatch
 from typing import Final
 
 from shoal.firmware.provisioning import Provisioning, Wifi
@@ -13,6 +14,8 @@ from shoal_device.init.processes import Service
 from shoal_device.paths import BoardPaths
 
 _GET_ADDRESS: Final = 0x8915
+_ANY: Final = "*"
+_ANY_WIFI: Final = "wl*"
 
 
 def write_network_files(paths: BoardPaths, settings: Provisioning) -> None:
@@ -39,7 +42,7 @@ def network_services(paths: BoardPaths, settings: Provisioning) -> dict[str, Ser
     if settings.ssh_keys:
         services["ssh"] = Service(("dropbear", "-F", "-E", "-R", "-s"))
     for name in interfaces(paths):
-        if name.startswith("wl"):
+        if fnmatch(name, _ANY_WIFI):
             if settings.wifi is None:
                 continue
             services[f"wifi-{name}"] = Service(
@@ -56,16 +59,42 @@ def network_services(paths: BoardPaths, settings: Provisioning) -> dict[str, Ser
     return services
 
 
-def interfaces(paths: BoardPaths) -> list[str]:
-    """Return the names of the physical network interfaces."""
-    return sorted(path.parent.name for path in paths.root.glob("sys/class/net/*/device"))
+def expected_interfaces(settings: Provisioning) -> list[str]:
+    """Return a pattern for each interface that has to connect. If the settings name none, any interface will do."""
+    named = [] if settings.static is None else [settings.static.interface]
+    if settings.wifi is not None and not any(fnmatch(name, _ANY_WIFI) for name in named):
+        named.append(_ANY_WIFI)
+    return named or [_ANY]
 
 
-def addresses(paths: BoardPaths) -> list[str]:
-    """Return the IPv4 addresses of the interfaces that are up."""
+def connection_problem(paths: BoardPaths, pattern: str) -> str:
+    """Say why no interface that matches `pattern` has an address, and what to do."""
+    if pattern == _ANY:
+        return "The board has no network. Check the cable, or set up Wi-Fi with `shoal provision`."
+    name = "The Wi-Fi interface" if pattern == _ANY_WIFI else f"The interface {pattern}"
+    absent, idle = "Plug its adapter in", "Check its cable."
+    if fnmatch(pattern, _ANY_WIFI):
+        absent = "Add the radio's firmware (see 'Boards' in docs/reference/cards.md)"
+        idle = (
+            "Check the signal, and the name, password and country of the Wi-Fi. "
+            "The Wi-Fi has to allow WPA2, and must not require protected management frames."
+        )
+    if interfaces(paths, pattern):
+        return f"{name} is not connected. {idle}"
+    return f"{name} is missing. {absent}, or correct the provisioning file and run `shoal provision`."
+
+
+def interfaces(paths: BoardPaths, pattern: str = _ANY) -> list[str]:
+    """Return the names of the physical network interfaces that match `pattern`."""
+    names = sorted(path.parent.name for path in paths.root.glob("sys/class/net/*/device"))
+    return [name for name in names if fnmatch(name, pattern)]
+
+
+def addresses(paths: BoardPaths, pattern: str = _ANY) -> list[str]:
+    """Return the IPv4 addresses of the interfaces that are up and match `pattern`."""
     found = []
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
-        for name in interfaces(paths):
+        for name in interfaces(paths, pattern):
             with suppress(OSError):  # the interface has no address
                 if (paths.root / f"sys/class/net/{name}/operstate").read_text().strip() not in {
                     "up",

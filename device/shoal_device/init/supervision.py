@@ -19,17 +19,14 @@ from shoal_device.init.broker import Broker
 from shoal_device.init.clock_floor import SAVE_EVERY_S, save_time
 from shoal_device.init.data_partition import state_of
 from shoal_device.init.health import Heartbeat, StoreHealth, failed_trial
-from shoal_device.init.network import addresses, network_services
+from shoal_device.init.network import addresses, connection_problem, expected_interfaces, network_services
 from shoal_device.init.processes import STOP_S, Processes, Service
 from shoal_device.init.programs import Programs
 from shoal_device.logs import log_tail
 from shoal_device.paths import APP_USER, STORE_USER
 
 NETWORK_GRACE_S: Final = 60
-_NO_NETWORK: Final = (
-    "The board has no network. Check the cable, or the name and password of the Wi-Fi. "
-    "The Wi-Fi has to allow WPA2, and must not require protected management frames."
-)
+"""How long an interface may take to connect, after the boot or after it has lost its connection."""
 
 
 class Supervision:
@@ -44,7 +41,8 @@ class Supervision:
         self._broker = Broker(paths, boot.settings, boot.problems)
         self._heartbeat = Heartbeat(boot.settings.watchdog_s, now_s)
         self._health = StoreHealth(paths, boot.release, boot.slot, self._heartbeat, boot.notes, boot.problems)
-        self._started_s = self._time_saved_s = now_s
+        self._time_saved_s = now_s
+        self._connected_s = dict.fromkeys(expected_interfaces(boot.settings), now_s)
         # Assume that the firmware is an unconfirmed update. `_check_trial` checks this assumption only after a failure.
         self._on_trial = True
         self._status: SystemStatus | None = None
@@ -111,12 +109,17 @@ class Supervision:
             self._boot.log(f"READY after {time.monotonic():.1f} s: {self._heartbeat.status}")
 
     def _check_network(self, now_s: float) -> None:
-        found = addresses(self._boot.paths)
+        paths = self._boot.paths
+        found = addresses(paths)
         if found and found != self._addresses:
             self._boot.log(f"{self._boot.settings.node_id} has the address {', '.join(found)}")
         self._addresses = found
-        overdue = not found and now_s - self._started_s > NETWORK_GRACE_S
-        self._boot.problems.report("network", _NO_NETWORK if overdue else None)
+        for pattern in self._connected_s:
+            if addresses(paths, pattern):
+                self._connected_s[pattern] = now_s
+            overdue = now_s - self._connected_s[pattern] > NETWORK_GRACE_S
+            problem = connection_problem(paths, pattern) if overdue else None
+            self._boot.problems.report(f"network {pattern}", problem)
 
     def _check_trial(self, now_s: float, data: DataState) -> None:
         boot = self._boot
