@@ -64,6 +64,7 @@ def test_images_for_boards_that_cannot_be_emulated_have_wifi(board: str, tmp_pat
     files = run("unsquashfs", "-offset", LAYOUT.root("A").offset, "-ls", tmp_path / f"build/{board}.img")
     for name in ("/wpa_supplicant", "/iw", "/brcmfmac.ko", "/brcmfmac-wcc.ko", "-sdio.bin", "/regulatory.db"):
         assert f"{name}\n" in files
+    assert "/etc/modprobe.d/brcmfmac.conf\n" in files
 
 
 @pytest.mark.soak
