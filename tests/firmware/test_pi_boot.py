@@ -141,6 +141,15 @@ def test_u_boot_reads_no_input_and_does_not_scan_usb(base: Bases, board):
 
 
 @pytest.mark.parametrize("board", PIS)
+def test_u_boot_without_an_sd_card_says_so_and_pauses(base: Bases, board):
+    u_boot = (base(board) / "bootloader/u-boot.bin").read_bytes()
+    assert re.search(rb"done; echo [\w :.]+ only from an SD card\.; sleep \d+; reset\0", u_boot)
+    # These are the help texts of the two commands.
+    assert b"echo args to console" in u_boot
+    assert b"delay execution for some time" in u_boot
+
+
+@pytest.mark.parametrize("board", PIS)
 def test_the_initramfs_loads_the_driver_that_restarts_the_board_first(base: Bases, board):
     initramfs = gzip.decompress((base(board) / "boot/initrd.gz").read_bytes())
     assert b"modules/00-bcm2835_wdt.ko\0" in initramfs

@@ -26,14 +26,18 @@ from shoal_host.terminal.exits import Failure
 SITE_PACKAGES: Final = "usr/lib/python3/dist-packages"
 _UNATTENDED: Final = {
     "bootcmd": "setenv devtype mmc; "
-    "for devnum in 0 1; do load mmc ${devnum}:1 ${scriptaddr} boot.scr && source ${scriptaddr}; done; reset",
+    "for devnum in 0 1; do load mmc ${devnum}:1 ${scriptaddr} boot.scr && source ${scriptaddr}; done; "
+    "echo shoal: cannot start. An image boots only from an SD card.; sleep 60; reset",
     # Make U-Boot ignore serial input. A sensor wired to the serial pins could otherwise interrupt the boot.
     "bootdelay": "-2",
     "stdin": "nulldev",
 }
 # U-Boot variables to remove. `preboot` scans USB, where some devices crash U-Boot. The rest are for boot methods that
-# shoal's SD cards do not use.
-_NOT_NEEDED: Final = ("preboot", "boot_targets", "dhcpuboot", "usb_ignorelist")
+# shoal's SD cards do not use, and make room for `bootcmd`, because the environment cannot grow.
+_NOT_NEEDED: Final = (
+    *("preboot", "boot_targets", "dhcpuboot", "usb_ignorelist"),
+    *("arch", "cpu", "board", "board_name", "vendor", "soc"),
+)
 
 
 def make_base_system(board: BoardModel, debian: Path, wheels: Path, output: Path) -> None:

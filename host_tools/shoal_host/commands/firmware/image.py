@@ -33,6 +33,11 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _OUTPUT: Final = click.Path(dir_okay=False, path_type=Path)
 _SQUASHFS: Final = b"hsqs"
 """The magic number that distinguishes a bundle from a card image."""
+_ZERO_FIRMWARE: Final = "**/firmware/brcm/brcmfmac43430b0-sdio.*bin"
+_ZERO_WARNING: Final = (
+    "a Zero 2 W has one of two radios, and the newer one needs firmware that Debian lacks. For Wi-Fi on such a board, "
+    "add the firmware with --overlay: see 'Boards' in docs/reference/cards.md"
+)
 
 _keys_option: Final = click.option(
     "--keys",
@@ -46,6 +51,13 @@ def image() -> None:
     """Build and inspect card images and update bundles."""
 
 
+class _Board(click.Choice[str]):
+    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
+        if value == "rpi5":
+            self.fail("a Pi 5 has no image: use Raspberry Pi OS and `shoal service install`", param, ctx)
+        return super().convert(value, param, ctx)
+
+
 def _version(_ctx: click.Context, _param: click.Parameter, value: str) -> str:
     if not re.fullmatch(r"[A-Za-z0-9][A-Za-z0-9.+_-]{0,63}", value):
         raise click.BadParameter("use up to 64 letters, digits and . + _ -, such as 1.2.0")
@@ -55,7 +67,7 @@ def _version(_ctx: click.Context, _param: click.Parameter, value: str) -> str:
 @image.command(
     epilog="\b\nExamples:\n  shoal image build --board rpi4\n  shoal image build --board rpi4 --enable 1-wire"
 )
-@click.option("--board", type=click.Choice(list(recipe().boards)), required=True, help="The kind of board.")
+@click.option("--board", type=_Board(list(recipe().boards)), required=True, help="The kind of board.")
 @click.option(
     "--version",
     default=shoal.__version__,
@@ -117,6 +129,8 @@ def build(
             "the emulated board has no pin header; choose a Raspberry Pi", param_hint="--enable"
         )
     warnings = [] if overlay is None else hidden_file_warnings(overlay)
+    if board == "zero2w" and not (overlay and any(overlay.glob(_ZERO_FIRMWARE))):
+        warnings.append(_ZERO_WARNING)
     # With --json, an error must be alone on stderr. On a terminal, the spinner occupies the line.
     postponed: list[str] = []
     with warning_of(warnings, as_json=as_json), steps(quiet=as_json) as step:
