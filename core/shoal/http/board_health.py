@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+import threading
+import time
+from contextlib import suppress
 from pathlib import Path
 from typing import Final, Literal
 
@@ -106,6 +109,8 @@ class Health(msgspec.Struct, frozen=True):
     is null if the disk is not filling up, or in the first two days. Below 30 it is also a problem.
 
     `last_backup_at` is when a backup last held all that this node had, or null if there never was one.
+
+    `under_voltage_ago_s` is the time since the node last saw a Raspberry Pi's under-voltage alarm, or null.
     """
 
     level: Level
@@ -122,6 +127,39 @@ class Health(msgspec.Struct, frozen=True):
     days_until_full: float | None = None
     findings: tuple[Finding, ...] = ()
     last_backup_at: str | None = None
+    under_voltage_ago_s: int | None = None
+
+
+class PowerSupply:
+    """Remembers when a Raspberry Pi's kernel last reported under-voltage. `devices` is the hwmon class in sysfs."""
+
+    def __init__(self, devices: Path) -> None:
+        self._devices = devices
+        self._watching = threading.Lock()
+        self._low_s: float | None = None
+
+    def watch(self) -> int | None:
+        """Return the seconds since the last under-voltage. If the kernel has the sensor, a thread keeps reading it."""
+        if self._read() and self._watching.acquire(blocking=False):
+            threading.Thread(target=self._keep_reading, name="shoal-supply", daemon=True).start()
+        return None if self._low_s is None else int(time.monotonic() - self._low_s)
+
+    def _keep_reading(self) -> None:
+        while self._read():
+            time.sleep(1)  # the driver shows even the shortest dip for two seconds
+        self._watching.release()
+
+    def _read(self) -> bool:
+        for alarm in self._devices.glob("*/in0_lcrit_alarm"):
+            with suppress(OSError):  # the device was just removed
+                if alarm.with_name("name").read_bytes().strip() == b"rpi_volt":
+                    if alarm.read_bytes().strip() == b"1":
+                        self._low_s = time.monotonic()
+                    return True
+        return False
+
+
+SUPPLY: Final = PowerSupply(Path("/sys/class/hwmon"))
 
 
 def read_health(data_dir: Path, now_s: float) -> Health:
@@ -147,6 +185,7 @@ def read_health(data_dir: Path, now_s: float) -> Health:
         disk=disk_space,
         temperatures=temperatures,
         process=own,
+        under_voltage_ago_s=SUPPLY.watch(),
     )
 
 

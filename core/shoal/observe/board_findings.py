@@ -10,6 +10,8 @@ from shoal.base.text import human_bytes
 
 _LOW_DISK_BYTES: Final = 10**9
 """A disk that is 90% full needs attention only below this much free space, because a large one still has room."""
+_UNDER_VOLTAGE_S: Final = 86_400
+"""A weak supply dips only under load, such as that of a nightly backup, so the finding has to outlast the pauses."""
 _DISAGREEMENTS: Final = {
     "order-ahead": (
         "a clock was once ahead, so new events get future timestamps, which keep all events in order",
@@ -23,9 +25,12 @@ _DISAGREEMENTS: Final = {
 
 
 def of_board(health: Mapping[str, Any]) -> Iterator[Finding]:
-    """Rate clock, disk, memory and temperature. A busy laptop is hot and short of memory, so these are only notes."""
+    """Rate the readings. A busy laptop is hot and short of memory, so these two are only notes."""
     if words := _DISAGREEMENTS.get(health.get("clock", {}).get("disagreement")):
         yield Finding("clock", "warning", *words)
+    if (ago_s := health.get("under_voltage_ago_s")) is not None and ago_s < _UNDER_VOLTAGE_S:
+        what = "the supply voltage was too low within the last day, which can damage the card"
+        yield Finding("under-voltage", "warning", what, "use a stronger power supply, or a shorter cable")
     disk = health["disk"]
     if disk["level"] != "ok":
         is_urgent = disk["level"] == "critical" or disk["available_bytes"] < _LOW_DISK_BYTES
