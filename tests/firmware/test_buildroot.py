@@ -59,11 +59,10 @@ def test_the_linter_finds_a_mistake(tmp_path, monkeypatch, file, old, new, messa
 def test_the_packages_follow_the_project():
     selected = (TREE / "package/python-shoal/Config.in").read_text()
     for requirement in tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]:
-        if requirement.startswith(
-            ("tzdata", "uvloop")
-        ):  # only Windows needs the first, and no node the second
+        if requirement.startswith("tzdata"):  # only Windows needs it
             continue
         assert f"select BR2_PACKAGE_PYTHON_{requirement.split('>')[0].upper().replace('-', '_')}" in selected
+    assert "select BR2_PACKAGE_PYTHON3_ZSTD" in selected
     for package in TREE.glob("package/*-wheel"):
         assert (
             "==".join(variables(package)["SOURCE"].split("-")[:2])
@@ -97,6 +96,7 @@ def test_the_scripts_make_a_card_whose_boot_image_has_arguments_for_both_slots(t
     modules = (tmp_path / "target/etc/modules").read_text().split()
     assert (modules[0], modules[-1], modules.count("nbd")) == ("dm_verity", "w1_therm", 1)
     assert '@modprobe -q "$MODALIAS"' in (tmp_path / "target/etc/mdev.conf").read_text()
+    assert "\noptions brcmfmac " in (tmp_path / "target/etc/modprobe.d/brcmfmac.conf").read_text()
     assert read_extent(image, manifest.extents[-1]) == b"rootfs.squashfs"
 
     def read(file: str, partition: str = "boot-a") -> str:
