@@ -109,8 +109,6 @@ class Health(msgspec.Struct, frozen=True):
     is null if the disk is not filling up, or in the first two days. Below 30 it is also a problem.
 
     `last_backup_at` is when a backup last held all that this node had, or null if there never was one.
-
-    `under_voltage_ago_s` is the time since the node last saw a Raspberry Pi's under-voltage alarm, or null.
     """
 
     level: Level
@@ -127,15 +125,14 @@ class Health(msgspec.Struct, frozen=True):
     days_until_full: float | None = None
     findings: tuple[Finding, ...] = ()
     last_backup_at: str | None = None
-    under_voltage_ago_s: int | None = None
+    under_voltage_ago_s: int | None = None  # null if the node has seen none
 
 
 class PowerSupply:
     """Remembers when a Raspberry Pi's kernel last reported under-voltage. `devices` is the hwmon class in sysfs."""
 
     def __init__(self, devices: Path) -> None:
-        self._devices = devices
-        self._watching = threading.Lock()
+        self._devices, self._watching = devices, threading.Lock()
         self._low_s: float | None = None
 
     def watch(self) -> int | None:
@@ -153,8 +150,7 @@ class PowerSupply:
         for alarm in self._devices.glob("*/in0_lcrit_alarm"):
             with suppress(OSError):  # the device was just removed
                 if alarm.with_name("name").read_bytes().strip() == b"rpi_volt":
-                    if alarm.read_bytes().strip() == b"1":
-                        self._low_s = time.monotonic()
+                    self._low_s = time.monotonic() if alarm.read_bytes().strip() == b"1" else self._low_s
                     return True
         return False
 

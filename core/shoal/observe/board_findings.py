@@ -10,8 +10,7 @@ from shoal.base.text import human_bytes
 
 _LOW_DISK_BYTES: Final = 10**9
 """A disk that is 90% full needs attention only below this much free space, because a large one still has room."""
-_UNDER_VOLTAGE_S: Final = 86_400
-"""A weak supply dips only under load, such as that of a nightly backup, so the finding has to outlast the pauses."""
+_UNDER_VOLTAGE_S: Final = 86_400  # a weak supply may dip only once a day, such as during a backup
 _DISAGREEMENTS: Final = {
     "order-ahead": (
         "a clock was once ahead, so new events get future timestamps, which keep all events in order",

@@ -14,8 +14,7 @@ from shoal_device.init.processes import Service
 from shoal_device.paths import BoardPaths
 
 _GET_ADDRESS: Final = 0x8915
-_ANY: Final = "*"
-_ANY_WIFI: Final = "wl*"
+_WIFI_ADVICE: Final = "Check the Wi-Fi's name, password, country and signal. It has to allow WPA2 without protected management frames."
 
 
 def write_network_files(paths: BoardPaths, settings: Provisioning) -> None:
@@ -42,7 +41,7 @@ def network_services(paths: BoardPaths, settings: Provisioning) -> dict[str, Ser
     if settings.ssh_keys:
         services["ssh"] = Service(("dropbear", "-F", "-E", "-R", "-s"))
     for name in interfaces(paths):
-        if fnmatch(name, _ANY_WIFI):
+        if name.startswith("wl"):
             if settings.wifi is None:
                 continue
             services[f"wifi-{name}"] = Service(
@@ -62,50 +61,36 @@ def network_services(paths: BoardPaths, settings: Provisioning) -> dict[str, Ser
 def expected_interfaces(settings: Provisioning) -> list[str]:
     """Return a pattern for each interface that has to connect. If the settings name none, any interface will do."""
     named = [] if settings.static is None else [settings.static.interface]
-    if settings.wifi is not None and not any(fnmatch(name, _ANY_WIFI) for name in named):
-        named.append(_ANY_WIFI)
-    return named or [_ANY]
+    if settings.wifi is not None and not any(name.startswith("wl") for name in named):
+        named.append("wl*")
+    return named or ["*"]
 
 
 def connection_problem(paths: BoardPaths, pattern: str) -> str:
     """Say why no interface that matches `pattern` has an address, and what to do."""
-    if pattern == _ANY:
+    if pattern == "*":
         return "The board has no network. Check the cable, or set up Wi-Fi with `shoal provision`."
-    name = "The Wi-Fi interface" if pattern == _ANY_WIFI else f"The interface {pattern}"
-    absent, idle = "Plug its adapter in", "Check its cable."
-    if fnmatch(pattern, _ANY_WIFI):
-        absent = "Add the radio's firmware (see 'Boards' in docs/reference/cards.md)"
-        idle = (
-            "Check the signal, and the name, password and country of the Wi-Fi. "
-            "The Wi-Fi has to allow WPA2, and must not require protected management frames."
-        )
-    if interfaces(paths, pattern):
-        return f"{name} is not connected. {idle}"
-    return f"{name} is missing. {absent}, or correct the provisioning file and run `shoal provision`."
+    name = "The Wi-Fi interface" if pattern == "wl*" else f"The interface {pattern}"
+    if not interfaces(paths, pattern):
+        return f"{name} is missing. Check its name, adapter and firmware: see 'Boards' in docs/reference/cards.md."
+    return f"{name} is not connected. {_WIFI_ADVICE if pattern.startswith('wl') else 'Check its cable.'}"
 
 
-def interfaces(paths: BoardPaths, pattern: str = _ANY) -> list[str]:
+def interfaces(paths: BoardPaths, pattern: str = "*") -> list[str]:
     """Return the names of the physical network interfaces that match `pattern`."""
-    names = sorted(path.parent.name for path in paths.root.glob("sys/class/net/*/device"))
-    return [name for name in names if fnmatch(name, pattern)]
+    devices = paths.root.glob("sys/class/net/*/device")
+    return sorted(path.parent.name for path in devices if fnmatch(path.parent.name, pattern))
 
 
-def addresses(paths: BoardPaths, pattern: str = _ANY) -> list[str]:
+def addresses(paths: BoardPaths, pattern: str = "*") -> list[str]:
     """Return the IPv4 addresses of the interfaces that are up and match `pattern`."""
     found = []
     with socket.socket(type=socket.SOCK_DGRAM) as probe:
         for name in interfaces(paths, pattern):
             with suppress(OSError):  # the interface has no address
-                if (paths.root / f"sys/class/net/{name}/operstate").read_text().strip() not in {
-                    "up",
-                    "unknown",
-                }:
-                    continue
-                found.append(
-                    socket.inet_ntoa(
-                        fcntl.ioctl(probe, _GET_ADDRESS, struct.pack("40s", name.encode()))[20:24]
-                    )
-                )
+                if (paths.root / f"sys/class/net/{name}/operstate").read_text().strip() in {"up", "unknown"}:
+                    reply = fcntl.ioctl(probe, _GET_ADDRESS, struct.pack("40s", name.encode()))
+                    found.append(socket.inet_ntoa(reply[20:24]))
     return found
 
 

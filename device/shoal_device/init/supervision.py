@@ -25,8 +25,7 @@ from shoal_device.init.programs import Programs
 from shoal_device.logs import log_tail
 from shoal_device.paths import APP_USER, STORE_USER
 
-NETWORK_GRACE_S: Final = 60
-"""How long an interface may take to connect, after the boot or after it has lost its connection."""
+NETWORK_GRACE_S: Final = 60  # counts from the boot, or from the loss of a connection
 
 
 class Supervision:
@@ -109,7 +108,7 @@ class Supervision:
             self._boot.log(f"READY after {time.monotonic():.1f} s: {self._heartbeat.status}")
 
     def _check_network(self, now_s: float) -> None:
-        paths = self._boot.paths
+        paths, problems = self._boot.paths, self._boot.problems
         found = addresses(paths)
         if found and found != self._addresses:
             self._boot.log(f"{self._boot.settings.node_id} has the address {', '.join(found)}")
@@ -118,8 +117,7 @@ class Supervision:
             if addresses(paths, pattern):
                 self._connected_s[pattern] = now_s
             overdue = now_s - self._connected_s[pattern] > NETWORK_GRACE_S
-            problem = connection_problem(paths, pattern) if overdue else None
-            self._boot.problems.report(f"network {pattern}", problem)
+            problems.report(f"network {pattern}", connection_problem(paths, pattern) if overdue else None)
 
     def _check_trial(self, now_s: float, data: DataState) -> None:
         boot = self._boot

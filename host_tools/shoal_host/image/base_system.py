@@ -33,11 +33,9 @@ _UNATTENDED: Final = {
     "stdin": "nulldev",
 }
 # U-Boot variables to remove. `preboot` scans USB, where some devices crash U-Boot. The rest are for boot methods that
-# shoal's SD cards do not use, and make room for `bootcmd`, because the environment cannot grow.
-_NOT_NEEDED: Final = (
-    *("preboot", "boot_targets", "dhcpuboot", "usb_ignorelist"),
-    *("arch", "cpu", "board", "board_name", "vendor", "soc"),
-)
+# shoal's SD cards do not use. The environment cannot grow, so the names of the hardware make room for `bootcmd`.
+_HARDWARE_NAMES: Final = ("arch", "cpu", "board", "board_name", "vendor", "soc")
+_NOT_NEEDED: Final = ("preboot", "boot_targets", "dhcpuboot", "usb_ignorelist", *_HARDWARE_NAMES)
 
 
 def make_base_system(board: BoardModel, debian: Path, wheels: Path, output: Path) -> None:

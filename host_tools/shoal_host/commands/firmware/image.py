@@ -33,11 +33,6 @@ _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 _OUTPUT: Final = click.Path(dir_okay=False, path_type=Path)
 _SQUASHFS: Final = b"hsqs"
 """The magic number that distinguishes a bundle from a card image."""
-_ZERO_FIRMWARE: Final = "**/firmware/brcm/brcmfmac43430b0-sdio.*bin"
-_ZERO_WARNING: Final = (
-    "a Zero 2 W has one of two radios, and the newer one needs firmware that Debian lacks. For Wi-Fi on such a board, "
-    "add the firmware with --overlay: see 'Boards' in docs/reference/cards.md"
-)
 
 _keys_option: Final = click.option(
     "--keys",
@@ -52,10 +47,9 @@ def image() -> None:
 
 
 class _Board(click.Choice[str]):
-    def convert(self, value: str, param: click.Parameter | None, ctx: click.Context | None) -> str:
-        if value == "rpi5":
-            self.fail("a Pi 5 has no image: use Raspberry Pi OS and `shoal service install`", param, ctx)
-        return super().convert(value, param, ctx)
+    def get_invalid_choice_message(self, value: str, ctx: click.Context | None) -> str:
+        refusal = super().get_invalid_choice_message(value, ctx)
+        return f"{refusal} On a Pi 5, use Raspberry Pi OS and `shoal service install`."
 
 
 def _version(_ctx: click.Context, _param: click.Parameter, value: str) -> str:
@@ -129,8 +123,9 @@ def build(
             "the emulated board has no pin header; choose a Raspberry Pi", param_hint="--enable"
         )
     warnings = [] if overlay is None else hidden_file_warnings(overlay)
-    if board == "zero2w" and not (overlay and any(overlay.glob(_ZERO_FIRMWARE))):
-        warnings.append(_ZERO_WARNING)
+    if board == "zero2w" and not (overlay and any(overlay.rglob("brcm/brcmfmac43430b0-sdio.*bin"))):
+        radio = "one of the Zero 2 W's two radios needs firmware that Debian lacks"
+        warnings.append(f"{radio}: for its Wi-Fi, follow 'Boards' in docs/reference/cards.md")
     # With --json, an error must be alone on stderr. On a terminal, the spinner occupies the line.
     postponed: list[str] = []
     with warning_of(warnings, as_json=as_json), steps(quiet=as_json) as step:
