@@ -114,7 +114,7 @@ def test_the_example_of_the_manual_works(image: Path) -> None:
     settings, command = re.findall(r"```\w+\n(.*?)```", section, re.DOTALL)[:2]
     Path("barn.toml").write_text(settings)
     words = re.sub(r"/dev/\w+", "card.img", command).replace("build/rpi4.img", str(image)).split()[2:]
-    assert "SHOAL_URL=https://barn-1:4589" in shoal_command(
+    assert "SHOAL_URL='https://barn-1:4589 https://barn-2:4589 https://barn-3:4589'" in shoal_command(
         *words, env=os.environ | {"SUDO_UID": "1234", "SUDO_GID": "1234"}
     )
     for file in map(Path, ("card-3.img", "shoal-ca", "shoal-ca/admin-token")):

@@ -25,6 +25,7 @@ class InventoryEntry(msgspec.Struct, frozen=True):
 
     https: bool
     join_token_sha256: str
+    url: str = ""  # earlier releases did not record it
 
 
 class Inventory(msgspec.Struct, frozen=True):

@@ -10,16 +10,17 @@ from shoal.base.portable.streams import export_line
 from shoal.firmware.provisioning import MQTT_PORT, MQTT_USER, broker_host, broker_input_name
 from shoal.firmware.release import Release
 from shoal.model.machine.feature_levels import CONNECTORS, TOKEN_CREATORS
-from shoal_host.cards.cluster_keys import ClusterKeys
-from shoal_host.cards.provisioner import BoardRecords
+from shoal_host.cards.provisioner import BoardRecords, Provisioner
 from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note
 
 
-def client_variables(keys: ClusterKeys, board: BoardRecords) -> dict[str, str]:
-    """The environment variables that `shoal` needs to connect to a board."""
-    files = {"SHOAL_CA_FILE": board.ca_file, "SHOAL_TOKEN_FILE": keys.token_file}
-    return {"SHOAL_URL": board.url} | {
+def client_variables(provisioner: Provisioner, board: BoardRecords) -> dict[str, str]:
+    """The environment variables that `shoal` needs to connect to a board's cluster, also while that board is off."""
+    files = {"SHOAL_CA_FILE": board.ca_file, "SHOAL_TOKEN_FILE": provisioner.keys.token_file}
+    # Boards in single mode share only their keys, so a client must not fail over from one to another.
+    urls = [board.url] if board.provisioning.shoald["mode"] == "single" else provisioner.cluster_urls()
+    return {"SHOAL_URL": " ".join(urls)} | {
         name: str(file.absolute()) for name, file in files.items() if file and file.exists()
     }
 
@@ -55,7 +56,7 @@ def warn_of_remaining_access(release: Release, board: BoardRecords) -> None:
     )
 
 
-def print_next_steps(keys: ClusterKeys, boards: Sequence[BoardRecords]) -> None:
+def print_next_steps(provisioner: Provisioner, boards: Sequence[BoardRecords]) -> None:
     """Print what to do next with the boards on stderr, and a shell `export` line for reaching them on stdout."""
     for board in boards:
         name, expected = board.provisioning.node_id, board.provisioning.shoald["bootstrap_expect"]
@@ -70,7 +71,7 @@ def print_next_steps(keys: ClusterKeys, boards: Sequence[BoardRecords]) -> None:
             )
         else:
             note(
-                f"{name} starts the new cluster {keys.cluster_id} "
+                f"{name} starts the new cluster {provisioner.keys.cluster_id} "
                 + ("alone." if expected == 1 else f"once {expected} boards are running.")
             )
         if board.provisioning.mqtt_password:
@@ -78,5 +79,5 @@ def print_next_steps(keys: ClusterKeys, boards: Sequence[BoardRecords]) -> None:
                 f"{name} is an MQTT broker at {broker_host(board.provisioning)}:{MQTT_PORT}, for the user {MQTT_USER}. "
                 f"Messages go to the streams {broker_input_name(board.provisioning)}/TOPIC."
             )
-    note(one_line(f"Keep {keys.directory} secret, and back it up. To use the board once it runs:"))
-    click.echo(export_line(client_variables(keys, boards[0])))
+    note(one_line(f"Keep {provisioner.keys.directory} secret, and back it up. To connect, run:"))
+    click.echo(export_line(client_variables(provisioner, boards[0])))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import hashlib
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any, NamedTuple
 
@@ -184,8 +184,6 @@ class Provisioner:
 
     def _with_settings(self, records: BoardRecords, previous: Provisioning) -> BoardRecords:
         """Return `records` with the card's settings, except for those that options can give."""
-        port = int(str(previous.shoald.get("listen", 4589)).rpartition(":")[2])
-        address = previous.shoald.get("advertise", join_address(broker_host(previous), port))
         given = records.provisioning
         return records._replace(
             provisioning=replace(
@@ -195,16 +193,28 @@ class Provisioner:
                 if self._file.time_zone == SettingsFile().time_zone
                 else given.time_zone,
             ),
-            url=f"{'https' if self._file.https else 'http'}://{address}",
+            url=_url(previous.shoald, broker_host(previous), https=self._file.https),
         )
 
     def written(self, records: BoardRecords) -> None:
         """Record in the inventory that a card has been written."""
         name = records.provisioning.node_id
         earlier = self._made[name].join_token_sha256 if name in self._made else ""
-        card = InventoryEntry(self._file.https, _join_token_hash(records) or earlier)
+        card = InventoryEntry(self._file.https, _join_token_hash(records) or earlier, records.url)
         self.keys.update_inventory(Inventory(self._founders, {name: card}), forget_others=self._starts_over)
         self._starts_over = False
+
+    def cluster_urls(self) -> list[str]:
+        """Return the URLs of all boards that have a card, or that a new cluster waits for."""
+        inventory, listed = self.keys.inventory(), {board.node_id: board for board in self._file.board}
+        urls = []
+        for name in dict.fromkeys((*inventory.founders, *inventory.cards)):
+            card = inventory.cards.get(name, InventoryEntry(self._file.https, ""))
+            urls.append(card.url or self._url_of(listed.get(name, BoardTable(name)), https=card.https))
+        return urls
+
+    def _url_of(self, board: BoardTable, *, https: bool) -> str:
+        return _url(given_store_settings(self._file, board), (*_hosts(board), board.node_id)[0], https=https)
 
     def _checked(self, board: BoardTable, bootstrap_expect: object) -> BoardRecords:
         """Validate a board's settings without creating anything.
@@ -232,18 +242,15 @@ class Provisioner:
             replace(system, shoald=shoald), Path("/data"), Path("/keys"), {*files, "discovery-secret"}
         )
         load(settings, {}, None)
-        address = join_address(
-            (*_hosts(board), board.node_id)[0], int(str(settings["listen"]).rpartition(":")[2])
-        )
+        url = self._url_of(board, https=self._file.https)
         # With HTTPS, advertise the board's configured address. By default a node would advertise its DHCP address,
         # which the certificate does not cover.
         if self._file.https:
-            shoald.setdefault("advertise", address)
+            shoald.setdefault("advertise", url.removeprefix("https://"))
         with as_config_error(board.node_id):  # decode the record as the board will, to validate it
             record = msgspec.json.decode(
                 msgspec.json.encode(replace(system, shoald=shoald)), type=Provisioning
             )
-        url = f"{'https' if self._file.https else 'http'}://{shoald.get('advertise', address)}"
         ca_file = (
             self._base / expand_home(board.https_dir) / "ca.pem"
             if board.https_dir
@@ -285,6 +292,12 @@ class Provisioner:
             return {name: records.credentials.files[name] for name in HTTPS_FILES}
         advertised = records.url.removeprefix("https://").rpartition(":")[0].strip("[]")
         return self.keys.https(board.node_id, (*own_hosts(board.node_id), *_hosts(board), advertised))
+
+
+def _url(shoald: Mapping[str, Any], host: str, *, https: bool) -> str:
+    """Return the URL for clients of a node that has the settings `shoald`, and runs on `host`."""
+    port = int(str(shoald.get("listen", 4589)).rpartition(":")[2])
+    return f"{'https' if https else 'http'}://{shoald.get('advertise', join_address(host, port))}"
 
 
 def _hosts(board: BoardTable) -> tuple[str, ...]:

@@ -115,15 +115,10 @@ def flash(
         provisioner.written(board)
         cards.append(card | {"node_id": board.provisioning.node_id})
     if as_json:
-        print_json(
-            {
-                "cards": cards,
-                "provisioned": True,
-                "environment": client_variables(provisioner.keys, boards[0]),
-            }
-        )
+        environment = client_variables(provisioner, boards[0])
+        print_json({"cards": cards, "provisioned": True, "environment": environment})
     else:
-        print_next_steps(provisioner.keys, boards)
+        print_next_steps(provisioner, boards)
 
 
 def _list_disks(*, as_json: bool) -> None:

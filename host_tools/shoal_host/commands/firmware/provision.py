@@ -84,11 +84,11 @@ def provision(
             {
                 "target": str(card),
                 "node_id": records.provisioning.node_id,
-                "environment": client_variables(provisioner.keys, records),
+                "environment": client_variables(provisioner, records),
             }
         )
     else:
-        print_next_steps(provisioner.keys, [records])
+        print_next_steps(provisioner, [records])
 
 
 def _records(

@@ -4,12 +4,10 @@ from __future__ import annotations
 
 import asyncio
 import base64
-import hashlib
-import os
+import json
 import re
 import shutil
 import ssl
-import struct
 import subprocess
 import sys
 from contextlib import asynccontextmanager
@@ -18,11 +16,8 @@ from pathlib import Path
 import aiohttp
 import pytest
 
-from shoal.firmware.blocks import FIRST_BOOT, CardFile, encode_record, erase, read_record
-from shoal.firmware.environment import encode_environment
-from shoal.firmware.layout import EXTENDED_PARTITION, SECTOR
+from shoal.firmware.blocks import CardFile, erase, read_record
 from shoal.firmware.provisioning import Credentials, Provisioning, store_settings
-from shoal.firmware.release import Extent, ImageManifest
 from shoal.peers.known_peers import KnownPeer, save_peers
 from shoal.security.tokens import TokenFile, token_id
 from shoal.server.shoald import Shoald
@@ -31,36 +26,17 @@ from shoal_device.init.settings import move_credentials
 from shoal_host.cards.targets import examine
 from shoal_host.terminal.exits import Failure
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.firmware import LAYOUT, RELEASE, board_paths
+from tests.support.fixtures.firmware import LAYOUT, board_paths, write_empty_image
 from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.fixtures.tokens import bearer
 from tests.support.processes.other_systems import SYSTEMS, OtherSystem
 from tools.manual import DOCS
 
 
-def table(*offsets: int) -> bytes:
-    entries = b"".join(struct.pack("<8xI4x", offset // SECTOR) for offset in offsets)
-    return (bytes(446) + entries).ljust(SECTOR - 2, b"\0") + b"\x55\xaa"
-
-
 @pytest.fixture(autouse=True)
 def image(tmp_path: Path, monkeypatch) -> None:
-    """Make a sparse image with real partition tables and blocks, and one sector in place of a root file system."""
     monkeypatch.chdir(tmp_path)
-    card, blocks, root = CardFile(Path("image")), LAYOUT.blocks, b"\r\n\x1a".ljust(SECTOR, b"\n")
-    card.path.touch()
-    os.truncate(card.path, LAYOUT.size)
-    starts = [partition.offset for partition in LAYOUT.partitions.values()]
-    primary, logical = starts[: EXTENDED_PARTITION - 1], starts[EXTENDED_PARTITION - 1 :]
-    card.write(0, table(*primary, logical[0] - SECTOR))
-    for start, following in zip(logical, [*logical[1:], logical[0]], strict=True):
-        card.write(start - SECTOR, table(SECTOR, following - logical[0]))
-    extent = Extent("root-a", logical[0], SECTOR, hashlib.sha256(root).hexdigest())
-    card.write(extent.offset, root)
-    manifest = ImageManifest(RELEASE, LAYOUT.size, (extent,))
-    card.write(blocks["manifest"].offset, encode_record(manifest, blocks["manifest"]))
-    card.write(blocks["environment"].offset, encode_environment({}, blocks["environment"].size))
-    card.write(blocks["first-boot"].offset, FIRST_BOOT)
+    write_empty_image(Path("image"))
     Path("barn.toml").write_text('mqtt_password = "correct horse"\n[[board]]\nnode_id = "barn"')
 
 
@@ -222,3 +198,65 @@ def test_a_board_that_got_other_members_keeps_their_authority_and_says_so() -> N
     with pytest.raises(ValueError, match="other members"):
         boot()
     assert (paths.keys / "ca.pem").read_bytes() == authority
+
+
+def urls_after(line: str) -> list[str]:
+    done = run(*line.split(), "--json")
+    assert done.exit_code == 0, done.output
+    return json.loads(done.stdout)["environment"]["SHOAL_URL"].split()
+
+
+THREE = [f"https://barn-{number}:4589" for number in (1, 2, 3)]
+FLASH_THREE = "flash image card.img --provision barn.toml --count 3"
+
+
+@pytest.mark.slow
+def test_the_variables_name_every_board_after_each_later_card() -> None:
+    Path("barn.toml").write_text('cluster = "barn"')
+    assert urls_after(FLASH_THREE) == THREE
+    assert urls_after("provision card-2.img barn.toml") == THREE
+    assert urls_after("flash image new.img --provision barn.toml --node-id barn-1") == THREE
+    Path("shed.toml").write_text('[[board]]\nnode_id = "shed"\naddress = "10.0.0.7/8"')
+    four = [*THREE, "https://10.0.0.7:4589"]
+    assert urls_after("flash image shed.img --provision shed.toml") == four
+    assert urls_after("provision card-3.img barn.toml") == four
+    Path("shed.toml").write_text('[[board]]\nnode_id = "shed"\nhosts = ["shed.example"]')
+    assert urls_after("provision shed.img shed.toml") == [*THREE, "https://shed.example:4589"]
+
+
+@pytest.mark.slow
+def test_the_variables_name_boards_that_an_earlier_release_flashed() -> None:
+    Path("barn.toml").write_text('cluster = "barn"')
+    urls_after(FLASH_THREE)
+    inventory = Path("shoal-ca/cards.json")
+    inventory.write_text(re.sub(r',"url":"[^"]*"', "", inventory.read_text()))
+    assert urls_after("provision card-2.img barn.toml") == THREE
+
+
+def test_the_first_card_of_a_cluster_names_the_boards_that_follow() -> None:
+    Path("two.toml").write_text(
+        'https = false\n[[board]]\nnode_id = "a"\n[[board]]\nnode_id = "b"\nshoald.listen = "0.0.0.0:80"'
+    )
+    assert urls_after("provision image two.toml --node-id a") == ["http://a:4589", "http://b:80"]
+
+
+@pytest.mark.slow
+def test_the_variables_never_mix_separate_stores() -> None:
+    Path("barn.toml").write_text('cluster = "barn"\nshoald.mode = "single"\nshoald.bootstrap_expect = 1')
+    for name in "ab":
+        assert urls_after(f"flash image {name}.img --provision barn.toml --node-id {name}") == [
+            f"https://{name}:4589"
+        ]
+
+
+@pytest.mark.slow
+def test_powershell_gets_every_board(tmp_path: Path) -> None:
+    Path("barn.toml").write_text('cluster = "barn"')
+    assert f"$env:SHOAL_URL='{' '.join(THREE)}';" in OtherSystem("Windows", tmp_path).shoal(FLASH_THREE)
+
+
+def test_the_manuals_examples_for_one_board_name_it() -> None:
+    pages = "".join(page.read_text() for page in (DOCS / "operate").glob("*.md"))
+    examples = re.findall(r"^shoal (?:device|app|ota (?:push|rollback|confirm)) .*", pages, re.MULTILINE)
+    assert examples
+    assert [line for line in examples if "--url" not in line] == []
