@@ -193,6 +193,23 @@ async def test_add_explains_when_the_new_member_votes(tmp_path: Path, role: str,
         assert text in result.stdout
 
 
+async def test_add_names_each_other_member_that_is_down(tmp_path: Path) -> None:
+    one = FakeCluster("n1")
+    async with served(tmp_path, one) as (url,):
+        one.has("n1", "n2", "n3", "n4", "n5", url=url)
+        assert "is down" not in (await shoal("cluster", "add", "n5", "--url", url)).stderr
+        for member in one.seen["members"][2:]:
+            member["alive"] = False
+        for member in one.seen["members"][3:]:
+            member["role"] = "learner"
+        for added in (("n5",), ("n5.local:4590", "--json")):
+            said = (await shoal("cluster", "add", *added, "--url", url)).stderr
+            voter, learner = (line for line in said.splitlines() if "is down" in line)
+            assert "`shoal cluster remove n3`" in voter
+            assert "`shoal cluster remove n4`" in learner
+            assert ("quorum" in voter, "quorum" in learner) == (True, False)
+
+
 async def test_the_next_url_is_tried_when_one_is_unreachable(tmp_path: Path) -> None:
     one = FakeCluster("n1")
     async with served(tmp_path, one) as (url,):

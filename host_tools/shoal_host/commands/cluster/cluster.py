@@ -13,8 +13,9 @@ from typing import Any, Final, TypeVar
 
 import click
 
-from shoal.errors import ConfigError, InvalidRequest, NotFound, Unavailable
+from shoal.errors import AlreadyExists, ConfigError, InvalidRequest, NotFound, Unavailable
 from shoal.model.machine.feature_levels import LATEST_LEVEL
+from shoal.observe.cluster_findings import is_down
 from shoal_host.admin import lock_out
 from shoal_host.admin.cluster_client import (
     RETRY_DELAY_S,
@@ -165,7 +166,11 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
     """
     body: dict[str, Any] = {"role": role, "address" if _ADDRESS.fullmatch(board) else "node_id": board}
     if adopt is None:
-        view = _change(target, "join", body, lambda view: board in _names(view))
+        try:
+            view = _change(target, "join", body, lambda view: board in _names(view))
+        except AlreadyExists as error:
+            error.add_note("if it has a new card, wait until the board has started, and add it again")
+            raise
         votes = (
             "it is a learner until `shoal cluster promote`"
             if role == "learner"
@@ -173,6 +178,7 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
         )
         print_result(view, f"{board} was added; {votes}", as_json=as_json)
         note(f"if {board} runs as a service, give its agent a token: run `sudo shoal service install` there")
+        _warn_of_members_down(view)
         return
     from shoal_host.admin.adopt import adopt as copy_events
 
@@ -185,6 +191,18 @@ def add(board: str, *, role: str, adopt: Path | None, target: Target, as_json: b
     )
     view = with_cluster(target, lambda client: _add_when_discovered(client, board, body))
     print_result(view | {"adopted": asdict(adopted)}, f"{board} is added", as_json=as_json)
+    _warn_of_members_down(view)
+
+
+def _warn_of_members_down(view: View) -> None:
+    """Name the members that are down, because a new name replaces none of them."""
+    for member in view["members"]:
+        # The new member is the last one, and the leader may not have connected to it yet.
+        is_new = member is view["members"][-1] and member["role"] in {"learner", "witness"}
+        if is_down(member) and not is_new:
+            cost = "" if member["role"] == "learner" else ", and still counts towards the size of the quorum"
+            remedy = f"Start it or, if it is lost for good, run `shoal cluster remove {member['id']}`"
+            note(one_line(f"warning: {member['id']} is down{cost}. {remedy}"))
 
 
 async def _add_when_discovered(client: ClusterClient, board: str, body: dict[str, Any]) -> View:
