@@ -73,6 +73,7 @@ class Machine:
                 stderr=console,
                 process_group=0,  # keep Ctrl-C from reaching QEMU; the caller handles it
             )
+        self.pid = self._process.pid
 
     def __enter__(self) -> Self:
         return self
@@ -84,6 +85,10 @@ class Machine:
         """Kill the emulator, which simulates a power cut."""
         self._process.kill()
         self._process.wait()
+
+    def has_failed(self) -> bool:
+        """Return whether the emulator has exited with an error. After `kill`, QEMU exits with code 0."""
+        return (self._process.poll() or 0) > 0
 
     def new_messages(self) -> list[str]:
         """Return the lines that shoal has printed on the console since the previous call.

@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
-import shlex
 import socket
 import time
+from collections.abc import Callable
 from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Final
@@ -12,6 +12,7 @@ from typing import Final
 import click
 
 from shoal.base.portable.machine import require_linux
+from shoal.base.portable.streams import export_line
 from shoal.firmware.status import REPAIR_PORT
 from shoal_host.image.card_image import read_extent, read_manifest
 from shoal_host.image.sources import card_layout
@@ -22,6 +23,7 @@ from shoal_host.terminal.output import own_name, print_status
 
 _PORT_STEP: Final = 10
 _HTTP_PORT: Final = 4589
+_OFF_S: Final = 20
 
 
 @click.group()
@@ -61,7 +63,8 @@ def run(*, board: str, image: Path | None, nodes: int, port: int, cards_dir: Pat
     """Boot boards in QEMU until Ctrl-C, which cuts their power.
 
     The first run copies the image to a card for each board, and provisions the cards. Later runs boot the same cards,
-    with their events and their firmware. The boards cannot reach your network.
+    with their events and their firmware. The boards cannot reach your network. If you end one emulator, the others
+    keep running, and its board starts again after a while.
     """
     require_linux("`shoal qemu run`")
     directory = cards_dir or Path("shoal-qemu" if nodes == 1 else f"shoal-qemu-{nodes}")
@@ -70,15 +73,14 @@ def run(*, board: str, image: Path | None, nodes: int, port: int, cards_dir: Pat
         _require_free(each)
     _prepare(board, image or Path(f"build/{board}.img"), list(ports))
     with suppress(KeyboardInterrupt), ExitStack() as stack:
-        machines = {}
+        arguments = {}
         for number, (card, http) in enumerate(ports.items(), 1):
             advertise(card, http)
             forwards = {inner: http + inner - _HTTP_PORT for inner in (_HTTP_PORT, REPAIR_PORT)}
-            arguments = virt_arguments(card, number, forwards, port if nodes > 1 else None)
-            machines[card.stem] = stack.enter_context(Machine(card, arguments))
+            arguments[card] = virt_arguments(card, number, forwards, port if nodes > 1 else None)
         urls = " ".join(f"http://127.0.0.1:{each}" for each in ports.values())
-        token_file = shlex.quote(str(directory.resolve() / TOKEN_FILE))
-        _follow(machines, f"export SHOAL_URL={shlex.quote(urls)} SHOAL_TOKEN_FILE={token_file}")
+        export = export_line({"SHOAL_URL": urls, "SHOAL_TOKEN_FILE": str(directory.resolve() / TOKEN_FILE)})
+        _follow(list(ports), lambda card: stack.enter_context(Machine(card, arguments[card])), export)
 
 
 def _require_free(port: int) -> None:
@@ -116,16 +118,40 @@ def _prepare(board: str, image: Path, cards: list[Path]) -> None:
     print_status(one_line(f"Booting new cards in {directory}. This takes up to a minute per card."))
 
 
-def _follow(machines: dict[str, Machine], export: str) -> None:
-    starting = set(machines)
+def _follow(cards: list[Path], power_on: Callable[[Path], Machine], export: str) -> None:
+    """Run the boards and print their messages. Raises Failure if an emulator fails before its board was ever ready."""
+    machines = {card: power_on(card) for card in cards}
+    starting = set(cards)
+    off_until_s: dict[Path, float] = {}
     while True:
-        for name, machine in machines.items():
-            for message in machine.new_messages():
-                print_status(one_line(f"{name}: {message}"))
+        for card, machine in list(machines.items()):
+            try:
+                messages = machine.new_messages()
+            except Failure as error:
+                if card in starting and machine.has_failed():
+                    error.add_note(f"{card.stem} cannot start: correct the cause, and run the command again")
+                    raise
+                print_status(one_line(f"{card.stem}: {error}. The board starts again in {_OFF_S} seconds."))
+                del machines[card]
+                off_until_s[card] = time.monotonic() + _OFF_S
+                continue
+            for message in messages:
+                print_status(one_line(f"{card.stem}: {message}"))
                 if message.startswith("READY"):
-                    if starting == {name}:
-                        print_status(
-                            f"\nIn another terminal:\n  {export}\n  {own_name()} tail\nCtrl-C cuts the power.\n"
-                        )
-                    starting.discard(name)
+                    if starting == {card}:
+                        _print_next_steps(machines, export)
+                    starting.discard(card)
+        for card in [card for card, until_s in off_until_s.items() if until_s <= time.monotonic()]:
+            del off_until_s[card]
+            machines[card] = power_on(card)
+            print_status(f"{card.stem}: starting again. To cut its power: kill {machines[card].pid}")
         time.sleep(0.2)
+
+
+def _print_next_steps(machines: dict[Path, Machine], export: str) -> None:
+    print_status(f"\nIn another terminal:\n  {export}\n  {own_name()} tail")
+    if len(machines) > 2:  # a smaller cluster stops when one board fails
+        print_status(f"To watch a failover, end the leader that `{own_name()} cluster status` names.")
+    for card, machine in sorted(machines.items()):
+        print_status(f"To cut the power of {card.stem} for {_OFF_S} seconds: kill {machine.pid}")
+    print_status("Ctrl-C cuts all power, and ends this command.\n")
