@@ -80,7 +80,7 @@ _ON_AN_EARLIER_CARD: Final = (
 @click.option(
     "--nats",
     metavar="URLS",
-    help="Restore into the empty log on these NATS servers, instead of into a directory.",
+    help="Restore into the empty log on these servers. SHOAL_NATS_SERVERS keeps a password out of `ps`.",
 )
 @click.option("--nats-credentials", metavar="FILE", help="The credentials file for NATS.")
 @click.option(
@@ -190,6 +190,7 @@ def _restore_new(
     from shoal.storage.backups.selection import open_files
     from shoal.storage.dependencies import Dependencies
 
+    nats = (os.environ.get("SHOAL_NATS_SERVERS") or None) if nats is None and data_dir is None else nats
     for_nats = {
         "nats.servers": nats,
         "nats.credentials_file": nats_credentials,
