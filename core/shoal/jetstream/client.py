@@ -72,10 +72,10 @@ class _Socket(TcpTransport):
 class CheckingClient(Client):
     """A NATS client with extra connection checks. It overrides private methods, as nats-py has no hooks.
 
-    `report_error` receives the errors that the server sends.
+    `report_error` receives the errors that the server sends. A guest sends its key only to servers that demand it.
     """
 
-    def __init__(self, settings: NatsConfig, report_error: ErrorCallback) -> None:
+    def __init__(self, settings: NatsConfig, report_error: ErrorCallback, *, is_guest: bool = False) -> None:
         super().__init__()
         self._report_error = report_error
         self._settings = settings
@@ -86,7 +86,9 @@ class CheckingClient(Client):
         self.server = "NATS"
         """Names the server of the latest attempt to connect."""
         self.greeting: dict[str, Any] = {}
-        self._logged_in = False
+        self._logged_in = self._is_greeted = False
+        self.is_guest, self.key_is_optional = is_guest, False
+        """`key_is_optional` says that a key is the only login, and that the latest server does not demand it."""
         self._latest_server: Srv | None = None
 
     @property
@@ -118,7 +120,7 @@ class CheckingClient(Client):
             # Python 3.11's `wait_for` can swallow a cancellation, and nats-py would then retry forever.
             raise asyncio.CancelledError
         self._socket.close()  # nats-py leaves the socket of a failed handshake open.
-        self._latest_server = s
+        self._latest_server, self._is_greeted = s, False
         self.server = f"the NATS server {join_address(s.uri.hostname or '', s.uri.port or 0)}"
         await super()._connect_to_server(s)
 
@@ -127,6 +129,10 @@ class CheckingClient(Client):
         before = self.max_payload
         try:
             await super()._process_connect_init()
+        except (OSError, errors.Error) as error:
+            if self._is_greeted:
+                raise
+            raise errors.Error("no greeting; if it has `handshake_first: true`, make that `auto`") from error
         finally:
             if self._logged_in:
                 self._max_payload = min(before, self.max_payload)
@@ -144,6 +150,7 @@ class CheckingClient(Client):
 
     async def _process_info(self, info: dict[str, Any], initial_connection: bool = False) -> None:  # noqa: FBT001, FBT002
         if initial_connection:
+            self._is_greeted = True
             try:
                 await self._prepare_login(info)
             except ConfigError as error:
@@ -187,3 +194,10 @@ class CheckingClient(Client):
             # The arguments of `connect` cannot do this: they fix the kind of credentials, and the public key, for good.
             self._signature_cb, self._public_nkey = key.sign, key.public_key
             self._user_jwt_cb = None if jwt is None else lambda: jwt
+            # A server with `no_auth_user` demands no credentials, and nats-py would then not send the key.
+            self.key_is_optional = not (greeting.get("auth_required") or "@" in "".join(settings.servers))
+            self._auth_configured = not (self.is_guest and self.key_is_optional)
+
+    def _connect_command(self) -> bytes:
+        """Name the key beside its JWT. A server without an operator ignores a JWT, and would see a guest."""
+        return super()._connect_command().replace(b'"jwt":', f'"nkey":"{self._public_nkey}","jwt":'.encode())

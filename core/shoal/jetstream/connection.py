@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import logging
 import random
+import re
 import ssl
+import sys
 import time
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from pathlib import Path
 from typing import Any, Final
 from urllib.parse import unquote, urlsplit
 
@@ -22,6 +25,7 @@ from shoal.errors import ConfigError, Unavailable
 from shoal.jetstream.client import CheckingClient, Refused, keeping_cancellation
 from shoal.jetstream.credentials import UserKey
 from shoal.jetstream.names import Names
+from shoal.system.node_files import STREAM_FILE
 
 _log = logging.getLogger("shoal.jetstream")
 
@@ -47,18 +51,49 @@ class ApiError(Unavailable):
         )
 
 
-async def connect(config: Config, name: str, patience_s: float = PATIENCE_S) -> Connection:
+async def connect(
+    config: Config, name: str, patience_s: float = PATIENCE_S, *, guests: bool = True
+) -> Connection:
     """Connect to one of the configured servers. `name` identifies the client in the monitoring of NATS.
 
+    With `guests`, connect without the key if the log is in their account, where releases up to 0.6.0 could put it.
     Raises ConfigError if the operator must act, and Unavailable if no server responds in time.
     """
-    connection = Connection(config)
+    own, guest, chosen, refusal = Connection(config), Connection(config, is_guest=True), None, None
     try:
-        await connection.open(name, patience_s)
-    except BaseException:
-        await connection.close()
-        raise
-    return connection
+        try:
+            await own.open(name, patience_s)
+        except ConfigError as error:
+            refusal = error
+        stays = guests and own.client.key_is_optional and await _stays_guest(own, guest, name, patience_s)
+        if refusal and not stays:
+            raise refusal
+        chosen, guest.is_probe = guest if stays else own, False
+        return chosen
+    finally:
+        for unused in {own, guest} - {chosen}:
+            await unused.close()
+
+
+async def _stays_guest(own: Connection, guest: Connection, name: str, patience_s: float) -> bool:
+    """Whether to use the guests' log. Anybody can create one, so only a node's cache sets it above the key's log."""
+    ours, theirs = await own.find_log(patience_s) if own.was_opened else None, None
+    # Guests who are turned away have no log. Their silence matters only if this node would begin a new one.
+    with suppress(ConfigError, *([Unavailable] if ours else [])):
+        await guest.open(name, 1 if ours else patience_s)
+        theirs = await guest.find_log(0 if ours else patience_s)
+    own.guests_have_log = theirs is not None
+    if ours is None or theirs is None or ours["created"] == theirs["created"]:
+        return ours is None and theirs is not None
+    return not ours["state"]["messages"] or await remembered(own.config.data_dir) == theirs["created"]
+
+
+async def remembered(data_dir: Path) -> str | None:
+    """Return the recorded creation time of the NATS stream that this data directory caches, or None."""
+    try:
+        return await asyncio.to_thread((data_dir / STREAM_FILE).read_text, errors="replace")
+    except FileNotFoundError:
+        return None
 
 
 class Connection:
@@ -67,13 +102,15 @@ class Connection:
     While it is disconnected, `client.publish` raises an error instead of buffering the message.
     """
 
-    def __init__(self, config: Config) -> None:
+    def __init__(self, config: Config, *, is_guest: bool = False) -> None:
         self.config: Final = config
         self.settings: Final = config.nats
         self.names: Final = Names(config.cluster_id or DEFAULT_JETSTREAM_CLUSTER, config.nats.domain)
-        self.client: Final = CheckingClient(config.nats, self._on_error)
+        self.client: Final = CheckingClient(config.nats, self._on_error, is_guest=is_guest)
         self.on_reconnected: Final[list[Callable[[], None]]] = []
-        self._started = self._opened = False
+        self.is_probe, self.guests_have_log = is_guest, False
+        self._started = self.was_opened = False
+        self._refusals: dict[str, ConfigError] = {}
         self._failure = "no response"
         self._denial, self._denied_s = "", 0.0
         self._denied_subscription: str | None = None
@@ -87,6 +124,8 @@ class Connection:
         settings = self.settings
         if settings.credentials_file is not None:
             await asyncio.to_thread(UserKey, settings.credentials_file)
+        if _login(settings.servers) and re.search(r"--nats[ =]\S*@", " ".join(sys.argv)):
+            _log.warning("other users can see the login in --nats with `ps`. Use SHOAL_NATS_SERVERS instead")
         self._started = True
         try:
             async with asyncio.timeout(patience_s):
@@ -108,8 +147,18 @@ class Connection:
                 with keeping_cancellation(), suppress(errors.Error):  # the next use reports a failure
                     await self.client.flush()
         except TimeoutError:
+            self._failure = "; ".join(map(str, self._refusals.values())) or self._failure
             raise Unavailable(self._disconnected()) from None
-        self._opened, self._failure = True, "no response"
+        self.was_opened, self._failure = True, "no response"
+
+    async def find_log(self, patience_s: float) -> dict[str, Any] | None:
+        """Return what NATS reports of the log, or None if this user has none. Raises Unavailable."""
+        try:
+            return await self.api(f"STREAM.INFO.{self.names.stream}", patience_s=patience_s)
+        except (ApiError, ConfigError) as error:
+            if isinstance(error, ApiError) and error.transient:
+                raise
+            return None
 
     async def close(self) -> None:
         """Close the connection for good."""
@@ -123,11 +172,6 @@ class Connection:
             return self._disconnected()
         # Once NATS has denied a subscription, it stays denied until the client reconnects.
         return self._denied_subscription
-
-    @property
-    def uses_tls(self) -> bool:
-        """Whether the latest connection was encrypted."""
-        return bool(self.client.greeting.get("tls_required"))
 
     @property
     def denial(self) -> str | None:
@@ -156,7 +200,9 @@ class Connection:
                     raise ConfigError("nats.credentials_file", self._denial) from None
                 if self.names.inbox.lower() in (denied := self._denied_subscription or ""):
                     raise ConfigError("nats.credentials_file", denied) from None
-                if isinstance(error, errors.NoRespondersError) and self._lacks_jetstream():
+                # A server may pass requests on to one with JetStream, but a leaf node need not do so for guests.
+                served = self.settings.domain or any(map(self.client.greeting.get, ("jetstream", "cluster")))
+                if isinstance(error, errors.NoRespondersError) and (self.is_probe or not served):
                     problem = f"{self.client.server} runs without JetStream. Start it with --jetstream"
                     raise ConfigError("nats.servers", problem) from None
                 advice = "Check that JetStream is enabled, that most of its servers run, and nats.domain"
@@ -172,11 +218,6 @@ class Connection:
                 raise failure
             await asyncio.sleep(_RETRY_S)
 
-    def _lacks_jetstream(self) -> bool:
-        """Return whether the server neither runs JetStream nor can pass requests to a server that does."""
-        greeting = self.client.greeting
-        return not (greeting.get("jetstream") or greeting.get("cluster") or self.settings.domain)
-
     def _disconnected(self) -> str:
         servers = ", ".join(self.settings.addresses)
         return f"there is no connection to NATS ({self._failure}). Check the servers {servers}"
@@ -184,7 +225,7 @@ class Connection:
     async def _on_error(self, error: Exception) -> None:
         if self.client.is_closed:
             return
-        text = escape_lines(str(error).removeprefix("nats: ")) or "no response"
+        server, text = self.client.server, escape_lines(str(error).removeprefix("nats: ")) or "no response"
         if "permissions violation" in text:
             text = (
                 f"NATS reports a {text}. Give the node's user the permissions in docs/reference/jetstream.md"
@@ -193,13 +234,19 @@ class Connection:
                 self._denied_subscription = text
             else:
                 self._denial, self._denied_s = text, time.monotonic()
-        elif refusal := _refusal(self.client.server, error, text):
-            if not self._opened:
-                raise refusal from None
+        elif refusal := _refusal(server, error, text):
+            if not self.was_opened:
+                # Give up after a whole round. If guests may have the log, `connect` needs to know at once.
+                needed = self.settings.servers if server in self._refusals else self.client.servers
+                self._refusals[server] = refusal
+                is_unknown_key = self.client.key_is_optional and refusal.key == "nats.credentials_file"
+                if is_unknown_key or len(self._refusals) >= len(needed):
+                    raise refusal from None
             text = self._failure = str(refusal)
         else:
-            text = self._failure = f"{self.client.server}: {text}"
-        if self._opened and text not in self._logged and len(self._logged) < 100:
+            text = self._failure = f"{server}: {text}"
+        is_told = (self.was_opened or server in self._refusals) and not self.is_probe
+        if is_told and text not in self._logged and len(self._logged) < 100:
             self._logged.add(text)
             _log.warning("%s", text)
 
@@ -236,7 +283,7 @@ def _refusal(server: str, error: Exception, text: str) -> ConfigError | None:
     if isinstance(error, ssl.SSLCertVerificationError):
         advice = "Give its authority with --nats-ca, and use a host name that the certificate lists"
         return ConfigError("nats.ca_file", f"{server} is not trusted: {error.verify_message}. {advice}")
-    if isinstance(error, ssl.SSLError) and "CERTIFICATE" in text:
+    if isinstance(error, ssl.SSLError) and ("CERTIFICATE" in text or "UNKNOWN_CA" in text):
         return ConfigError("nats.cert_file", f"{server} needs a client certificate that it trusts: {text}")
     if "authorization violation" in text.lower():
         advice = (

@@ -3,10 +3,14 @@
 from __future__ import annotations
 
 import base64
+import json
 import re
 import ssl
+import time
+from collections.abc import Iterator
 from pathlib import Path
 
+from shoal.base.findings import Finding
 from shoal.config import NatsConfig
 from shoal.errors import ConfigError
 from shoal.system.tls import client_context
@@ -23,7 +27,8 @@ class UserKey:
             with path.open("rb") as file:
                 content = file.read(1024 * 1024)
         except OSError as error:
-            raise ConfigError(setting, f"{path} cannot be read: {error.strerror}") from error
+            shown = "name a file here, as a seed" if re.search("S[AOU][A-Z2-7]{20}", str(path)) else path
+            raise ConfigError(setting, f"{shown} cannot be read: {error.strerror}") from None
         # Parse the file here instead of using nats-py. Its parser loops forever on a file without a JWT, and fails on
         # Windows line endings.
         seed = re.search(rb"^\s*(SU[A-Z2-7]{56})\s*$", content, re.MULTILINE)
@@ -37,6 +42,31 @@ class UserKey:
     def sign(self, nonce: str) -> bytes:
         """Sign the challenge of a server."""
         return base64.b64encode(self._pair.sign(nonce.encode()))
+
+
+def expiring(settings: NatsConfig) -> Iterator[Finding]:
+    """Warn of each file whose credentials are in the last tenth of their lifetime, or are unreadable."""
+    for name in ("credentials_file", "system_credentials_file", "cert_file"):
+        try:
+            start_s, end_s = _lifetime(path, name) if (path := getattr(settings, name)) else (0, 0)
+            if not end_s or time.time() < end_s - (end_s - start_s) / 10:
+                continue
+            what = time.strftime("expires at %Y-%m-%dT%H:%M:%SZ", time.gmtime(end_s))
+        except (ConfigError, OSError, ValueError, TypeError):
+            what = "cannot be read as credentials"
+        remedy = "Renew the file, or NATS will turn this node away. The node needs no restart"
+        yield Finding("nats-settings", "warning", f"the file in nats.{name} {what}", remedy, f"nats.{name}")
+
+
+def _lifetime(path: Path, name: str) -> tuple[float, float]:
+    if name == "cert_file":
+        from cryptography import x509
+
+        certificate = x509.load_pem_x509_certificate(path.read_bytes())
+        return certificate.not_valid_before_utc.timestamp(), certificate.not_valid_after_utc.timestamp()
+    jwt = UserKey(path).jwt
+    claims = dict(json.loads(base64.urlsafe_b64decode(jwt.split(b".")[1] + b"=="))) if jwt else {}
+    return claims.get("nbf") or claims.get("iat") or path.stat().st_mtime, claims.get("exp", 0)
 
 
 def tls_context(settings: NatsConfig) -> ssl.SSLContext:

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from shoal.config import Config
 from shoal.errors import DiskFull, TransferRefused, Unavailable
-from shoal.jetstream.connection import Connection
+from shoal.jetstream.connection import Connection, remembered
 from shoal.jetstream.copies import Copy, copy_thread, recorded_copies
-from shoal.jetstream.identity import LOST, remembered
+from shoal.jetstream.identity import LOST
 from shoal.jetstream.objects import Objects
 from shoal.jetstream.records import LogLost
 from shoal.jetstream.streams import StreamState

@@ -20,8 +20,8 @@ from shoal.base.text import escape_lines
 from shoal.consensus.pending import Proposals, ReadRequests
 from shoal.consensus.ports import Log, NoPeers, Peers
 from shoal.errors import ConfigError, DiskFull, NoLeader, NoQuorum, Timeout, Unavailable
-from shoal.jetstream.connection import Connection
-from shoal.jetstream.identity import CHECK_S, StreamWatch, remembered
+from shoal.jetstream.connection import Connection, remembered
+from shoal.jetstream.identity import CHECK_S, StreamWatch
 from shoal.jetstream.log import (
     READ_MS,
     Action,

@@ -22,7 +22,7 @@ from shoal.base.findings import Finding
 from shoal.base.text import escape_lines
 from shoal.errors import ConfigError, ShoalError, Unavailable
 from shoal.jetstream.connection import Connection, connect
-from shoal.jetstream.credentials import UserKey, tls_context
+from shoal.jetstream.credentials import UserKey, expiring, tls_context
 from shoal.jetstream.replicas import Replicas, replicas_of
 from shoal.jetstream.requirements import Document, check_greeting, check_sync, check_version, differences
 from shoal.jetstream.streams import check_streams
@@ -66,7 +66,7 @@ class ServerChecks:
         """Check once, and log the warnings. Raises ConfigError if a server is known to be unsafe."""
         streams = await check_streams(self._connection)
         self._of_servers = self._logged(await _check_each_server(self._connection, streams))
-        self._note_streams(streams)
+        await self._note_streams(streams)
 
     async def run(self, interval_s: float = _SERVERS_INTERVAL_S) -> None:
         """Repeat the checks until the task is cancelled, since servers and streams can be reconfigured."""
@@ -94,13 +94,13 @@ class ServerChecks:
         except ShoalError as error:
             self._of_streams = self._logged([nats_error("streams", str(error))])
         else:
-            self._note_streams(streams)
+            await self._note_streams(streams)
             return streams
         return []
 
-    def _note_streams(self, streams: list[Document]) -> None:
+    async def _note_streams(self, streams: list[Document]) -> None:
         self.replicas = replicas_of(streams)
-        self._of_streams = self._logged(_stream_warnings(self._connection, streams))
+        self._of_streams = self._logged(await _findings(self._connection, streams))
 
     def _logged(self, found: list[Finding]) -> list[Finding]:
         for warning in found:
@@ -112,12 +112,26 @@ class ServerChecks:
 async def check_servers(connection: Connection) -> list[Finding]:
     """Check the servers and the streams once, and return the warnings. Raises ConfigError and NotFound."""
     streams = await check_streams(connection)
-    return [*await _check_each_server(connection, streams), *_stream_warnings(connection, streams)]
+    return [*await _check_each_server(connection, streams), *await _findings(connection, streams)]
 
 
-def _stream_warnings(connection: Connection, streams: list[Document]) -> list[Finding]:
+async def _findings(connection: Connection, streams: list[Document]) -> list[Finding]:
     different = (text for each in streams for text in differences(connection.settings, each["config"]))
-    return [*filter(None, [replicas_of(streams).warning()]), *different]
+    found = [replicas_of(streams).warning(), *different, _guest_warning(connection)]
+    return [*filter(None, found), *await asyncio.to_thread(list, expiring(connection.settings))]
+
+
+def _guest_warning(connection: Connection) -> Finding | None:
+    client, stream = connection.client, connection.names.stream
+    # A server that knows no keys sends no nonce, so the node cannot present its key.
+    if client.key_is_optional and (client.is_guest or "nonce" not in client.greeting):
+        what = "this node uses its log as a guest of NATS, so anybody without credentials has admin access"
+        remedy = "Make the node's key a user of the guests' account, remove `no_auth_user`, and restart NATS"
+        return Finding("nats-settings", "warning", what, remedy, "guests")
+    what = f"guests of NATS have a stream {stream} too, although this node logs in"
+    remedy = "If they share the key's account, remove `no_auth_user`. Or see docs/reference/jetstream.md"
+    found = Finding("nats-settings", "warning", what, remedy, "guests")
+    return found if client.key_is_optional and connection.guests_have_log else None
 
 
 async def _check_each_server(connection: Connection, streams: list[Document]) -> list[Finding]:
@@ -173,7 +187,8 @@ async def _greeting(connection: Connection, url: ParseResult) -> Document | None
     greeting = None
     with contextlib.suppress(OSError, ValueError):
         # Load the keys first, because NATS waits only briefly for the handshake.
-        tls = await asyncio.to_thread(tls_context, connection.settings) if connection.uses_tls else None
+        uses_tls = connection.client.greeting.get("tls_required")
+        tls = await asyncio.to_thread(tls_context, connection.settings) if uses_tls else None
         async with asyncio.timeout(_TIMEOUT_S):
             reader, writer = await asyncio.open_connection(url.hostname, url.port)
             with contextlib.closing(writer):
@@ -222,7 +237,7 @@ async def _ask_system_account(connection: Connection, servers: set[str]) -> list
         connection.config, nats=replace(settings, servers=settings.addresses, credentials_file=path)
     )
     try:
-        system = await connect(config, "checks", _TIMEOUT_S)
+        system = await connect(config, "checks", _TIMEOUT_S, guests=False)
     except ShoalError:
         return [f"NATS does not accept {path}"]
     try:

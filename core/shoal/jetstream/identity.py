@@ -7,20 +7,17 @@ message that it read, and raises LogLost if that message is missing or different
 
 from __future__ import annotations
 
-import asyncio
 import logging
 from collections.abc import Awaitable, Callable, Sequence
-from pathlib import Path
 from typing import Final
 
 from shoal.config import Config
 from shoal.errors import NotFound, Unavailable
-from shoal.jetstream.connection import PATIENCE_S, Connection
+from shoal.jetstream.connection import PATIENCE_S, Connection, remembered
 from shoal.jetstream.records import LogLost, Record, Replay, decode, differs_at, yields
 from shoal.jetstream.rescue import describe_gap
 from shoal.jetstream.streams import StreamState, ensure_streams, get_message, last_message, stream_state
 from shoal.raft.messages import Entry
-from shoal.system.node_files import STREAM_FILE
 
 LOST: Final = "lost"
 """Replaces the creation time once the stream has lost this node's entries, so that a restart does not forget that."""
@@ -42,14 +39,6 @@ async def open_stream(config: Config, connection: Connection) -> StreamState | N
     try:
         return await ensure_streams(connection, create=await remembered(config.data_dir) is None)
     except NotFound:
-        return None
-
-
-async def remembered(data_dir: Path) -> str | None:
-    """Return the recorded creation time of the NATS stream that this data directory caches, or None."""
-    try:
-        return await asyncio.to_thread((data_dir / STREAM_FILE).read_text, errors="replace")
-    except FileNotFoundError:
         return None
 
 

@@ -56,7 +56,7 @@ async def restore_log(
         index = (
             decode_round(await asyncio.to_thread(rounds[-1].read_bytes), str(rounds[-1])).records[-1].index
         )
-    connection = await connect(config, "restore")
+    connection = await connect(config, "restore", guests=False)
     try:
         await ensure_streams(connection)
         await ServerChecks(connection).start()

@@ -6,7 +6,9 @@ Also reads single messages from a stream.
 from __future__ import annotations
 
 import asyncio
+import re
 from base64 import b64decode
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -23,6 +25,7 @@ _NEEDS_LIMIT: Final = 10113
 _NOT_ENABLED: Final = frozenset({10039, 10076})  # JetStream is off for the account, or for the server
 _NOT_FOUND_REPEATS: Final = 4
 _CREATE_ATTEMPTS: Final = 20
+_LOWER: Final = "{}. Lower this key. If that fails too, run `nats stream edit {.stream} --max-bytes BYTES`"
 _FIRST_ELECTION_S: Final = 25.0  # a new stream may need two elections, of up to nine seconds each
 
 
@@ -53,7 +56,16 @@ async def ensure_streams(connection: Connection, *, create: bool = True) -> Stre
     Raises ConfigError if either has a wrong setting. If `create` is false, a missing log stream raises NotFound.
     """
     log = await _ensure(connection, log_settings(connection.names), create=create)
-    await ensure_bucket(connection)
+    try:
+        await ensure_bucket(connection)
+    except ConfigError as error:
+        # An earlier start with a higher limit may have left an empty log, which reserves the bucket's space.
+        config, limit, used = log["config"], connection.settings.stream_bytes or 0, log["state"]["last_seq"]
+        if used or error.key != "nats.stream_bytes" or not 0 < limit < config["max_bytes"]:
+            raise
+        with suppress(ConfigError):  # Without the permission, the next call fails, and gives the command.
+            log = await connection.api(f"STREAM.UPDATE.{config['name']}", config | {"max_bytes": limit})
+        await ensure_bucket(connection)
     return _state(log)
 
 
@@ -179,6 +191,8 @@ async def _create(connection: Connection, required: Document) -> Document:
             attempts += 1
             # Servers that have just started may not know each other yet.
             if error.err_code != _NO_PEERS or attempts == _CREATE_ATTEMPTS:
+                if request["max_bytes"] > 0 and re.search("insufficient storage|max bytes", str(error)):
+                    raise ConfigError("nats.stream_bytes", _LOWER.format(error, connection.names)) from error
                 advice = (
                     f"Check the account's limits, and that enough servers run for nats.replicas = {replicas}"
                 )

@@ -56,10 +56,22 @@ class Accounts:
             f'resolver_preload {{ {_public(self._system)}: "{system}", {_public(self._account)}: "{account}" }}\n'
         )
 
-    def user(self, name: str = "shoal", *, system: bool = False, **permissions: dict[str, list[str]]) -> Path:
-        """Write a credentials file. `permissions` are those of NATS, such as `pub={"deny": ["shoal.>"]}`."""
+    def user(
+        self,
+        name: str = "shoal",
+        *,
+        system: bool = False,
+        times: dict[str, int] | None = None,
+        **permissions: dict[str, list[str]],
+    ) -> Path:
+        """Write a credentials file. `permissions` are those of NATS, such as `pub={"deny": ["shoal.>"]}`.
+
+        `times` has the JWT's claims `iat`, `nbf` and `exp`.
+        """
         key = _key("USER")
-        token = _token(self._system if system else self._account, key, "user", **_UNLIMITED, **permissions)
+        token = _token(
+            self._system if system else self._account, key, "user", times, **_UNLIMITED, **permissions
+        )
         file = self._directory / f"{name}.creds"
         file.touch(mode=0o600)
         file.write_text(
@@ -67,6 +79,13 @@ class Accounts:
             f"-----BEGIN USER NKEY SEED-----\n{key.seed.decode()}\n------END USER NKEY SEED------\n"
         )
         return file
+
+
+def write_seed(file: Path) -> str:
+    """Write the seed of a new user to `file`, and return the public key."""
+    key = _key("USER")
+    file.write_bytes(key.seed)
+    return _public(key)
 
 
 def _key(kind: str) -> Any:
@@ -78,9 +97,9 @@ def _public(key: Any) -> str:
     return key.public_key.decode()
 
 
-def _token(issuer: Any, subject: Any, kind: str, **claims: Any) -> str:
+def _token(issuer: Any, subject: Any, kind: str, times: dict[str, int] | None = None, **claims: Any) -> str:
     header = {"typ": "JWT", "alg": "ed25519-nkey"}
-    body = {"iss": _public(issuer), "sub": _public(subject), "iat": 1, "name": kind}
+    body = {"iss": _public(issuer), "sub": _public(subject), "name": kind} | (times or {"iat": 1})
     body["nats"] = {"type": kind, "version": 2, **claims}
     signed = b".".join(_encode(json.dumps(part).encode()) for part in (header, body))
     return (signed + b"." + _encode(issuer.sign(signed))).decode()
