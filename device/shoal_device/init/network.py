@@ -14,7 +14,9 @@ from shoal_device.init.processes import Service
 from shoal_device.paths import BoardPaths
 
 _GET_ADDRESS: Final = 0x8915
-_WIFI_ADVICE: Final = "Check the Wi-Fi's name, password, country and signal. It has to allow WPA2 without protected management frames."
+_WIFI_ADVICE: Final = (
+    "Check the SSID, password, country and signal. Wi-Fi must allow WPA2 without protected management frames."
+)
 
 
 def write_network_files(paths: BoardPaths, settings: Provisioning) -> None:
