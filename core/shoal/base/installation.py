@@ -19,6 +19,11 @@ def is_service() -> bool:
     return bool(os.environ.get("NOTIFY_SOCKET")) and not {"container", "SHOAL_AGENT_SOCKET"} & {*os.environ}
 
 
+def is_pod() -> bool:
+    """Return whether Kubernetes runs this process."""
+    return "KUBERNETES_SERVICE_HOST" in os.environ
+
+
 def how_to_salvage(data_dir: object = "DIR") -> str:
     """Return a clause for damaged data. Released commands recognise damage by the words "`shoal salvage"."""
     salvage = f"run `shoal salvage --data-dir {data_dir} --to NEW`"

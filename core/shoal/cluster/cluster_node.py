@@ -342,9 +342,9 @@ class ClusterNode(Others):
         """The access tokens that the nodes share."""
         return self._tokens
 
-    def may_lack_tokens(self) -> bool:
-        """Return whether this node is receiving a history that may have tokens which its `tokens.json` still lacks."""
-        is_behind = self.node.shared_tokens.index > self._tokens.index
+    def may_lack_token(self, token_id: str) -> bool:
+        """Return whether this node is receiving a history that may have this token, which `tokens.json` lacks."""
+        is_behind = self._tokens.awaits(token_id)
         return self._driver.leader is not None and (is_behind or not self.monitor.has_caught_up())
 
     def http_context(self) -> ssl.SSLContext:

@@ -16,7 +16,7 @@ from typing import Final
 import msgspec
 
 from shoal.base.futures import fail
-from shoal.errors import NoLeader, OutcomeUnknown, ShoalError, Timeout, TooBusy
+from shoal.errors import ConfigError, NoLeader, OutcomeUnknown, ShoalError, Timeout, TooBusy
 from shoal.model.machine.commands import ChangeTokens
 from shoal.model.machine.feature_levels import TOKEN_CREATORS
 from shoal.model.machine.shared_tokens import SHARED_SINCE, SharedTokens, fitting, merge
@@ -74,6 +74,8 @@ class TokenSync:
         self._in_doubt = False
         """Whether a client's change has failed in a way that may still let it be committed."""
         self._last_error = ""
+        self.file_error: ConfigError | None = None
+        """Why this node cannot store the cluster's tokens."""
         self.is_current = False
         """Whether `tokens.json` has caught up with the replicated log. Set it to False to make `run` catch up again."""
         self.behind: Callable[[int], tuple[str, ...]] = self._behind
@@ -90,6 +92,16 @@ class TokenSync:
     def is_shared(self) -> bool:
         """Whether the feature level lets the nodes share their tokens."""
         return self._committed().feature_level >= SHARED_SINCE
+
+    @property
+    def revoked(self) -> Sequence[str]:
+        """The ids of the tokens that the cluster has revoked, even if `tokens.json` could not be changed."""
+        return (self._from_leader if self._stateless else self._node.shared_tokens).revoked
+
+    def awaits(self, token_id: str) -> bool:
+        """Return whether the cluster has this token, and `tokens.json` has yet to receive it."""
+        is_new = self._record is None or token_id not in self._record.seen
+        return is_new and any(token.id == token_id for token in self._node.shared_tokens.tokens)
 
     # -- changes by clients ----------------------------------------------------------------------
 
@@ -113,7 +125,7 @@ class TokenSync:
             await self._node.hold()
             return await self._until_written()
         except (TimeoutError, ShoalError) as error:
-            raise OutcomeUnknown(f"the change is agreed, but not in force yet. {self._last_error}") from error
+            raise OutcomeUnknown(f"the change is agreed, but not stored yet. {self._last_error}") from error
 
     async def revoke_those_of_former_members(self) -> None:
         """On the leader, revoke the tokens of boards that are not members. Raises ShoalError."""
@@ -183,6 +195,8 @@ class TokenSync:
                 await self._synchronise()
                 self._last_error = ""
             except (ShoalError, TimeoutError) as error:
+                if isinstance(error, ConfigError):
+                    self.file_error = error
                 self._log_error(error)
             with suppress(TimeoutError):
                 async with asyncio.timeout(POLL_S):
@@ -197,6 +211,9 @@ class TokenSync:
     async def _synchronise(self) -> None:
         if self._record is None:
             self._record = await asyncio.to_thread(self._load)
+        if not self.is_current and await asyncio.to_thread(self._file.awaits_secret):
+            # Catch up in any case, because a token that this node does not know of would stay valid.
+            await asyncio.to_thread(self._file.take_secret, (await self._cluster_tokens(-1)).tokens)
         level = self._committed().feature_level
         # Tokens are replicated only from feature level SHARED_SINCE. While the log is replayed at startup, `level` may
         # be out of date, so also check the saved flag `_record.shared`.
@@ -224,7 +241,7 @@ class TokenSync:
 
     async def _share(self, step: Callable[[Sequence[Token] | None, TokenRecord], Shared]) -> Shared:
         found = await asyncio.to_thread(self._file.share, step)
-        self._record, self.is_current = found.record, True
+        self._record, self.is_current, self.file_error = found.record, True, None
         self._written.set()
         return found
 

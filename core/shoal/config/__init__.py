@@ -145,6 +145,11 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key("data_dir", to_path, "directory that holds all data", "--data-dir", "DIR"),
     Key("listen", to_address, "address of the HTTP API; port 0 picks a free port", "--listen", "HOST:PORT"),
     Key(
+        "await_token",
+        to_boolean,
+        "whether a single node starts without tokens on any address, refusing all requests",
+    ),
+    Key(
         "peer_listen",
         to_address,
         "address for connections from other nodes; by default 0.0.0.0:4590",
@@ -499,7 +504,7 @@ def _convert(label: str, convert: Converter, raw: Any) -> Any:
     try:
         return convert(raw)
     except ValueError as error:
-        may_hold_secret = re.search(r"secret|nats.(servers|monitor)", label, re.IGNORECASE)
+        may_hold_secret = re.search(r"secret|nats.(servers|monitor|.*credentials|key)", label, re.IGNORECASE)
         given = "" if may_hold_secret else f", not {one_line(repr(raw))}"
         raise ConfigError(label, f"{error}{given}") from error
 

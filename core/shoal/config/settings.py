@@ -152,6 +152,7 @@ class Config(msgspec.Struct, frozen=True):
     backup_every: float = 60
     """In seconds."""
     backup_key_file: Path | None = None
+    await_token: bool = False
 
     def store(self, name: str) -> StoreSettings:
         """Return the effective settings of the store `name`, even if the configuration does not list that store."""

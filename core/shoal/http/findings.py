@@ -75,9 +75,14 @@ async def _of_board(context: Context, board: Health | None) -> list[Finding]:
 
 
 async def _of_tokens(context: Context) -> list[Finding]:
-    """Only an alarm can pass this on, because the health report needs a token."""
-    error = await context.authenticator.file_error()
-    return [] if error is None else [Finding("tokens", "critical", "every request is refused", error.detail)]
+    if error := await context.authenticator.file_error():
+        # Only an alarm can pass this on, because the health report needs a token.
+        return [Finding("tokens", "critical", "every request is refused", error.detail)]
+    if (sharing := context.tokens.sharing) and (error := sharing.file_error):
+        return [
+            Finding("tokens-stuck", "warning", "the node cannot apply a change of the tokens", error.detail)
+        ]
+    return []
 
 
 async def _of_cluster(context: Context) -> list[Finding]:

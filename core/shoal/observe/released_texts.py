@@ -18,7 +18,7 @@ from shoal.observe.board_findings import of_board
 IN_PROBLEMS: Final = (
     *("databases-missing", "journal-mended"),
     *("damage", "erasure", "board", "nats", "nats-replica", "nats-settings", "nats-copies", "archive"),
-    *("disk-filling", "connector-failing", "line-protocol", "job-failed"),
+    *("disk-filling", "connector-failing", "line-protocol", "job-failed", "tokens-stuck", "under-voltage"),
 )
 """The kinds in the health's `problems`, in order. Released commands find the others by themselves."""
 

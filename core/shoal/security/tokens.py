@@ -9,6 +9,7 @@ Each role includes the ones before it: `read` < `append` < `admin`.
 
 from __future__ import annotations
 
+import errno
 import hashlib
 import hmac
 import secrets
@@ -19,12 +20,13 @@ from typing import Final, Literal, NamedTuple
 
 import msgspec
 
-from shoal.base.installation import fitting
+from shoal.base.installation import fitting, is_pod
+from shoal.base.portable.machine import IS_POSIX
 from shoal.errors import ConfigError, NotFound
 from shoal.security.token_record import TokenRecord, load_record, save_record
 from shoal.system.durable import locked, write_durably
-from shoal.system.node_files import TOKENS_FILE
-from shoal.system.ownership import remedy
+from shoal.system.node_files import SECRET_TOKENS_FILE, TOKENS_FILE
+from shoal.system.ownership import reason_of, remedy
 from shoal.system.text_files import read_text
 
 Role = Literal["read", "append", "admin"]
@@ -33,6 +35,7 @@ ROLES: Final[tuple[Role, ...]] = ("read", "append", "admin")
 _PREFIX: Final = "shoal_"
 _RANDOM_BYTES: Final = 32
 _FORMAT: Final = 1
+_MOUNT_ADVICE: Final = 'On Kubernetes, follow "From release 0.6" in docs/operate/upgrading.md'
 
 
 class Token(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -120,6 +123,7 @@ class TokenFile:
 
     def __init__(self, data_dir: Path) -> None:
         self.path = data_dir / TOKENS_FILE
+        self._of_secret = data_dir / SECRET_TOKENS_FILE
         self._seen: tuple[int, int, int] | None = None
         self._tokens: tuple[Token, ...] = ()
 
@@ -166,6 +170,22 @@ class TokenFile:
                     unsettled = tuple(each for each in record.seen if each in record.unshared)
                     save_record(self.path.parent, msgspec.structs.replace(record, seen=unsettled))
                 self._write([])
+
+    def awaits_secret(self) -> bool:
+        """Return whether the file is the empty one that a mounted secret leaves, and a copy of that is beside it."""
+        return (stamp := self._stamp()) is not None and stamp[1] == 0 and self._of_secret.exists()
+
+    def take_secret(self, shared: Sequence[Token]) -> None:
+        """Take the secret's tokens, so that the next merge revokes all other `shared` ones. Raises ConfigError."""
+        with self._locked():
+            try:
+                tokens = msgspec.json.decode(read_text(self._of_secret.read_bytes()), type=_File).tokens
+            except (OSError, msgspec.MsgspecError, ValueError) as error:
+                detail = f"{self._of_secret} is not the secret's tokens.json ({error}). {_MOUNT_ADVICE}"
+                raise ConfigError(SECRET_TOKENS_FILE, detail) from error
+            record, seen = load_record(self.path.parent) or TokenRecord(), tuple(each.id for each in shared)
+            save_record(self.path.parent, msgspec.structs.replace(record, seen=seen, unshared=()))
+            self._write(tokens)
 
     def keep_only(self, token: Token) -> None:
         """Durably revoke all other tokens, even if the file is damaged. Raises ConfigError."""
@@ -219,6 +239,7 @@ class TokenFile:
     def _write(self, tokens: Sequence[Token]) -> None:
         content = msgspec.json.format(msgspec.json.encode(_File(_FORMAT, list(tokens))), indent=2)
         write_durably(self.path, content + b"\n")
+        self._of_secret.unlink(missing_ok=True)  # It is outdated from now on.
 
     @contextmanager
     def _locked(self) -> Iterator[None]:
@@ -227,9 +248,9 @@ class TokenFile:
             with locked(self.path.parent):
                 yield
         except OSError as error:
-            raise ConfigError(
-                TOKENS_FILE, f"{self.path} was not changed: {error.strerror or error}"
-            ) from error
+            is_mounted = IS_POSIX and error.errno == errno.EBUSY
+            why = f"it must not be mounted by itself. {_MOUNT_ADVICE}" if is_mounted else reason_of(error)
+            raise ConfigError(TOKENS_FILE, f"{self.path} was not changed: {why}") from error
 
     def _stamp(self) -> tuple[int, int, int] | None:
         try:
@@ -237,7 +258,7 @@ class TokenFile:
         except FileNotFoundError:
             return None
         except OSError as error:
-            raise self._unusable(str(error)) from error
+            raise ConfigError(TOKENS_FILE, f"{self.path} cannot be used: {reason_of(error)}") from error
         return status.st_mtime_ns, status.st_size, status.st_ino
 
     def _read(self) -> tuple[Token, ...]:
@@ -246,6 +267,11 @@ class TokenFile:
             stored = self.path.read_bytes()
             content = msgspec.json.decode(read_text(stored), type=_File)
         except (OSError, msgspec.MsgspecError, ValueError) as error:
+            if (
+                stored == b"" and is_pod()
+            ):  # The cluster may have tokens that its owner took out of the secret.
+                detail = f"{self.path} is empty, so nobody gets in. {_MOUNT_ADVICE}"
+                raise ConfigError(TOKENS_FILE, detail) from error
             if stored is not None and (not stored.strip(b"\0") or bytes(8) in stored):
                 create = f"`shoal tokens create --role admin --data-dir {self.path.parent}`"
                 create += fitting("", service=" as root")

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import logging
+import os
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AsyncExitStack, suppress
@@ -26,6 +27,7 @@ from shoal.config import Config
 from shoal.config.settings import CABLE_ADVICE, HTTPS_ADVICE
 from shoal.errors import AlreadyExists, ConfigError, DataDirLocked, ShoalError
 from shoal.http import Connections, Service
+from shoal.http.board_health import SUPPLY
 from shoal.http.feature import LeaderWork
 from shoal.http.protocol.charged_backups import ChargedBackups
 from shoal.http.protocol.context import Diagnostics
@@ -85,7 +87,7 @@ class _Mode(NamedTuple):
     join: Callable[[], Awaitable[None]]
     why_tokens_unavailable: Callable[[], ShoalError | None] = lambda: None
     findings: Callable[[], Sequence[Finding]] = tuple
-    may_lack_tokens: Callable[[], bool] = lambda: False
+    may_lack_token: Callable[[str], bool] = lambda _: False
 
 
 class _Host(NamedTuple):
@@ -222,7 +224,7 @@ class Shoald:
             self._cluster, self._node = lan, lan.node
             self._diagnostics.certificates["cluster"] = lambda: lan.transport.identity.certificate
             return _Mode(
-                TlsSessions(lan), partial(self._join_cluster, lan, clock), may_lack_tokens=lan.may_lack_tokens
+                TlsSessions(lan), partial(self._join_cluster, lan, clock), may_lack_token=lan.may_lack_token
             )
         if config.mode == "jetstream":
             from shoal.jetstream.service import JetStreamNode
@@ -324,7 +326,8 @@ class Shoald:
         context = self._service.context
         context.authenticator.why_unavailable = mode.why_tokens_unavailable
         context.log_findings = mode.findings
-        context.authenticator.may_lack_tokens = mode.may_lack_tokens
+        context.authenticator.may_lack_token = mode.may_lack_token
+        context.authenticator.revoked = lambda: cluster.tokens.revoked
         context.tokens.sharing = cluster.tokens
         context.leader_proxy = LeaderProxy(cluster, mode.sessions)
         self._stack.push_async_callback(mode.sessions.close)
@@ -444,6 +447,7 @@ def run(
 ) -> int:
     """Run `serve` in a new event loop and return the exit code. Errors are printed to stderr in at most three lines."""
     limit_heap()
+    SUPPLY.watch()
     output = configure_logging(config)
     try:
         with asyncio.Runner(loop_factory=loop_factory or _loop_factory()) as runner:
@@ -479,25 +483,24 @@ def _loop_factory() -> Callable[[], asyncio.AbstractEventLoop] | None:
 def require_tokens(config: Config, tokens: TokenFile) -> None:
     """Raise ConfigError if other machines can reach the listen address and no access token exists.
 
-    In a cluster a node may start without tokens, because it can receive them from the other nodes. Until then it
-    refuses all requests.
+    In a cluster a node may start without usable tokens, because the others need its vote, and can give it theirs.
+    With `await_token` a single node may too. Until it has tokens, it refuses all requests.
     """
     host, _ = split_address(config.listen)
-    if is_loopback(host) or tokens.tokens():
+    may_wait = config.mode != "single" or config.await_token
+    if is_loopback(host) or (os.access(tokens.path, os.F_OK) if may_wait else tokens.tokens()):
         return
-    if config.mode != "single":
-        _log.warning(
-            "this node has no access tokens yet and refuses all requests. It gets its cluster's tokens when it joins. "
-            "If the cluster has none, create one on any node: shoal tokens create --role admin --data-dir %s",
-            config.data_dir,
-        )
-    else:
+    create = f"shoal tokens create --role admin --data-dir {config.data_dir}"
+    if not may_wait:
         raise ConfigError(
             "listen",
             f"{config.listen} can be reached by other machines, and there are no access tokens.\n"
-            f"Create one: shoal tokens create --role admin --data-dir {config.data_dir}\n"
-            "Or listen on 127.0.0.1, where no token is needed.",
+            f"Create one: {create}\nOr listen on 127.0.0.1, where no token is needed.",
         )
+    _log.warning(
+        "this node has no access tokens yet and refuses all requests. Unless a cluster has some, create one: %s",
+        create,
+    )
 
 
 def allow_connections(count: int, stores: int) -> None:

@@ -53,6 +53,8 @@ TIME_FILE: Final = _declare("time.json", "membership", "copy")
 
 TOKENS_FILE: Final = _declare("tokens.json", "membership", "rebuild")
 """The access tokens."""
+SECRET_TOKENS_FILE: Final = _declare("tokens-secret.json", "membership", None)
+"""The tokens that a Kubernetes secret has mounted over `tokens.json`, until the node has taken them over."""
 RECORD_FILE: Final = _declare("tokens-shared.json", "membership", "rebuild")
 """Which of the tokens the cluster shares."""
 TOKEN_HISTORIES_FILE: Final = _declare("token-histories.json", "membership", "copy")

@@ -104,6 +104,12 @@ def prepare_file(path: Path) -> None:
             os.close(descriptor)
 
 
+def reason_of(error: OSError) -> str:
+    """Return the system's text for an error. A refusal names the user id, to which a container's volume must belong."""
+    whom = f" for the user id {user_id()}" if isinstance(error, PermissionError) and user_id() else ""
+    return f"{error.strerror or error}{whom}"
+
+
 def remedy(error: Exception) -> str:
     """Return a `chown` hint if `error` is a permission error on a file, and otherwise an empty string."""
     if not isinstance(error, PermissionError) or error.filename is None:

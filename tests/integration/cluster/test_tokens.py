@@ -18,7 +18,7 @@ from shoal.node import feature_level
 from shoal.node.backups.restore import restore
 from shoal.node.node import Node
 from shoal.security.token_record import TokenRecord, load_record
-from shoal.security.tokens import TokenFile, find
+from shoal.security.tokens import TokenFile, find, token_id
 from shoal.server.shoald import require_tokens
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile
@@ -394,6 +394,11 @@ def test_a_cluster_node_on_a_public_address_starts_without_tokens(
     assert f"shoal tokens create --role admin --data-dir {tmp_path}" in caplog.text
     with pytest.raises(ConfigError, match="there are no access tokens"):
         require_tokens(Config(data_dir=tmp_path, listen="0.0.0.0:4589"), tokens)
+    require_tokens(Config(data_dir=tmp_path, listen="0.0.0.0:4589", await_token=True), tokens)
+    tokens.path.touch()
+    require_tokens(Config(data_dir=tmp_path, listen="0.0.0.0:4589", mode="cluster"), tokens)
+    with pytest.raises(ConfigError, match="nobody gets in"):
+        require_tokens(Config(data_dir=tmp_path, listen="0.0.0.0:4589"), tokens)
 
 
 @pytest.mark.slow
@@ -416,7 +421,7 @@ async def test_a_node_that_is_catching_up_does_not_call_a_valid_token_unknown(
     await until(lambda: new.node.node.shared_tokens.tokens)
     assert (await new.http.call("GET", INFO, headers=bearer(token))).status == 503
     released.set()
-    await until(lambda: not new.node.may_lack_tokens())
+    await until(lambda: not new.node.may_lack_token(token_id(token)))
     await asyncio.sleep(0.05)  # The node reloads its tokens at most every 20 ms.
     assert (await new.http.call("GET", INFO, headers=bearer(token))).status == 200
     assert (await new.http.call("GET", INFO, headers=bearer("wrong"))).status == 401

@@ -29,6 +29,7 @@ SECRET = "correct horse battery"
 SAMPLES: dict[str, tuple[str, str, Any]] = {
     "data_dir": ('"/data"', "/data", Path("/data")),
     "listen": ('"0.0.0.0:0"', "0.0.0.0:0", "0.0.0.0:0"),
+    "await_token": ("true", "true", True),
     "peer_listen": ('"[::1]:4590"', "[::1]:4590", "[::1]:4590"),
     "advertise": ('"home.example:443"', "home.example:443", "home.example:443"),
     "advertise_peer": ('"203.0.113.7:4590"', "203.0.113.7:4590", "203.0.113.7:4590"),
@@ -382,6 +383,12 @@ class TestErrors:
         error = failure(environ={"SHOAL_DISCOVERY_SECRET": "hunter2"})
         assert "16 characters" in str(error)
         assert "hunter2" not in str(error)
+
+    def test_a_seed_in_place_of_its_file_is_never_shown(self) -> None:
+        with pytest.raises(ConfigError) as caught:
+            load({}, {"SHOAL_MODE": "jetstream", "SHOAL_NATS_CREDENTIALS_FILE": "SUABCDEF\n"}, None)
+        assert caught.value.key == "SHOAL_NATS_CREDENTIALS_FILE"
+        assert "SUABCDEF" not in str(caught.value)
 
     def test_the_configuration_never_shows_its_secret(self) -> None:
         assert SECRET not in repr(load({"discovery": {"secret": SECRET}}, {}, None))

@@ -33,6 +33,7 @@ _BY_CAUSE: Final = {
     "subscription-parked": "subscription {} has no parked events any more",
     "subscription-stalled": "subscription {} is no longer stuck",
     "tokens": "tokens are accepted again",
+    "tokens-stuck": "changes of the tokens are applied again",
 }
 _OF_STORES: Final = ("alarm-", "connector-", "device-", "output-", "subscription-")
 

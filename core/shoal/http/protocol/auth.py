@@ -14,7 +14,7 @@ import msgspec
 
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import ConfigError, Forbidden, InvalidRequest, ShoalError, Unauthorized, Unavailable
-from shoal.security.tokens import Role, Token, find
+from shoal.security.tokens import Role, Token, find, token_id
 
 _log = logging.getLogger(__name__)
 
@@ -147,8 +147,10 @@ class Authenticator:
 
         While it returns an error, all requests are refused with that error.
         """
-        self.may_lack_tokens: Callable[[], bool] = lambda: False
-        """A callback that says whether the cluster may have tokens that this node has not received yet."""
+        self.may_lack_token: Callable[[str], bool] = lambda _: False
+        """Given a token's id, says whether the cluster may have that token, and this node has not received it yet."""
+        self.revoked: Callable[[], Sequence[str]] = tuple
+        """Returns the ids of the tokens that the cluster has revoked. They are refused whatever the file says."""
 
     async def allows_anyone(self) -> bool:
         """Whether requests need no token now."""
@@ -175,9 +177,8 @@ class Authenticator:
         except Unauthorized:
             if authorization is None:
                 raise
-        may_lack = (
-            self.may_lack_tokens()
-        )  # asked first, so that a token which arrives meanwhile is not missed
+        # This is asked first, so that a token which arrives meanwhile is not missed.
+        may_lack = self.may_lack_token(token_id(authorization.partition(" ")[2].strip()))
         if self._now_s() - self._loaded_at > NEW_S:
             await self.refresh()
         try:
@@ -232,7 +233,9 @@ class Authenticator:
     async def _load(self) -> None:
         began_at = self._now_s()
         try:
-            self._tokens, guards = await asyncio.to_thread(self._read)
+            tokens, guards = await asyncio.to_thread(self._read)
+            revoked = set(self.revoked())
+            self._tokens = [token for token in tokens if token.id not in revoked]
             self._requires_token = guards or self._always_requires_token
             self._refusal = None
         except ShoalError as error:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Sequence
 from typing import Final, Protocol
 
-from shoal.errors import Unauthorized
+from shoal.errors import ConfigError, Unauthorized
 from shoal.model.machine.commands import ChangeTokens
 from shoal.security.tokens import Token, TokenFile
 
@@ -18,6 +18,8 @@ _POLL_S: Final = 0.05
 
 class TokenSharing(Protocol):
     """The tokens of a cluster. See shoal.cluster.token_sync."""
+
+    file_error: ConfigError | None
 
     @property
     def is_shared(self) -> bool: ...
