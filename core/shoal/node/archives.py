@@ -28,6 +28,7 @@ from shoal.storage.disk.files import NO_SPACE
 from shoal.storage.disk.workers import Worker
 from shoal.storage.transfer.archive_files import MARKER, ArchiveDirectory, NotMounted
 from shoal.store.common.archives import Archived, ArchiveUnavailable
+from shoal.system.ownership import reason_of
 
 CHECK_S: Final = 3.0
 WRITE_S: Final = 60.0
@@ -238,7 +239,7 @@ def why_unwritable(outcome: object, path: Path, setting: str = "archives") -> _W
             why = "is on a read-only file system"
             remedy = f"A disk turns read-only after errors: unmount it, and run fsck or replace it{sandbox}"
         case OSError():
-            why = f"failed ({outcome.strerror})"
+            why = f"failed ({reason_of(outcome)})"
             remedy = "Check the disk, and that the node's user may write there"
             if outcome.errno == errno.EACCES:
                 remedy += sandbox

@@ -55,7 +55,7 @@ from shoal.storage.journal.segment_files import SegmentFiles
 from shoal.storage.tables.database import open_connection, read_meta
 from shoal.storage.transfer.install import AWAITING_COPY, INSTALL, complete, empty, pending_install
 from shoal.system.node_files import CACHE, LOCK_FILE
-from shoal.system.ownership import prepare_file
+from shoal.system.ownership import prepare_file, reason_of
 
 JOURNAL_MENDED = Finding(
     "journal-mended",
@@ -86,7 +86,7 @@ class Lock:
         except OSError as error:
             raise ConfigError(
                 "data_dir",
-                f"{data_dir} cannot be used: {error.strerror}; choose another --data-dir, or fix its permissions",
+                f"{data_dir} cannot be used: {reason_of(error)}; choose another --data-dir, or fix its permissions",
             ) from error
         try:
             lock(self._fd)

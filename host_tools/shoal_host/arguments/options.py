@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import copy
 import functools
+import os
 from collections.abc import Awaitable, Callable, Sequence
 from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ from typing import Any, Final, TypeVar
 import click
 from click.core import ParameterSource
 
+from shoal.base.portable.machine import user_id
 from shoal.errors import ShoalError
 from shoal.store.api import Store
 from shoal_host.terminal.output import note
@@ -201,6 +203,10 @@ class _Directory(click.Path):
         if value == "" and param is not None:
             note(
                 f"shoal: {param.opts[0]} is empty, so the current directory is used: write . if you mean that"
+            )
+        if os.access(value, os.F_OK) and not os.access(value, os.R_OK):
+            self.fail(
+                f"Directory {os.fspath(value)!r} is not readable for the user id {user_id()}.", param, ctx
             )
         return super().convert(value, param, ctx)
 
