@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping, Sequence
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from typing import Any, Final, TypeVar
 from urllib.parse import quote
@@ -39,6 +39,8 @@ class NodeResponse:
     url: str
     view: View | None = None
     error: ShoalError | None = None
+    is_discovered: bool = False
+    """Whether a node has named this address, and not the user."""
 
     @property
     def identity(self) -> Identity | None:
@@ -160,7 +162,8 @@ class ClusterClient:
         leaders = [view for view in reported_views([*given, *found]) if view["role"] == "leader"]
         current = {member["url"].rstrip("/") for view in leaders for member in view["members"]}
         # A former member is not expected to respond.
-        return given + [each for each in found if each.view or not leaders or each.url in current]
+        found = [each for each in found if each.view or not leaders or each.url in current]
+        return given + [replace(each, is_discovered=True) for each in found]
 
     def _unqueried(self, responses: Sequence[NodeResponse]) -> list[str]:
         """Return the URLs of the members that `responses` list and that have not been queried yet."""

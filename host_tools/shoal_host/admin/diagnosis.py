@@ -180,6 +180,8 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
     clusters = {each.url: each.error.facts.get("cluster_id") for each in responses if each.error}
     for member in cluster_findings.unreachable(view):
         name, url = member["id"], member["url"].rstrip("/")
+        if _was_wiped(view, name):
+            continue  # It runs, and another finding says how to add it again.
         if name not in responding:
             verb = "invite NEW --replace" if view.get("invites") else "remove"
             gone = f"; if it is permanently lost: shoal cluster {verb} {name}" if view["leader"] else ""
@@ -191,7 +193,7 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
                 why = f"a node that is not of this cluster responds at its address {url}"
                 check = "whether the board has a new card, or another board has its address"
             yield Finding("member-down", "warning", f"{name} is down: {why}", f"check {check}{gone}", name)
-        elif not _was_wiped(view, name):
+        else:
             status = responding[name]["status"]
             where = " ".join(member["addresses"]) or "its peer address"
             yield Finding(
@@ -208,6 +210,8 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
         if each.error is None or each.url in explained:
             continue
         is_silent = each.error.facts.get("connection") in ("refused", "failed")
+        if is_silent and each.is_discovered and each.url in listed:
+            continue  # The cluster hears this member. Behind a load balancer or a tunnel, no route leads there.
         if is_silent and view["leader"] and each.url not in listed:
             yield Finding(
                 "unreachable",

@@ -128,11 +128,13 @@ def test_each_problem_has_a_description_and_advice(
     )
 
 
-def test_a_wiped_node_is_not_a_network_problem() -> None:
+@pytest.mark.parametrize("responding", [[view("n3")], []])
+def test_a_wiped_node_is_not_a_network_problem(responding) -> None:
     members = [member("n1", "leader"), member("n2"), member("n3", alive=False)]
-    found = findings(view(members=members, met=[{"id": "n3", "addresses": [], "empty": True}]), view("n3"))
+    found = findings(view(members=members, met=[{"id": "n3", "addresses": [], "empty": True}]), *responding)
     assert "n3 was wiped and waits to be added again" in [what for _, what, _ in found]
-    assert "cannot reach" not in str(found)
+    assert "reach" not in str(found)
+    assert "cluster remove" not in str(found)
 
 
 def test_no_node_waits_to_be_added_before_bootstrap() -> None:
@@ -168,6 +170,22 @@ def test_a_url_that_does_not_respond_is_a_finding() -> None:
         [*responses(view()), NodeResponse("http://x:1", error=Unreachable("no answer from http://x:1"))]
     )
     assert "no answer from http://x:1" in found[0].what
+
+
+@pytest.mark.parametrize(
+    ("is_discovered", "alive", "facts", "kinds"),
+    [
+        (True, True, {"connection": "failed"}, []),
+        (True, True, {"connection": "refused"}, []),
+        (False, True, {"connection": "failed"}, ["unreachable"]),
+        (True, True, {"certificate": "expired"}, ["unreachable"]),
+        (True, False, {"connection": "failed"}, ["member-down"]),
+    ],
+)
+def test_a_member_that_the_cluster_hears_needs_no_route_from_here(is_discovered, alive, facts, kinds) -> None:
+    seen = view(members=[member("n1", "leader"), member("n2"), member("n3", alive=alive)])
+    failed = NodeResponse("http://n3:4589", None, Unreachable("no response", **facts), is_discovered)
+    assert [each.kind for each in diagnose([*responses(seen), failed])] == kinds
 
 
 def test_a_lag_that_the_leader_does_not_report_is_taken_from_the_node_itself() -> None:

@@ -201,7 +201,7 @@ def _warn_of_members_down(view: View) -> None:
         is_new = member is view["members"][-1] and member["role"] in {"learner", "witness"}
         if is_down(member) and not is_new:
             cost = "" if member["role"] == "learner" else ", and still counts towards the size of the quorum"
-            remedy = f"Start it or, if it is lost for good, run `shoal cluster remove {member['id']}`"
+            remedy = f"Start it or, if it is permanently lost, run `shoal cluster remove {member['id']}`"
             note(one_line(f"warning: {member['id']} is down{cost}. {remedy}"))
 
 
