@@ -119,12 +119,23 @@ quick-firmware-test: $(SLOW)  ## The same, but it boots only the dead card and a
 	$(BIN)/pytest tests/firmware -m 'not soak and not boots' --timeout=900 $(ARGS)
 
 .PHONY: service-test
-service-test: $(TEST) build/service/debian  ## Follow the manual on Debian under systemd-nspawn; needs root, mmdebstrap, systemd-container and iproute2.
-	$(BIN)/python -m pip download --quiet --only-binary :all: --python-version 3.11 --dest build/service/wheels hatchling '.[host]'
+service-test: service-wheels build/service/debian  ## Follow the manual on Debian under systemd-nspawn; needs root, mmdebstrap, systemd-container and iproute2.
+	@hash systemd-nspawn ip || { echo "run first: apt install systemd-container iproute2" >&2; exit 1; }
 	unshare --mount --net $(BIN)/pytest tests/service --exitfirst --timeout=900 $(ARGS)
 
+.PHONY: container-test
+container-test: service-wheels build/service/debian  ## Follow the manual with Podman and Compose; needs root, mmdebstrap, podman, docker-compose and iproute2.
+	@hash podman docker-compose ip || { echo "run first: apt install podman docker-compose iproute2" >&2; exit 1; }
+	unshare --mount --net --cgroup --pid --fork --mount-proc $(BIN)/pytest tests/container --exitfirst --timeout=900 $(ARGS)
+
+# Neither test has a network, so pip finds its packages in a folder.
+.PHONY: service-wheels
+service-wheels: $(TEST)
+	$(BIN)/python -m pip download --quiet --only-binary :all: --python-version 3.11 --dest build/service/wheels hatchling '.[host,speed]' nats-py pynacl
+	$(BIN)/python -m pip wheel --quiet --no-deps --wheel-dir build/service/wheels nkeys
+
 build/service/debian:
-	@hash mmdebstrap systemd-nspawn ip || { echo "run first: apt install mmdebstrap systemd-container iproute2" >&2; exit 1; }
+	@hash mmdebstrap || { echo "run first: apt install mmdebstrap" >&2; exit 1; }
 	rm -rf $@.new && mkdir -p $(@D)
 	mmdebstrap --variant=apt --include=systemd,systemd-sysv,dbus,sudo,passwd,python3-venv,procps,mount,tzdata bookworm $@.new
 	mv $@.new $@

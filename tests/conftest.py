@@ -20,7 +20,7 @@ from shoal.cluster.discovery.discovery import Discovery
 from tests.support.shortcut import disable_shortcut
 
 # The tests in these folders need other event stores, an emulator or a browser. Each folder has its own make target.
-collect_ignore = ["bench", "firmware", "page", "service"]
+collect_ignore = ["bench", "container", "firmware", "page", "service"]
 
 OURS = ["shoal", "shoal_device"]
 

@@ -79,8 +79,8 @@ spec:
               value: $(POD_NAME)
             - name: SHOAL_DATA_DIR
               value: /var/lib/shoal
-            # Listen on the pod's IPv4 address only, because the other nodes give this address to clients.
-            - name: SHOAL_LISTEN
+            # The other nodes give this IPv4 address to clients.
+            - name: SHOAL_ADVERTISE
               value: $(POD_IP):4589
             - name: SHOAL_MODE
               value: jetstream

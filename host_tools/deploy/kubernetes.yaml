@@ -1,3 +1,5 @@
+# Three nodes as a cluster: see docs/operate/containers.md.
+# If you have applied this file from release 0.6 or earlier, first follow docs/operate/upgrading.md.
 ---
 # The nodes discover each other through this service. DNS lists each pod before it is ready, because no pod
 # becomes ready until the cluster has formed.
@@ -99,8 +101,8 @@ spec:
               value: $(POD_NAME)
             - name: SHOAL_DATA_DIR
               value: /var/lib/shoal
-            # Listen on the pod's IPv4 address only, because the other nodes give this address to clients.
-            - name: SHOAL_LISTEN
+            # The other nodes give this IPv4 address to clients.
+            - name: SHOAL_ADVERTISE
               value: $(POD_IP):4589
             - name: SHOAL_PEER_LISTEN
               value: $(POD_IP):4590
@@ -146,21 +148,12 @@ spec:
           volumeMounts:
             - name: data
               mountPath: /var/lib/shoal
-            # This is mounted over the volume, so that all nodes know the same tokens and none can make its own.
-            - name: tokens
-              mountPath: /var/lib/shoal/tokens.json
-              subPath: tokens.json
-              readOnly: true
             # Each pod sees only its own key.
             - name: tls
               mountPath: /etc/shoal/tls
               subPathExpr: $(POD_NAME)
               readOnly: true
       volumes:
-        - name: tokens
-          secret:
-            secretName: shoal-tokens
-            defaultMode: 0440
         - name: tls
           secret:
             secretName: shoal-tls

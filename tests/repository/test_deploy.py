@@ -18,7 +18,6 @@ from shoal.config import Config, load, unknown_variables
 from shoal.http.routes.admin.operations import ROUTES
 from shoal.security.identity import CA_FILE, CERTIFICATE_FILE, KEY_FILE
 from shoal.server.shoald import DRAIN_S
-from shoal.system.node_files import TOKENS_FILE
 
 DEPLOY = Path(__file__).parents[2] / "host_tools/deploy"
 OBJECTS: list[dict[str, Any]] = list(yaml.safe_load_all((DEPLOY / "kubernetes.yaml").read_text()))
@@ -98,7 +97,11 @@ def test_ports_are_those_that_shoald_listens_on() -> None:
 
 
 def test_a_pod_advertises_an_address_that_clients_can_reach() -> None:
-    assert split_address(configured().listen)[0] == environ()["POD_IP"]
+    assert configured().advertise == on_jetstream().advertise == "10.1.2.3:4589"
+
+
+def test_pods_listen_on_loopback_too_for_port_forward() -> None:
+    assert configured().listen == on_jetstream().listen == "0.0.0.0:4589"
 
 
 @pytest.mark.parametrize("probe", ["startupProbe", "readinessProbe", "livenessProbe"])
@@ -136,14 +139,44 @@ def test_each_pod_has_its_own_identity_in_the_tls_directory() -> None:
     pods = [f"{STATEFULSET['metadata']['name']}-{at}" for at in range(STATEFULSET["spec"]["replicas"])]
     wanted = {f"{pod}/{file}" for pod in pods for file in (CA_FILE, CERTIFICATE_FILE, KEY_FILE)}
     assert {item["path"] for item in secrets["tls"]["items"]} == wanted
-    assert secrets["tls"]["defaultMode"] == secrets["tokens"]["defaultMode"] == 0o440
+    assert secrets["tls"]["defaultMode"] == 0o440
     assert [configured().node_id, load({}, environ("shoal-2"), None).node_id] == [pods[0], pods[2]]
 
 
-def test_all_pods_know_the_same_tokens() -> None:
-    mount = mounts()["tokens"]
-    assert mount["mountPath"] == str(configured().data_dir / TOKENS_FILE)
-    assert mount["subPath"] == TOKENS_FILE
+def test_nothing_is_mounted_over_the_files_of_a_node() -> None:
+    assert not [
+        each for each in mounts().values() if configured().data_dir in Path(each["mountPath"]).parents
+    ]
+
+
+def test_a_restore_fills_the_volume_of_the_first_pod_as_its_user() -> None:
+    claim, pod = yaml.safe_load_all((DEPLOY / "kubernetes-restore.yaml").read_text())
+    (template,), (container,) = STATEFULSET["spec"]["volumeClaimTemplates"], pod["spec"]["containers"]
+    assert (claim["metadata"]["name"], claim["spec"]) == ("data-shoal-0", template["spec"])
+    assert pod["spec"]["securityContext"] == POD["securityContext"]
+    for name in ("securityContext", "image"):
+        assert container[name] == CONTAINER[name]
+
+
+def test_compose_runs_this_release_on_a_volume_and_lets_it_stop_in_order() -> None:
+    node = yaml.safe_load((DEPLOY / "compose.yaml").read_text())["services"]["shoal"]
+    variables = image_environ() | node["environment"]
+    assert unknown_variables(variables) == []
+    config = load({}, variables, None)
+    assert config.await_token
+    assert (node["image"], node["volumes"]) == (CONTAINER["image"], [f"data:{config.data_dir}"])
+    assert float(node["stop_grace_period"].removesuffix("s")) > DRAIN_S
+
+
+def test_a_build_gets_all_that_it_copies_and_nothing_else() -> None:
+    lines = (DEPLOY.parents[1] / ".dockerignore").read_text().splitlines()
+    copied = {
+        word
+        for line in re.findall(r"^COPY (\w.*) \S+$", CONTAINERFILE, re.MULTILINE)
+        for word in line.split()
+    }
+    assert "*" in lines
+    assert {line[1:] for line in lines if line.startswith("!")} == copied
 
 
 def test_disruptions_leave_a_majority_running() -> None:
@@ -172,8 +205,8 @@ def on_jetstream() -> Config:
 
 def test_pods_on_jetstream_serve_clients_and_need_no_port_for_each_other() -> None:
     config = on_jetstream()
-    host, port = split_address(config.listen)
-    assert (config.mode, host) == ("jetstream", "10.1.2.3")
+    _, port = split_address(config.listen)
+    assert config.mode == "jetstream"
     assert JETSTREAM_CONTAINER["ports"] == [{"name": "http", "containerPort": port}]
     assert JETSTREAM["Service"]["ports"] == [{"name": "http", "port": port, "targetPort": "http"}]
     assert "jetstream" in re.findall(r"^ARG EXTRAS=(.*)$", CONTAINERFILE, re.MULTILINE)[0].split(",")
