@@ -30,6 +30,7 @@ from shoal.raft.messages import Entry
 from shoal.raft.state import Own
 from shoal.storage.dependencies import Dependencies
 from shoal.store.common.ports import Proposed, Superseded
+from shoal.system.node_files import STREAM_FILE
 from shoal.types import ANY_VERSION, NewEvent
 from shoal_host.local.nats_servers import NatsServers
 from tests.support import waiting
@@ -268,7 +269,7 @@ async def test_a_changed_creation_time_alone_does_not_stop_a_node(lab: Lab) -> N
     await lab.append(b"x")
     await only.driver.resign(10)
     only.driver.stop()
-    file = only.config.data_dir / identity.STREAM_FILE
+    file = only.config.data_dir / STREAM_FILE
     created = file.read_text()
     file.write_text("2020-01-01T00:00:00Z")
     await only.start()
