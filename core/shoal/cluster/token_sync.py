@@ -211,9 +211,10 @@ class TokenSync:
     async def _synchronise(self) -> None:
         if self._record is None:
             self._record = await asyncio.to_thread(self._load)
-        if not self.is_current and await asyncio.to_thread(self._file.awaits_secret):
+        if not self.is_current and await asyncio.to_thread(self._file.has_secret):
             # Catch up in any case, because a token that this node does not know of would stay valid.
-            await asyncio.to_thread(self._file.take_secret, (await self._cluster_tokens(-1)).tokens)
+            shared = await self._cluster_tokens(-1)
+            await asyncio.to_thread(self._file.take_secret, shared.tokens, shared.revoked)
         level = self._committed().feature_level
         # Tokens are replicated only from feature level SHARED_SINCE. While the log is replayed at startup, `level` may
         # be out of date, so also check the saved flag `_record.shared`.

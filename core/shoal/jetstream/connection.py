@@ -201,8 +201,10 @@ class Connection:
                 if self.names.inbox.lower() in (denied := self._denied_subscription or ""):
                     raise ConfigError("nats.credentials_file", denied) from None
                 # A server may pass requests on to one with JetStream, but a leaf node need not do so for guests.
+                # Their link may also be the last to return, so they get the whole time.
                 served = self.settings.domain or any(map(self.client.greeting.get, ("jetstream", "cluster")))
-                if isinstance(error, errors.NoRespondersError) and (self.is_probe or not served):
+                is_final = not served or (self.is_probe and time.monotonic() >= began_s + patience_s)
+                if isinstance(error, errors.NoRespondersError) and is_final:
                     problem = f"{self.client.server} runs without JetStream. Start it with --jetstream"
                     raise ConfigError("nats.servers", problem) from None
                 advice = "Check that JetStream is enabled, that most of its servers run, and nats.domain"

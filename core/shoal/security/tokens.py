@@ -12,6 +12,7 @@ from __future__ import annotations
 import errno
 import hashlib
 import hmac
+import os
 import secrets
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
@@ -171,21 +172,35 @@ class TokenFile:
                     save_record(self.path.parent, msgspec.structs.replace(record, seen=unsettled))
                 self._write([])
 
-    def awaits_secret(self) -> bool:
-        """Return whether the file is the empty one that a mounted secret leaves, and a copy of that is beside it."""
-        return (stamp := self._stamp()) is not None and stamp[1] == 0 and self._of_secret.exists()
+    def has_secret(self) -> bool:
+        """Return whether a copy of the Kubernetes secret that was mounted over the file lies beside it."""
+        return os.access(self._of_secret, os.F_OK)
 
-    def take_secret(self, shared: Sequence[Token]) -> None:
-        """Take the secret's tokens, so that the next merge revokes all other `shared` ones. Raises ConfigError."""
+    def take_secret(self, shared: Sequence[Token], revoked: Sequence[str]) -> None:
+        """Take the tokens of that copy, so that the next merge revokes all other `shared` ones. Raises ConfigError.
+
+        The merge also revokes an id that stands for the copy. A node that finds it among the `revoked` is late, and
+        takes the cluster's tokens, which may have changed since. Nothing happens while the secret is mounted.
+        """
         with self._locked():
             try:
                 tokens = msgspec.json.decode(read_text(self._of_secret.read_bytes()), type=_File).tokens
             except (OSError, msgspec.MsgspecError, ValueError) as error:
                 detail = f"{self._of_secret} is not the secret's tokens.json ({error}). {_MOUNT_ADVICE}"
                 raise ConfigError(SECRET_TOKENS_FILE, detail) from error
-            record, seen = load_record(self.path.parent) or TokenRecord(), tuple(each.id for each in shared)
+            try:
+                write_durably(self.path, b"")  # This admits nobody, and revokes nothing after a crash.
+            except OSError as error:
+                if error.errno == errno.EBUSY:
+                    return
+                raise
+            mark = token_id(" ".join(["secret", *sorted(token.id for token in tokens)]))
+            record, seen = (
+                load_record(self.path.parent) or TokenRecord(),
+                (*(each.id for each in shared), mark),
+            )
             save_record(self.path.parent, msgspec.structs.replace(record, seen=seen, unshared=()))
-            self._write(tokens)
+            self._write(shared if mark in revoked else tokens)
 
     def keep_only(self, token: Token) -> None:
         """Durably revoke all other tokens, even if the file is damaged. Raises ConfigError."""

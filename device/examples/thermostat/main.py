@@ -1,6 +1,6 @@
 """A thermostat: an LM75 or TMP102 thermometer on I2C, and a heater's relay on a GPIO line.
 
-Change the constants to match your wiring, then run `shoal app push device/examples/thermostat`.
+Change the constants to match your wiring, then run `shoal app push device/examples/thermostat --url URL`.
 """
 # ruff: noqa: T201 - a program of its own, whose output is its log
 

@@ -19,6 +19,8 @@ from shoal.errors import Forbidden, ShoalError, Unauthorized
 from shoal.observe import cluster_findings
 from shoal_host.admin.cluster_client import ClusterClient, NodeResponse, View, decode_response, reported_views
 
+NOT_CHECKED = "not-checked"
+"""The kind of finding for a member whose own report is missing, although nothing suggests a fault."""
 _EARLY_VERSION = "0.1.0"
 """The version of all releases up to the feature level `_LAST_EARLY_LEVEL`. Their cluster status states no version."""
 _LAST_EARLY_LEVEL = 3
@@ -211,8 +213,12 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
             continue
         is_silent = each.error.facts.get("connection") in ("refused", "failed")
         if is_silent and each.is_discovered and each.url in listed:
-            continue  # The cluster hears this member. Behind a load balancer or a tunnel, no route leads there.
-        if is_silent and view["leader"] and each.url not in listed:
+            # Behind a load balancer or a tunnel, no route leads to the members.
+            what = (
+                f"{each.url} was not checked: the cluster hears that member, but this machine cannot reach it"
+            )
+            yield Finding(NOT_CHECKED, "info", what, "")
+        elif is_silent and view["leader"] and each.url not in listed:
             yield Finding(
                 "unreachable",
                 "warning",

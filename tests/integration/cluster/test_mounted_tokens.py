@@ -23,10 +23,13 @@ class Pods:
     def __init__(self, cluster):
         self.cluster, self.secret, self.mounted = cluster, cluster.directory / "secret", set()
 
-    async def restart(self, name, *, with_secret):
-        await self.cluster.stop(name)
+    async def restart(self, name, *, with_secret, underneath=b""):
+        if name in self.cluster.up:
+            await self.cluster.stop(name)
         path = self.cluster.directory / name / TOKENS_FILE
-        content = await asyncio.to_thread((self.secret / TOKENS_FILE).read_bytes) if with_secret else b""
+        content = (
+            await asyncio.to_thread((self.secret / TOKENS_FILE).read_bytes) if with_secret else underneath
+        )
         await asyncio.to_thread(path.write_bytes, content)
         (self.mounted.add if with_secret else self.mounted.discard)(path)
         await self.cluster.start(name)
@@ -123,6 +126,7 @@ async def test_after_the_move_exactly_the_tokens_of_the_secret_are_valid(pods):
         async with asyncio.timeout(PATIENCE_S):
             while (await pods.call(name, pods.later)).status != 200:
                 assert (await pods.call(name, pods.leaked)).status != 200
+                await asyncio.sleep(0.01)
     await pods.until(pods.leaked, 401)
     for name in NAMES:
         await until_shared(pods.cluster.up[name], 2)
@@ -133,6 +137,35 @@ async def test_after_the_move_exactly_the_tokens_of_the_secret_are_valid(pods):
     reply = await pods.call("n2", pods.admin, "DELETE", f"/v1/tokens/{token_id(pods.later)}")
     assert (reply.status, reply.json["waits_for"]) == (200, [])
     await until_known(pods.cluster.up.values(), pods.later, known=False)
+
+
+async def test_a_pod_that_moves_late_keeps_what_was_changed_meanwhile(pods):
+    for name in NAMES:
+        await pods.copy_secret(name)
+    await pods.cluster.stop("n1")
+    for name in ("n2", "n3"):
+        await pods.restart(name, with_secret=False)
+        await pods.until(pods.admin, 200, [name])
+    new = await add(pods.cluster.directory / "n2", "admin")
+    await revoke(pods.cluster.directory / "n2", pods.admin)
+    await until_known(pods.cluster.up.values(), pods.admin, known=False)
+
+    await pods.restart("n1", with_secret=False)
+    await pods.until(new, 200)
+    await pods.until(pods.admin, 401)
+    await pods.until(pods.leaked, 200)
+
+
+async def test_a_second_move_takes_the_secret_and_not_the_file_that_the_first_has_left(pods):
+    left = await asyncio.to_thread((pods.secret / TOKENS_FILE).read_bytes)
+    new = await add(pods.secret, "admin")
+    await revoke(pods.secret, pods.admin)
+    await pods.roll(with_secret=True)
+    for name in NAMES:
+        await pods.copy_secret(name)
+        await pods.restart(name, with_secret=False, underneath=left)
+    await pods.until(new, 200)
+    await pods.until(pods.admin, 401)
 
 
 @pytest.mark.parametrize("copy", [None, b"", b'{"format": 1, "tokens": ['])

@@ -175,8 +175,8 @@ def test_a_url_that_does_not_respond_is_a_finding() -> None:
 @pytest.mark.parametrize(
     ("is_discovered", "alive", "facts", "kinds"),
     [
-        (True, True, {"connection": "failed"}, []),
-        (True, True, {"connection": "refused"}, []),
+        (True, True, {"connection": "failed"}, ["not-checked"]),
+        (True, True, {"connection": "refused"}, ["not-checked"]),
         (False, True, {"connection": "failed"}, ["unreachable"]),
         (True, True, {"certificate": "expired"}, ["unreachable"]),
         (True, False, {"connection": "failed"}, ["member-down"]),

@@ -202,7 +202,7 @@ class Authenticator:
             return EVERYTHING
         if not self._tokens:
             raise Unauthorized(
-                "the node requires a token, but has none left: create one on its machine with `shoal tokens create`"
+                "the node requires a token, but has none: create one on its machine with `shoal tokens create`"
             )
         scheme, _, text = (authorization or "").partition(" ")
         if scheme.lower() != "bearer" or not text.strip():

@@ -27,7 +27,7 @@ from shoal_host.admin.cluster_client import (
     open_cluster,
     reported_views,
 )
-from shoal_host.admin.diagnosis import diagnose, https_advice, severity
+from shoal_host.admin.diagnosis import NOT_CHECKED, diagnose, https_advice, severity
 from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.terminal.exits import ERROR, advice, exiting_with, one_line
 from shoal_host.terminal.output import print_json, print_table
@@ -395,7 +395,7 @@ def _quorum(responses: Sequence[NodeResponse]) -> Iterator[Check]:
     """Yield the warnings and errors that `shoal cluster status` would report, as rows of the doctor's report."""
     if all(each.view is None for each in responses):
         return
-    findings = [finding for finding in diagnose(responses) if finding.level != "info"]
+    findings = [each for each in diagnose(responses) if each.level != "info" or each.kind == NOT_CHECKED]
     yield from (_row("quorum", each) for each in findings)
     if not findings:
         yield Check("quorum", "ok", "the cluster accepts writes")

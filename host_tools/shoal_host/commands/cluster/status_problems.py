@@ -16,7 +16,7 @@ from shoal.observe import cluster_findings
 from shoal.observe.locality import in_cluster
 from shoal.observe.released_texts import IN_PROBLEMS, in_health, in_plan, misses_values
 from shoal_host.admin.cluster_client import reported_views
-from shoal_host.admin.diagnosis import accepts_writes, best_view, by_severity, diagnose
+from shoal_host.admin.diagnosis import NOT_CHECKED, accepts_writes, best_view, by_severity, diagnose
 from shoal_host.commands.cluster.status_survey import Answer, Survey
 
 _SUBJECTS_NAMED: Final = 3
@@ -38,7 +38,7 @@ def listed(survey: Survey, part: str) -> list[dict[str, Any]] | None:
 
 def find_problems(survey: Survey) -> list[Finding]:
     """Return each problem and note once, the most severe first."""
-    of_cluster = diagnose(survey.responses)
+    of_cluster = [each for each in diagnose(survey.responses) if each.kind != NOT_CHECKED]  # see `_unchecked`
     reported = {name: in_health(each) for name, each in survey.health.items() if isinstance(each, dict)}
     # The owner may have chosen plain HTTP, so it does not change the exit code.
     unencrypted = [replace(each, level="info") for each in survey.unencrypted]

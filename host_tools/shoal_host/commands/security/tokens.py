@@ -224,9 +224,7 @@ def revoke(token_id: str, *, patience_s: float, target: Target | None, data_dir:
         print_result(to_builtins(revoked), f"revoked {token_id}", as_json=as_json)
         _name_made(revoked.made)
         if revoked.waits_for:
-            note(
-                one_line(f"{', '.join(revoked.waits_for)} may accept the revoked token until they reconnect")
-            )
+            note(one_line(f"{', '.join(revoked.waits_for)} may accept the revoked token: see `shoal status`"))
             sys.exit(UNAVAILABLE)
         return
     file = _file_in(data_dir)
