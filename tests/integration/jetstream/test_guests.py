@@ -11,10 +11,13 @@ import pytest
 
 import shoal
 from shoal.errors import ConfigError, Unavailable
+from shoal.jetstream.client import CheckingClient
 from shoal.jetstream.credentials import UserKey
 from shoal.jetstream.durability import check_servers
 from shoal.jetstream.streams import ensure_streams
 from shoal.types import ANY_VERSION, NewEvent
+from shoal_host.local.cluster_layout import free_port, free_ports
+from shoal_host.local.nats_servers import NatsServer
 from tests.support.fixtures.cli import run
 from tests.support.processes.shoald import Shoald
 from tests.support.released.build import NoHistory, build, environ_of
@@ -234,4 +237,46 @@ async def test_a_rolling_upgrade_stays_on_the_log_of_guests(site: Site, tmp_path
                 await store.streams.append("s", ANY_VERSION, [NewEvent("e", number)])
                 assert len(await store.streams.read("s")) == number + 1
             assert ("as a guest of NATS" in node.log) == (code is None)
+    assert await site.accounts_with_streams() == {"GUESTS"}
+
+
+async def test_a_node_waits_for_the_link_of_the_guests_before_it_begins_a_log(
+    site: Site, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    """Behind a leaf node, each account has its own link to the hub."""
+    port, own = free_port(), "{user: own, password: own}"
+
+    async def restart_hub(guests: str) -> None:
+        settings = accounts(own, guests, admits=False).replace("sync_interval", "domain: hub, sync_interval")
+        await site.restart(f"{settings}\nleafnodes {{ listen: 127.0.0.1:{port} }}")
+
+    async def connects_as_guest(**login: Path) -> bool:
+        async with connected([leaf.url], cluster_id="reef", domain="hub", replicas=1, **login) as connection:
+            await ensure_streams(connection)
+            return connection.client.is_guest
+
+    async def counted(client: CheckingClient, *arguments, request=CheckingClient.request, **options):
+        if client.is_guest:
+            asked_as_guest.append(arguments)
+        return await request(client, *arguments, **options)
+
+    asked_as_guest = []
+    leaf = NatsServer("leaf", tmp_path / "leaf", free_ports(3))
+    links = (f"{{url: 'nats://{it}:{it}@127.0.0.1:{port}', account: {it}}}" for it in ("own", "guest"))
+    leaf.settings = (
+        f"accounts {{ own {{ users: [{site.user}] }}, guest {{ users: [{GUEST}] }} }}\n"
+        f"no_auth_user: guest\nleafnodes {{ remotes: [{', '.join(links)}] }}"
+    )
+    await restart_hub(GUEST)
+    leaf.start()
+    try:
+        await connects_as_guest()
+        await restart_hub("")
+        monkeypatch.setattr(CheckingClient, "request", counted)
+        starting = asyncio.create_task(connects_as_guest(credentials_file=site.file))
+        await until(lambda: starting.done() or len(asked_as_guest) > 1, poll_s=0.01)
+        await restart_hub(GUEST)
+        assert await starting
+    finally:
+        leaf.kill()
     assert await site.accounts_with_streams() == {"GUESTS"}
