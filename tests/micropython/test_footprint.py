@@ -36,6 +36,6 @@ async def test_the_live_heap_is_small_and_steady_over_5000_events(library, tmp_p
         used = await asyncio.to_thread(call, "sender", "live_heap", 5, 1000, cwd=tmp_path, library=library)
     print("live heap:", used)  # noqa: T201 - shown with -s
     assert [data["n"] for data in node.data("reading")] == list(range(5000))
-    assert node.connections == 1
+    assert len(node.signed_connections) == 1
     assert used[-1] <= 44_000
     assert used[-1] - used[0] <= 2048

@@ -38,6 +38,8 @@ class ScriptedNode:
         self.payloads = []
         self.requests = []
         self.connections = 0
+        # The connections that carried a signed request. A parallel test may dial this port too.
+        self.signed_connections = set()
         self.extra = b""
         # A test can replace this function to modify each response, or return None from it to send no response. The node
         # closes the connection after a modified response.
@@ -59,6 +61,8 @@ class ScriptedNode:
                 head = await reader.readuntil(b"\r\n\r\n")
                 body = await reader.readexactly(int(re.search(rb"Length: (\d+)", head)[1]))
                 response = self._respond(head.split()[1], body)
+                if response != http(401):
+                    self.signed_connections.add(writer)
                 altered = self.alter(response)
                 if altered is not None:
                     writer.write(altered)
