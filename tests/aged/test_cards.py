@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from tests.support.aged.boards import eventually, expect, replace_directory
+from tests.support.aged.boards import NotYet, expect, replace_directory
 from tests.support.aged.checks import check, check_outsiders, lead, settle
+from tests.support.waiting import anything, eventually_sync
 
 
 def until_reported(cluster, board, text):
@@ -13,7 +14,7 @@ def until_reported(cluster, board, text):
         output = cluster.run("cluster status", at=board).stdout
         expect(text in output, output)
 
-    eventually(attempt)
+    eventually_sync(attempt, anything, ignoring=NotYet)
 
 
 def test_a_copied_card_is_reported_renamed_and_added(cluster):
@@ -108,7 +109,11 @@ def test_one_survivor_recovers_and_the_others_are_added_again(cluster):
         cluster[name].kill()
         del cluster.roles[name]
     until_reported(cluster, survivor, "no quorum")
-    eventually(lambda: expect(cluster.view(survivor)["leader"] is None, "the survivor still has a leader"))
+    eventually_sync(
+        lambda: expect(cluster.view(survivor)["leader"] is None, "the survivor still has a leader"),
+        anything,
+        ignoring=NotYet,
+    )
     cluster.shoal("cluster recover", at=survivor, typed="board-2@reef\n")
     check(cluster)
     cluster["board-4"].wipe()
@@ -127,6 +132,10 @@ def test_a_survivor_recovers_while_the_removed_founder_still_runs(cluster):
         cluster[name].kill()
         del cluster.roles[name]
     until_reported(cluster, survivor, "no quorum")
-    eventually(lambda: expect(cluster.view(survivor)["leader"] is None, "the survivor still has a leader"))
+    eventually_sync(
+        lambda: expect(cluster.view(survivor)["leader"] is None, "the survivor still has a leader"),
+        anything,
+        ignoring=NotYet,
+    )
     cluster.shoal("cluster recover --confirm board-4@reef", at=survivor)
     check(cluster)

@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import time
-
 import pytest
 
 import shoal.sync
 from shoal import ANY_VERSION, NewEvent
-from tests.support.aged.boards import eventually, expect
+from tests.support.aged.boards import NotYet, expect
 from tests.support.aged.checks import check, check_advice, check_outsiders, lead, settle
+from tests.support.waiting import anything, eventually_sync
 
 
 @pytest.mark.aged("complete")
@@ -95,9 +94,7 @@ def test_a_new_node_loses_its_power_while_it_catches_up_and_the_leader_changes(c
     board = cluster.new_board("board-5")
     cluster.start(board)
     with cluster.launch("cluster add board-5") as adding:
-        deadline = time.monotonic() + 30
-        while cluster.view(board)["last_index"] == 0 and "copying" not in board.log:
-            assert time.monotonic() < deadline
+        eventually_sync(lambda: cluster.view(board)["last_index"] or "copying" in board.log)
         board.kill()
         assert adding.wait() == 0, adding.stderr.read()
     cluster.shoal("cluster transfer-leader board-2")
@@ -180,7 +177,9 @@ def test_a_member_that_was_removed_while_it_was_off_is_told_so_and_added_again(c
     settle(cluster)
     cluster.remove("board-3")
     cluster.start(board)
-    eventually(lambda: expect(cluster.view(board)["removed"], cluster.view(board)))
+    eventually_sync(
+        lambda: expect(cluster.view(board)["removed"], cluster.view(board)), anything, ignoring=NotYet
+    )
     check_advice(cluster)
     board.stop()
     board.wipe()

@@ -7,8 +7,9 @@ import shutil
 from contextlib import contextmanager
 
 from shoal_host.local.cluster_layout import free_port
-from tests.support.aged.boards import eventually, expect
+from tests.support.aged.boards import NotYet, expect
 from tests.support.aged.checks import check, check_outsiders, lead, settle
+from tests.support.waiting import anything, eventually_sync
 
 INTERFACE_ADDRESS = "127.0.0.1"
 """A node that enrols itself gets a certificate for the addresses of its network interfaces."""
@@ -31,7 +32,11 @@ def until_the_keys_are_in_use(cluster, boards, change):
     before = [board.log.count("shoal.keys") for board in boards]
     change()
     for board, count in zip(boards, before, strict=True):
-        eventually(lambda board=board, count=count: expect(board.log.count("shoal.keys") > count, board.log))
+        eventually_sync(
+            lambda board=board, count=count: expect(board.log.count("shoal.keys") > count, board.log),
+            anything,
+            ignoring=NotYet,
+        )
 
 
 def test_a_token_is_revoked_while_a_member_is_off(cluster):

@@ -9,7 +9,7 @@ import psutil
 
 from tests.service.guests import BUILD, host
 from tests.support import ROOT
-from tests.support.processes.emulated_board import until
+from tests.support.processes.emulated_board import patiently
 from tests.support.processes.shoald import clean_environ
 
 SOCKET = "/run/podman/podman.sock"
@@ -94,7 +94,7 @@ class Engine:
         command = ["podman", "system", "service", "--time=0", f"unix://{SOCKET}"]
         with subprocess.Popen(command, env=self._environ) as service:
             try:
-                until(Path(SOCKET).exists)
+                patiently(Path(SOCKET).exists)
                 yield
             finally:
                 self.run("podman rm --all --force --time 0")

@@ -12,7 +12,8 @@ import pytest
 from tests.container.engine import engine_in
 from tests.service.guests import commands
 from tests.support import ROOT
-from tests.support.processes.emulated_board import until
+from tests.support.processes.emulated_board import patiently
+from tests.support.waiting import containing
 
 PAGE, DEPLOY, RELEASE = "operate/containers.md", "host_tools/deploy", "7f06faf"
 DATA = "/var/lib/shoal"
@@ -28,7 +29,7 @@ class Owner:
             script = script.replace(old, new)
         output = self.engine.run(script, within=within)
         self.token = (re.findall(r"shoal_[0-9a-f]{64}", output) or [self.token])[-1]
-        until(self.is_ready)
+        patiently(self.is_ready)
         return output
 
     def call(self, path, body=None):
@@ -59,7 +60,7 @@ class Owner:
             latest = json.loads(self.call("/v1/health"))["last_backup_at"]
             return latest and datetime.fromisoformat(latest) > since
 
-        until(is_backed_up)
+        patiently(is_backed_up)
 
 
 @pytest.fixture(scope="module")
@@ -75,7 +76,7 @@ def owner(engine):
 
 def test_one_command_starts_a_node_that_admits_nobody(owner, engine):
     engine.run(commands(PAGE, "One node")[0].rsplit("\n", 2)[0])
-    until(owner.is_ready)
+    patiently(owner.is_ready)
     with pytest.raises(HTTPError, match="401") as refused:
         owner.append()
     with refused.value:
@@ -95,7 +96,7 @@ def test_the_node_stops_in_order_and_keeps_its_events_without_its_container(owne
     engine.run("docker compose stop", within=DEPLOY)
     assert engine.run("podman inspect --type container --format '{{.State.ExitCode}}' shoal").strip() == "0"
     engine.run("docker compose down; docker compose up --detach", within=DEPLOY)
-    until(owner.is_ready)
+    patiently(owner.is_ready)
     assert owner.has_all_events()
 
 
@@ -116,11 +117,11 @@ def test_a_restore_keeps_the_former_volume_and_backups_continue(owner, engine):
 
 def test_a_lost_volume_is_restored_even_after_the_node_has_started_without_it(owner, engine):
     engine.run("docker compose down --volumes; docker compose up --detach", within=DEPLOY)
-    until(owner.is_ready)
+    patiently(owner.is_ready)
     with pytest.raises(HTTPError, match="401") as refused:
         owner.has_all_events()
     refused.value.close()
-    until(lambda: "bring its data back" in engine.run("podman logs shoal"))
+    patiently(lambda: engine.run("podman logs shoal"), containing("bring its data back"))
     owner.follow("A restore", **{"shoal-2": "shoal-3"})
     assert owner.has_all_events()
 
@@ -138,9 +139,9 @@ def test_an_unwritable_directory_for_backups_is_a_finding_that_names_the_user_id
     engine.run(
         "chown --recursive root /mnt/usb; chmod 755 /mnt/usb/shoal; docker compose restart", within=DEPLOY
     )
-    until(owner.is_ready)
+    patiently(owner.is_ready)
     owner.append()
-    until(lambda: b"user id 10001" in owner.call("/v1/health"))
+    patiently(lambda: owner.call("/v1/health"), containing(b"user id 10001"))
 
 
 def test_the_last_release_without_compose_is_upgraded_to_this_one_with_it(owner, engine):

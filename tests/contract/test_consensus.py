@@ -32,12 +32,7 @@ from shoal.store.common.ports import Proposed, Superseded
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.nodes import small
 from tests.support.servers.nats import shared_nats
-
-
-async def until(condition):
-    async with asyncio.timeout(60):
-        while not condition():  # noqa: ASYNC110 - no single event covers all the conditions
-            await asyncio.sleep(0.002)
+from tests.support.waiting import eventually
 
 
 class Replica:
@@ -124,13 +119,13 @@ class Group:
             return found if not names and found is not None and found.consensus.serves else None
 
         self.electing = True
-        await until(agreed)
+        await eventually(agreed)
         self.electing = False
         leader = agreed()
         return leader, *(replica for replica in self.running.values() if replica is not leader)
 
     async def delivered(self, index):
-        await until(lambda: all(len(replica.entries) >= index for replica in self.running.values()))
+        await eventually(lambda: all(len(replica.entries) >= index for replica in self.running.values()))
 
     def check(self):
         """Check the invariants, at the end of every test."""
@@ -262,7 +257,7 @@ async def test_entries_wait_while_the_disk_is_full(group):
     full = late if late is not leader else followers[0]
     full.has_space = False
     written = await leader.propose(b"waits")
-    await until(lambda: full.refusals)
+    await eventually(lambda: full.refusals)
     assert full.payloads == []
     full.has_space = True
     await group.delivered(written.index)
@@ -299,5 +294,5 @@ async def test_a_replica_whose_next_entry_is_gone_asks_for_a_copy(group):
     await group.delivered(written.index)
     await group.purge(written.index - 1)
     late = await group.start("c")
-    await until(lambda: late.sources)
+    await eventually(lambda: late.sources)
     assert late.payloads == []

@@ -6,10 +6,9 @@ import errno
 import json
 import os
 import shutil
-import time
 from collections.abc import Callable, Iterator
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from urllib.error import HTTPError
@@ -34,6 +33,7 @@ from tests.support.fixtures.board_files import publish
 from tests.support.fixtures.cli import run
 from tests.support.processes.shoald import running
 from tests.support.processes.supervised_board import CLUSTER_ID, NODE_ID, SupervisedBoard
+from tests.support.waiting import anything, equal_to, eventually_sync
 
 
 class PowerCut(BaseException):
@@ -208,15 +208,12 @@ def shoal(board: SupervisedBoard, *arguments: object, code: int, url: str = "", 
     return result
 
 
-def until(board: SupervisedBoard, condition: Callable[[], bool]) -> None:
-    deadline_s = time.monotonic() + 60
-    while not condition():
-        assert time.monotonic() < deadline_s, board.logs()
-        time.sleep(0.05)
-
-
 def until_responding(board: SupervisedBoard, url: str) -> None:
-    until(board, lambda: run("device", "status", "--url", url, "--token", board.token).exit_code == 0)
+    eventually_sync(
+        lambda: run("device", "status", "--url", url, "--token", board.token).exit_code,
+        equal_to(0),
+        details=board.logs,
+    )
 
 
 @pytest.mark.slow
@@ -236,7 +233,7 @@ def test_a_running_board_is_salvaged_through_a_power_cut(
         assert "version 1.0, is too old" in shoal(board, "device", "salvage", code=1).stderr
     with ThreadPoolExecutor() as pool:
         command = pool.submit(shoal, board, "device", "salvage", code=7)
-        until(board, lambda: board.paths.salvaged_store.exists() or command.done())
+        eventually_sync(lambda: board.paths.salvaged_store.exists() or command.done(), details=board.logs)
         board.power_off()
         board.power_on()
         result = command.result()
@@ -300,11 +297,10 @@ def test_a_real_member_is_salvaged_only_with_alone_and_then_takes_appends_by_its
     board: SupervisedBoard, tmp_path: Path
 ) -> None:
     with running(tmp_path, NODE_ID, "second", "third") as (member, *_):
-        for _attempt in range(300):  # until the cluster has a leader
-            with suppress(HTTPError):
-                member.call("GET", "/v1/streams?consistency=strong")
-                break
-            time.sleep(0.1)
+        # The read fails until the cluster has a leader.
+        eventually_sync(
+            partial(member.call, "GET", "/v1/streams?consistency=strong"), anything, ignoring=HTTPError
+        )
         member.call("POST", "/v1/streams/freezer", [{"event_type": "measured", "data": {"n": 50}}])
     for name in ("db", "journal"):
         shutil.rmtree(board.paths.store / name)

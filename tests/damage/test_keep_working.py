@@ -10,6 +10,7 @@ import json
 import re
 import shutil
 from contextlib import closing
+from functools import partial
 from http.client import HTTPConnection, IncompleteRead
 from io import BytesIO
 from pathlib import Path
@@ -33,6 +34,7 @@ from shoal_host.group import main
 from tests.support.fixtures.alarms import hurry, set_alarm, shown
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import commit, events, inline_dependencies, opened, run, segments, small
+from tests.support.waiting import eventually
 
 PAGE = 4096
 SALVAGE = "shoal salvage --data-dir .* --to NEW"
@@ -519,9 +521,11 @@ async def test_health_an_alarm_and_an_output_report_the_damage(data, tmp_path, l
         output = {"url": f"shoal+{central.url}", "prefix": "barn/"}
         assert (await node.call("PUT", "/v1/outputs/central", output)).status < 300
         status = {"state": ""}
-        while status["state"] != "failing":
-            await asyncio.sleep(0.02)
-            status = (await node.call("GET", "/v1/outputs/central")).json["status"]
+        reply = await eventually(
+            partial(node.call, "GET", "/v1/outputs/central"),
+            lambda reply: reply.json["status"]["state"] == "failing",
+        )
+        status = reply.json["status"]
         assert f"positions {lost[0]} to {lost[-1]} cannot be read" in status["last_error"]
         copied = (await central.call("GET", "/v1/events?limit=1000")).json["events"]
         assert [each["data"]["n"] for each in copied] == [*range(1, lost.start)]

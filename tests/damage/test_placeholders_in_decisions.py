@@ -7,6 +7,7 @@ import csv
 import json
 import subprocess
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -30,12 +31,13 @@ from shoal_host.group import main
 from tests.support.archives import archived, disk, with_archives
 from tests.support.fixtures.alarms import stepped
 from tests.support.fixtures.backups import back_up, restored
-from tests.support.fixtures.cluster import in_process_cluster, until, voters
+from tests.support.fixtures.cluster import in_process_cluster, voters
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import image, opened, small
 from tests.support.placeholders import time_at, with_gaps
 from tests.support.released.build import NoHistory, build, environ_of
 from tests.support.released.data import commits_below
+from tests.support.waiting import containing, equal_to, eventually
 
 ONE = NewEvent("t", {"n": {"$sum": 1}})
 GAP = [("s", None if version in (3, 4) else ONE) for version in range(8)]
@@ -190,10 +192,10 @@ async def test_new_members_get_the_placeholders_and_decide_alike(
         leader = await cluster.grow(1)
         await cluster.start("n2")
         await leader.change("join", address=cluster.peer_address("n2"))
-        await until(lambda: "switches to these copies" in caplog.text)
+        await eventually(lambda: caplog.text, containing("switches to these copies"))
         await cluster.stop("n2")  # as the supervisor of a real node does
         await cluster.start("n2")
-        await until(lambda: voters(leader) == 2)
+        await eventually(lambda: voters(leader), equal_to(2))
         refused = await command(
             "cluster", "add", "n3", "--adopt", str(data_dir), "--url", leader.http.url, code=2
         )
@@ -221,9 +223,10 @@ async def test_another_shoal_is_told_of_each_gap_and_the_output_counts_it(tmp_pa
     data_dir = await with_gaps(tmp_path / "data", [*GAP, ("$lost", None), ("s", NewEvent("$lost", {}))])
     async with running_node(data_dir) as node, running_node(tmp_path / "central") as central:
         await node.call("PUT", "/v1/outputs/central", {"url": f"shoal+{central.url}", "prefix": "barn/"})
-        async with asyncio.timeout(30):
-            while (status := (await node.call("GET", "/v1/outputs/central")).json["status"])["lag"]:  # noqa: ASYNC110 - as a client does
-                await asyncio.sleep(0.02)
+        reply = await eventually(
+            partial(node.call, "GET", "/v1/outputs/central"), lambda reply: not reply.json["status"]["lag"]
+        )
+        status = reply.json["status"]
         assert status["parked"] == 3
         assert all("lost to damage" in each["reason"] for each in status["refusals"])
         copies = (await central.call("GET", "/v1/events")).json["events"]

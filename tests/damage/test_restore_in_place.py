@@ -27,8 +27,8 @@ from shoal_host.local import service, service_restore
 from tests.damage.worn_store import EVENTS, contents, make_store
 from tests.support.fixtures.board_files import publish
 from tests.support.fixtures.cli import run
-from tests.support.processes.emulated_board import until
 from tests.support.processes.supervised_board import CLUSTER_ID, NODE_ID, SupervisedBoard
+from tests.support.waiting import equal_to, eventually_sync
 
 FORMER, RESTORED = ["oven"], ["freezer"]
 
@@ -193,7 +193,7 @@ def test_a_running_card_is_restored_from_a_file_and_from_a_directory(
 
     limited = TokenFile(board.paths.store).add("admin", streams=["freezer"])
     board.power_on()
-    until(lambda: command("device", "disk").exit_code == 0, board.logs)
+    eventually_sync(lambda: command("device", "disk").exit_code, equal_to(0), details=board.logs)
     with shoal.sync.connect(board.url, token=board.token) as store:
         for _ in range(3):
             store.streams.append("door", ANY_VERSION, [NewEvent("opened", {})])
@@ -222,7 +222,7 @@ def test_a_card_is_not_replaced_by_the_backup_of_a_cluster_in_silence(
     )
     access = ("--url", board.url, "--token", board.token)
     board.power_on()
-    until(lambda: run("device", "disk", *access).exit_code == 0, board.logs)
+    eventually_sync(lambda: run("device", "disk", *access).exit_code, equal_to(0), details=board.logs)
     for options, exit_code in (((), 1), (("--yes",), 0)):
         result = run("restore", str(tmp_path / "three"), *access, *options)
         assert (result.exit_code, "shoal cluster invite --replace" in result.stderr) == (exit_code, True)

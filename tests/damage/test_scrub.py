@@ -24,6 +24,7 @@ from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import commit, events, opened, small
+from tests.support.waiting import eventually
 
 HOUR_S, DAY_S = 3_600, 86_400
 
@@ -284,8 +285,9 @@ async def test_an_altered_event_becomes_a_critical_problem(tmp_path, monkeypatch
             assert (await node.call("GET", "/v1/board")).json["verified_at"] is None
             assert not (await node.call("POST", "/v1/verify")).json["ok"]
         else:
-            while (await node.call("GET", "/v1/board")).json["verified_at"] is None:  # noqa: ASYNC110 - as a client does
-                await asyncio.sleep(0.02)
+            await eventually(
+                lambda: node.call("GET", "/v1/board"), lambda reply: reply.json["verified_at"] is not None
+            )
         health = (await node.call("GET", "/v1/health")).json
     assert health["level"] == "critical"
     assert any("position 3 cannot be read" in problem for problem in health["problems"])

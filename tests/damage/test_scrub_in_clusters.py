@@ -10,9 +10,10 @@ import pytest
 from shoal.node import scrub
 from shoal.types import ANY_VERSION, NewEvent
 from tests.damage.worn_store import database_of
-from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.nodes import commit, events
 from tests.support.servers.jetstream_cluster import jetstream_cluster
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 SMALL = {"storage.segment_bytes": 2**16}
@@ -47,13 +48,13 @@ async def test_a_changed_byte_is_found_and_repaired(tmp_path, monkeypatch, mode,
             patched.setattr(scrub, "START_S", 1.0)
             member = (await cluster.start(victim, **SMALL)).node
             # A member keeps working until it has a copy, and `shoald` then opens it again. A cache is filled again.
-            await until(member.must_reopen.is_set if mode == "cluster" else member.node.failed.done)
+            await eventually(member.must_reopen.is_set if mode == "cluster" else member.node.failed.done)
         assert member.node.failed.done() == (mode == "jetstream")
         assert "position 1 cannot be read" in member.node.info()["damage"][0]
         await cluster.stop(victim)
 
         repaired = await cluster.start(victim, **SMALL)
-        await until(lambda: repaired.node.why_unavailable() is None)
+        await eventually(lambda: repaired.node.why_unavailable() is None)
         read = await repaired.http.call("GET", "/v1/streams/s?consistency=local")
         assert [event["data"] for event in read.json["events"]] == ["celsius=19"]
         assert (await repaired.http.call("POST", "/v1/verify")).json["ok"]

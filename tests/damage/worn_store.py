@@ -12,6 +12,7 @@ from shoal.config import Config, StorageConfig
 from shoal.node.node import Node
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.backups import back_up
+from tests.support.waiting import eventually
 
 EVENTS = 600
 PAGE_BYTES = 4096
@@ -31,10 +32,7 @@ def make_store(data_dir: Path, backup: Path, stream: str = "freezer", **names: s
                 await node.store("main").streams.append(stream, ANY_VERSION, events)
             await back_up(node, backup)
             # Segments are dropped in the background after a commit, and a salvage would find the early events in them.
-            async with asyncio.timeout(30):
-                while node._journal.segment_count > 2:
-                    await node.hold()
-                    await asyncio.sleep(0.01)
+            await eventually(node.hold, lambda _: node._journal.segment_count <= 2)
         finally:
             await node.close()
 

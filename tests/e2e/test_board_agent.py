@@ -13,6 +13,7 @@ import sys
 import threading
 import time
 from contextlib import asynccontextmanager
+from functools import partial
 from pathlib import Path
 from random import Random
 from tempfile import TemporaryDirectory
@@ -28,6 +29,7 @@ from shoal_host.admin.device_client import connect_device
 from tests.support.fixtures.board_files import board_paths, publish
 from tests.support.fixtures.cli import run
 from tests.support.processes.shoald import Shoald, clean_environ
+from tests.support.waiting import eventually
 
 
 class Board:
@@ -94,8 +96,7 @@ async def test_an_admin_manages_the_board_through_the_store(board: Board) -> Non
         socket = paths.agent_socket.stat()
         assert (socket.st_mode & 0o777, socket.st_uid) == (0o600, os.geteuid() or STORE_USER)
         assert "Problem: No network." in await board.shoal("device", "status")
-        while (await board.get("/v1/health"))["problems"] != ["No network."]:  # noqa: ASYNC110 - a poll
-            await asyncio.sleep(0.1)
+        await eventually(lambda: board.get("/v1/health"), lambda found: found["problems"] == ["No network."])
         assert await board.shoal("device", "logs") == "hello \\x1b[2J\n"
         assert "only app, store" in await board.shoal("device", "logs", "stor", code=4)
         await board.shoal("device", "logs", "../status.json", code=2)
@@ -133,9 +134,9 @@ async def test_the_agent_and_the_store_do_not_depend_on_each_other(board: Board)
         agent.send_signal(signal.SIGSTOP)
         try:
             # A health report does not wait for a slow agent, so a later report has the finding.
-            async with asyncio.timeout(30):
-                while not (problems := (await board.get("/v1/health"))["problems"]):  # noqa: ASYNC110 - a poll
-                    await asyncio.sleep(0.2)
+            problems = (
+                await eventually(partial(board.get, "/v1/health"), lambda health: health["problems"])
+            )["problems"]
         finally:
             agent.send_signal(signal.SIGCONT)
         assert "agent does not report" in problems[0]

@@ -9,6 +9,7 @@ import asyncio
 import json
 import re
 import sys
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -16,11 +17,11 @@ from click.testing import CliRunner
 
 from shoal_host.group import main
 from shoal_host.terminal.exits import NOT_FOUND
-from tests.support.fixtures.cluster import PATIENCE_S
 from tests.support.fixtures.http_node import running_node
 from tests.support.processes.shoald import clean_environ, free_port
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.postgresql import shared_postgresql
+from tests.support.waiting import eventually
 
 MANUAL = Path(__file__).parents[2] / "docs/guide/connectors.md"
 EXAMPLES = dict(re.findall(r"^```\w+ (\w+)\n(.*?)^```$", MANUAL.read_text(), re.MULTILINE | re.DOTALL))
@@ -69,10 +70,8 @@ async def shoal(node, line, code=0):
     return result.output
 
 
-async def until(node, path, condition):
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition((await node.call("GET", path)).json["status"]):  # noqa: ASYNC110 - polls a server
-            await asyncio.sleep(0.02)
+async def status_at(node, path):
+    return (await node.call("GET", path)).json["status"]
 
 
 @pytest.mark.slow
@@ -91,13 +90,19 @@ async def test_a_reading_goes_from_a_sensor_to_the_query_for_grafana(tmp_path, b
     async with running_node(tmp_path) as node:
         await asyncio.to_thread(broker.publish, *DESCRIPTION, retain=True)
         await example("input")
-        await until(node, "/v1/inputs/home", lambda status: status["state"] == "running")
+        await eventually(
+            partial(status_at, node, "/v1/inputs/home"), lambda status: status["state"] == "running"
+        )
         for topic, message in {"zigbee2mqtt/cellar": ZIGBEE, "tele/plug/SENSOR": TASMOTA}.items():
             await asyncio.to_thread(broker.publish, topic, json.dumps(message).encode())
-        await until(node, "/v1/inputs/home", lambda status: status["transferred"] == 2)
+        await eventually(
+            partial(status_at, node, "/v1/inputs/home"), lambda status: status["transferred"] == 2
+        )
         await example("tail")
         await example("output")
-        await until(node, "/v1/outputs/central", lambda status: status["transferred"] == 2)
+        await eventually(
+            partial(status_at, node, "/v1/outputs/central"), lambda status: status["transferred"] == 2
+        )
         await example("check")
         await example("topics")
     query = EXAMPLES["grafana"].replace("$__timeFilter(time)", "time > now() - interval '1 hour'")
@@ -122,7 +127,9 @@ async def test_the_commands_report_a_broker_that_cannot_be_reached(tmp_path, mon
         for kind, options in (("input", "--topic 'a/+'"), ("output", "--stream 'home/*' --from now")):
             printed = await shoal(node, f"{kind} set home {options}")
             assert re.search("warning: home is saved and keeps trying.*connection refused", printed)
-            await until(node, f"/v1/{kind}s/home", lambda status: status["state"] == "failing")
+            await eventually(
+                partial(status_at, node, f"/v1/{kind}s/home"), lambda status: status["state"] == "failing"
+            )
             printed += await shoal(node, f"{kind} list") + await shoal(node, f"{kind} test home", 1)
             printed += await shoal(node, "doctor")
             assert "home\tfailing\t" in printed
@@ -144,7 +151,7 @@ async def test_the_commands_say_what_discovery_has_found_and_refused(tmp_path, b
         assert "no sensors were found" in await shoal(node, f"input set home {broker.url} --discover")
         for message in DESCRIPTION, ("homeassistant/sensor/bad/config", "{"):
             await asyncio.to_thread(broker.publish, *message)
-        await until(node, "/v1/inputs/home", lambda status: status["refusals"])
+        await eventually(partial(status_at, node, "/v1/inputs/home"), lambda status: status["refusals"])
         for command in "input test home", "input list":
             printed = await shoal(node, command)
             assert "found 1 device with 1 topic" in printed
@@ -176,9 +183,11 @@ async def test_a_wildcard_of_the_wrong_kind_gets_a_warning(tmp_path):
 async def test_a_message_with_an_unreadable_time_is_not_listed_as_lost(tmp_path, broker):
     async with running_node(tmp_path) as node:
         await shoal(node, f"input set home {broker.url} --topic plug --time-field Time")
-        await until(node, "/v1/inputs/home", lambda status: status["state"] == "running")
+        await eventually(
+            partial(status_at, node, "/v1/inputs/home"), lambda status: status["state"] == "running"
+        )
         await asyncio.to_thread(broker.publish, "plug", json.dumps(TASMOTA))
-        await until(node, "/v1/inputs/home", lambda status: status["refusals"])
+        await eventually(partial(status_at, node, "/v1/inputs/home"), lambda status: status["refusals"])
         assert "home had a problem with plug: stored with the time" in await shoal(node, "input list")
 
 

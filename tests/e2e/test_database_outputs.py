@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import random
 import time
-from contextlib import suppress
 from urllib.request import urlopen
 
 import pytest
@@ -12,20 +11,11 @@ import pytest
 from tests.support.processes.shoald import running
 from tests.support.servers.influxdb import shared_influxdb
 from tests.support.servers.postgresql import shared_postgresql
+from tests.support.waiting import eventually_sync
 
 pytestmark = pytest.mark.slow
 
 PATIENCE_S = 90
-
-
-def wait_for(condition):
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
-        with suppress(OSError):  # The cluster may have no leader yet.
-            if result := condition():
-                return result
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
 
 
 @pytest.mark.parametrize(
@@ -38,7 +28,9 @@ def test_both_databases_get_each_event_once(tmp_path, names, kills, count):
     with running(tmp_path, *names) as nodes:
 
         def call(method, path, body=None):
-            return wait_for(lambda: nodes[0].call(method, path, body))
+            return eventually_sync(
+                lambda: nodes[0].call(method, path, body), ignoring=OSError, timeout_s=PATIENCE_S
+            )
 
         def append(stream, values):
             events = [{"event_type": "sample", "event_id": repr(n), "data": {"n": n}} for n in values]
@@ -57,8 +49,12 @@ def test_both_databases_get_each_event_once(tmp_path, names, kills, count):
             node.kill()
             node.start()
         append("odd", [0.5, "\0", 1.5])
-        wait_for(lambda: urlopen(f"{nodes[0].url}/write", b"sample,room=hall n=1i 5000").close() is None)  # noqa: S310 - the test's own node
-        assert wait_for(parked_when_all_is_sent) == [1, 0]
+        eventually_sync(
+            lambda: urlopen(f"{nodes[0].url}/write", b"sample,room=hall n=1i 5000").close() is None,  # noqa: S310 - the test's own node
+            ignoring=OSError,
+            timeout_s=PATIENCE_S,
+        )
+        assert eventually_sync(parked_when_all_is_sent, ignoring=OSError, timeout_s=PATIENCE_S) == [1, 0]
 
         total = kills * count + 3
         query = """SELECT count(*), count(DISTINCT position) FROM "Readings" WHERE stream_id LIKE 'north/%'"""

@@ -10,11 +10,14 @@ import subprocess
 import sys
 import time
 from contextlib import contextmanager
+from functools import partial
+from operator import ne
 from pathlib import Path
 
 import pytest
 
 from tests.support.processes.shoald import clean_environ, free_port, running
+from tests.support.waiting import eventually_sync
 
 pytestmark = [pytest.mark.slow, pytest.mark.timeout(300)]
 
@@ -47,15 +50,13 @@ class Owner:
         return [each["data"] for each in json.loads(self.run("shoal read orders --json"))["events"]]
 
     def problems(self, wanted):
-        for _ in range(40):
+        def observe():
             found = json.loads(self.run("shoal status --json", (0, 1, 5)))["problems"]
-            found = [
+            return [
                 each for each in found if not each["kind"].startswith(("disk", "board", "clock", "memory"))
             ]
-            if [each["kind"] for each in found] == wanted:
-                return found
-            time.sleep(1)
-        pytest.fail(f"the problems are {found}")
+
+        return eventually_sync(observe, lambda found: [each["kind"] for each in found] == wanted)
 
     @contextmanager
     def serving(self, line):
@@ -139,13 +140,14 @@ def test_the_events_of_the_backups_return_to_a_single_node(tmp_path, keeper):
         node.start(freezable=True)
         owner = Owner(tmp_path, [node])
 
+        def last_backup_at():
+            return node.call("GET", "/v1/health").get("last_backup_at")
+
         def back_up():
             if keeper == "another machine":
                 return owner.run("shoal backup 'my stick'")
             for _ in range(2):
-                before = node.call("GET", "/v1/health").get("last_backup_at")
-                while node.call("GET", "/v1/health").get("last_backup_at") == before:
-                    time.sleep(0.1)
+                eventually_sync(last_backup_at, partial(ne, last_backup_at()))
             return None
 
         owner.append("early")

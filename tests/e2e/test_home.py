@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.home.connected import command, connected
-from tests.support.processes.shoald import PATIENCE_S
+from tests.support.waiting import eventually_sync
 from tools.simulated_home.house import INPUT, LOW_BATTERY, Home, stream_of
 
 pytestmark = pytest.mark.slow
@@ -52,9 +52,7 @@ def test_the_first_alarms_of_the_guide_watch_all_nine_thermometers(node):
     for name, stream, field in {*re.findall(r"set (hot\S*) value --stream '(.+?)' --field (\S+)", guide)}:
         condition = {"kind": "value", "stream": stream, "field": field, "above": 30}
         node.call("PUT", f"/v1/alarms/{name}", {"condition": condition})
-    deadline = time.monotonic() + PATIENCE_S
-    while "warning" in (listed := command(node, "alarm", "list")):
-        assert time.monotonic() < deadline, listed
+    listed = eventually_sync(lambda: command(node, "alarm", "list"), lambda listed: "warning" not in listed)
     assert sum(map(int, re.findall(r"(\d+) sensors?:", listed))) == 9
     assert "5 sensors: Bathroom climate, Bedroom climate" in listed
 

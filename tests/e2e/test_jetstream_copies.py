@@ -22,7 +22,7 @@ from shoal_host.local.cluster import LocalCluster
 from shoal_host.local.cluster_layout import places_on_free_ports
 from tests.support.servers.nats import nats_servers
 from tests.support.simulation.seeds import FIRST_SEED
-from tests.support.waiting import until
+from tests.support.waiting import at_least, eventually
 
 KILLS = 3
 
@@ -58,8 +58,7 @@ async def test_nodes_that_are_killed_while_they_copy_come_back_with_everything(
         try:
             for _ in range(KILLS):
                 leader = int((await cluster.until_leader_elected())[1:]) - 1
-                while not (places[leader].data_dir / "copy").exists():  # noqa: ASYNC110 - the node creates this path
-                    await asyncio.sleep(0.005)
+                await eventually((places[leader].data_dir / "copy").exists)
                 await asyncio.sleep(random.uniform(0, 0.4))
                 await cluster.kill(leader)
                 shutil.rmtree(places[leader].data_dir)
@@ -71,14 +70,13 @@ async def test_nodes_that_are_killed_while_they_copy_come_back_with_everything(
             servers.start()
             downloads = logged("downloading the databases")
             wanted = logged("stored a copy") + 3
-            while logged("stored a copy") < wanted:  # noqa: ASYNC110 - another process writes the lines
-                await asyncio.sleep(0.1)
+            await eventually(lambda: logged("stored a copy"), at_least(wanted))
             os.kill(paused, signal.SIGCONT)
             assert not writing.done()
             writing.cancel()
             await asyncio.wait({writing})
 
-            await until(lambda: logged("downloading the databases") > downloads, poll_s=0.1)
+            await eventually(lambda: logged("downloading the databases") > downloads)
             await cluster.until_leader_elected()
             for place in places:
                 async with shoal.connect(place.url, timeout_ms=30_000) as store:

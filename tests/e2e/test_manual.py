@@ -13,7 +13,6 @@ import re
 import shlex
 import signal
 import sys
-import time
 from asyncio.subprocess import DEVNULL, PIPE, STDOUT
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
@@ -31,6 +30,7 @@ from shoal_host.local.nats_servers import find_server
 from tests.damage.worn_store import make_store, zero_a_page
 from tests.support.fixtures.micropython import needs_micropython
 from tests.support.processes.shoald import Shoald, clean_environ, free_port
+from tests.support.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
 DEFAULT_URL = "http://127.0.0.1:4589"
@@ -260,14 +260,15 @@ async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(t
         await boards.start("board", stack, tmp_path, 1, 2, 3)
         await output_of("bash", "-ec", step("token"), cwd=tmp_path)
         (healthy,) = TITLED["status"].expected_output
-        status = ""
-        deadline = time.monotonic() + PATIENCE_S
+
+        async def status() -> str:
+            text = await output_of("bash", "-c", f"{step('status')}\ntrue", cwd=tmp_path)
+            assert "certificate" not in text
+            return text
+
         # Wait until the cluster is healthy and the status command warns about no node. A node causes a warning until it
         # accepts the new token.
-        while healthy not in status or "warning: https://" in status:
-            assert "certificate" not in status
-            assert time.monotonic() < deadline, status
-            status = await output_of("bash", "-c", f"{step('status')}\ntrue", cwd=tmp_path)
+        await eventually(status, lambda text: healthy in text and "warning: https://" not in text)
         client = (
             step("client").replace("http:", "https:").replace("=token", "=token, ca_file='shoal-ca/ca.pem'")
         )

@@ -3,29 +3,21 @@
 from __future__ import annotations
 
 import random
-import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, suppress
+from contextlib import closing
 
 import pytest
 
 from tests.support.processes.shoald import running
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.simulation.seeds import FIRST_SEED
+from tests.support.waiting import equal_to, eventually_sync
+
+PATIENCE_S = 90
 
 pytestmark = pytest.mark.slow
 
 PER_ROUND = 600
-
-
-def eventually(function):
-    deadline = time.monotonic() + 90
-    while time.monotonic() < deadline:
-        with suppress(OSError):  # The cluster has no leader for a moment.
-            if result := function():
-                return result
-        time.sleep(0.02)
-    pytest.fail("the condition never held")
 
 
 def stored(node):
@@ -58,13 +50,23 @@ def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds, gather_ms):
             return nodes[0].call("GET", "/v1/inputs")["inputs"][0]["status"]
 
         definition = {"url": broker.url, "topics": ["t/+"], "gather_ms": gather_ms}
-        eventually(lambda: nodes[0].call("PUT", "/v1/inputs/home", definition))
-        eventually(lambda: status()["state"] == "running")
+        eventually_sync(
+            lambda: nodes[0].call("PUT", "/v1/inputs/home", definition),
+            ignoring=OSError,
+            timeout_s=PATIENCE_S,
+        )
+        eventually_sync(
+            lambda: status()["state"], equal_to("running"), ignoring=OSError, timeout_s=PATIENCE_S
+        )
         for first in range(0, rounds * PER_ROUND, PER_ROUND):
             leader = nodes[0]
             if victim == "leader":
-                leader = eventually(
-                    lambda: next((n for n in nodes if n.call("GET", "/v1/cluster")["leader"] == n.name), None)
+                leader = eventually_sync(
+                    lambda: next(
+                        (n for n in nodes if n.call("GET", "/v1/cluster")["leader"] == n.name), None
+                    ),
+                    ignoring=OSError,
+                    timeout_s=PATIENCE_S,
                 )
             messages = [(f"t/{n % 7}", str(n)) for n in range(first, first + PER_ROUND)]
             publishing = pool.submit(broker.publish_all, messages)
@@ -75,10 +77,18 @@ def test_no_message_is_lost_or_reordered(tmp_path, victim, rounds, gather_ms):
                 broker.start("persistence true")
             else:
                 moment = first + chance.randrange(20, PER_ROUND // 2)
-                eventually(lambda moment=moment: nodes[0].call("GET", "/v1/events?limit=1")["head"] > moment)
+                eventually_sync(
+                    lambda moment=moment: nodes[0].call("GET", "/v1/events?limit=1")["head"] > moment,
+                    ignoring=OSError,
+                    timeout_s=PATIENCE_S,
+                )
                 leader.kill()
                 leader.start()
                 publishing.result()
-        numbers = eventually(lambda: rounds * PER_ROUND - 1 in (found := stored(nodes[0])) and found)
+        numbers = eventually_sync(
+            lambda: rounds * PER_ROUND - 1 in (found := stored(nodes[0])) and found,
+            ignoring=OSError,
+            timeout_s=PATIENCE_S,
+        )
     assert [*dict.fromkeys(numbers)] == [*range(rounds * PER_ROUND)]
     assert len(numbers) <= (rounds + 1) * PER_ROUND

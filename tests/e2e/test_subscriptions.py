@@ -12,10 +12,8 @@ import os
 import random
 import signal
 import sys
-import time
 from asyncio.subprocess import PIPE, Process
-from collections.abc import AsyncIterator, Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator
 from dataclasses import dataclass, field
 from itertools import count
 from pathlib import Path
@@ -26,6 +24,7 @@ import pytest
 
 from tests.support.processes.shoald import Shoald, all_events, by_stream, clean_environ
 from tests.support.simulation.seeds import FIRST_SEED, in_soak, quick_first
+from tests.support.waiting import at_least, equal_to, eventually
 
 SHOAL = (sys.executable, "-m", "shoal_host.cli")
 PATIENCE_S = 30
@@ -46,14 +45,6 @@ Event = dict[str, Any]
 def _stored(event: Event) -> Event:
     """Return the stored fields of an event, without the delivery fields and the optional `clock_time`."""
     return {name: value for name, value in event.items() if name not in {"lease", "attempt", "clock_time"}}
-
-
-async def until(holds: Callable[[], bool], what: str) -> None:
-    """Poll until `holds()` is true. Polling is necessary because the condition depends on another process."""
-    deadline = time.monotonic() + PATIENCE_S
-    while not holds():
-        assert time.monotonic() < deadline, f"timed out: {what}"
-        await asyncio.sleep(0.005)
 
 
 @dataclass
@@ -188,7 +179,7 @@ async def check_end(session: aiohttp.ClientSession, node: Shoald, consumers: Con
     """Wait for all deliveries, stop the last consumer with Ctrl-C, and check that every event is acked."""
     stored = await all_events(session, node.url)
     wanted = {event["position"] for event in stored if event["event_type"] == "wanted"}
-    await until(lambda: wanted <= consumers.seen(), "all that is stored is delivered")
+    await eventually(lambda: wanted <= consumers.seen())
     assert await consumers.sessions[-1].end(signal.SIGINT) == 130
     consumers.check(stored)
     now = await stats(session, node)
@@ -215,7 +206,7 @@ async def test_consumers_killed_in_the_middle_miss_nothing(
     for _ in range(ROUNDS):
         enough = len(consumers.seen()) + rng.randrange(1, 400)
         consumer = await consumers.start()
-        await until(lambda: len(consumers.seen()) >= enough, "a consumer resumes where the last one stopped")  # noqa: B023
+        await eventually(lambda: len(consumers.seen()), at_least(enough))
         assert await consumer.end(signal.SIGKILL) == -signal.SIGKILL
         reached = await check_checkpoint(session, node, consumers)
         assert reached >= checkpoint
@@ -236,18 +227,14 @@ async def test_a_killed_consumer_is_replaced_immediately(
         assert response.status == 200, await response.text()
     await append(session, node, "hall", [an_event(1)])
     first = await consumers.start()
-    await until(first.events, "the first consumer is active")
+    await eventually(first.events)
     second = await consumers.start()
-    async with asyncio.timeout(PATIENCE_S):
-        while len((await stats(session, node))["consumers"]) < 2:  # noqa: ASYNC110 - polls a process
-            await asyncio.sleep(0.005)
+    await eventually(lambda: stats(session, node), lambda found: len(found["consumers"]) >= 2)
     await append(session, node, "hall", [an_event(2)])
-    await until(lambda: len(first.events()) == 2, "the first consumer is still active")
+    await eventually(lambda: len(first.events()), equal_to(2))
     assert await first.end(signal.SIGKILL) == -signal.SIGKILL
     await append(session, node, "hall", [an_event(4)])
-    await until(
-        lambda: bool(second.events()) and second.events()[-1]["data"] == {"n": 4}, "the standby takes over"
-    )
+    await eventually(lambda: bool(second.events()) and second.events()[-1]["data"] == {"n": 4})
 
 
 # --- the node is killed
@@ -271,16 +258,15 @@ class Writers:
 
     async def _append(self, session: aiohttp.ClientSession, stream_id: str, event: Event) -> None:
         """Retry until the append is acknowledged. The event's id prevents a duplicate."""
-        url, body = f"{self.url}/v1/streams/{stream_id}", {"events": [event]}
-        deadline = time.monotonic() + PATIENCE_S
-        while time.monotonic() < deadline:
-            with suppress(aiohttp.ClientError, OSError):
-                async with session.post(url, json=body) as response:
-                    if response.status in (200, 201):
-                        return
-                    assert response.status == 503, await response.text()
-            await asyncio.sleep(0.01)  # polls, because the node is another process
-        raise AssertionError(f"timed out: {event}")
+
+        async def post() -> int:
+            async with session.post(
+                f"{self.url}/v1/streams/{stream_id}", json={"events": [event]}
+            ) as response:
+                assert response.status in {200, 201, 503}, await response.text()
+                return response.status
+
+        await eventually(post, lambda status: status != 503, ignoring=(aiohttp.ClientError, OSError))
 
 
 @pytest.mark.soak
@@ -293,12 +279,11 @@ async def test_a_node_killed_under_load_keeps_confirmed_acks_and_delivers_every_
     for _ in range(ROUNDS):
         written = len(writers.acknowledged) + rng.randrange(50, 300)
         seen = len(consumers.seen()) + rng.randrange(50, 300)
-        await until(
+        await eventually(
             lambda: (
                 (len(writers.acknowledged) >= written and len(consumers.seen()) >= seen)  # noqa: B023
                 or any(task.done() for task in writing)
-            ),
-            "events are appended and consumed",
+            )
         )
         confirmed = (await stats(session, node))["checkpoint"]
         await node.kill9()
@@ -369,9 +354,7 @@ async def test_the_consumer_reports_a_lost_connection_and_reconnects(
 
 async def until_acknowledged(session: aiohttp.ClientSession, node: Shoald) -> None:
     """Wait until the node has recorded the ack of the delivered event."""
-    async with asyncio.timeout(PATIENCE_S):
-        while (await stats(session, node))["checkpoint"] == 0:  # noqa: ASYNC110 - polls a process
-            await asyncio.sleep(0.005)
+    await eventually(lambda: stats(session, node), lambda found: found["checkpoint"] != 0)
 
 
 @pytest.mark.soak

@@ -17,8 +17,9 @@ from shoal.firmware.provisioning import Provisioning
 from shoal_device.init.settings import configure_store, move_credentials
 from shoal_host.local.cluster_layout import free_ports
 from tests.support.fixtures.firmware import LAYOUT, board_paths, write_empty_image
-from tests.support.processes.emulated_board import until
+from tests.support.processes.emulated_board import patiently
 from tests.support.processes.shoald import clean_environ
+from tests.support.waiting import containing
 from tools.manual import DOCS
 
 
@@ -38,11 +39,14 @@ class Owner:
     def succeed(self, line: str) -> str:
         """Repeat a command until it succeeds, and return all that it has printed."""
         tries = []
-        until(lambda: tries.append(self.run(line)) or tries[-1].returncode == 0, lambda: tries[-1].stderr)
+        patiently(
+            lambda: tries.append(self.run(line)) or tries[-1].returncode == 0,
+            details=lambda: tries[-1].stderr,
+        )
         return tries[-1].stdout + tries[-1].stderr
 
     def wait_for_status(self, text: str) -> None:
-        until(lambda: text in (said := self.run("cluster status").stdout) and "learner" not in said)
+        patiently(lambda: text in (said := self.run("cluster status").stdout) and "learner" not in said)
 
     def boot(self, name: str) -> subprocess.Popen[bytes]:
         card, paths = CardFile(Path(f"{name}.img")), board_paths(Path(name).absolute())
@@ -88,7 +92,7 @@ def test_the_first_board_dies_and_is_replaced_under_its_own_name(owner: Owner) -
     early = owner.run(add.removeprefix("shoal "))
     assert "wait until the board has started" in early.stderr
     owner.boot("new")
-    until(lambda: "barn-1 was wiped" in owner.run("cluster status").stdout)
+    patiently(lambda: owner.run("cluster status").stdout, containing("barn-1 was wiped"))
     added = owner.run(add.removeprefix("shoal "))
     assert (added.returncode, "is down" in added.stderr) == (0, False), added.stderr
     owner.wait_for_status("2 needed, 3 alive, 1 may fail")

@@ -30,6 +30,7 @@ from tests.support.processes.shoald import (
     up,
 )
 from tests.support.simulation.seeds import quick_first
+from tests.support.waiting import eventually
 
 
 @pytest.mark.slow
@@ -268,14 +269,14 @@ async def test_the_agent_continues_after_an_outage_of_the_node(tmp_path: Path) -
 
 async def measurements(node: Shoald, at_least: int) -> list[dict[str, Any]]:
     """Wait until the stream has `at_least` readings, and return them."""
-    async with asyncio.timeout(PATIENCE_S), aiohttp.ClientSession() as session:
-        while True:
-            async with session.get(f"{node.url}/v1/streams/board-x", params={"limit": "10000"}) as response:
-                events = (await response.json()).get("events", [])
-            found = [event for event in events if event["event_type"] == "board_measured"]
-            if len(found) >= at_least:
-                return found
-            await asyncio.sleep(0.05)  # polls, because the agent is another process
+
+    async def read() -> list[dict[str, Any]]:
+        async with session.get(f"{node.url}/v1/streams/board-x", params={"limit": "10000"}) as response:
+            events = (await response.json()).get("events", [])
+        return [event for event in events if event["event_type"] == "board_measured"]
+
+    async with aiohttp.ClientSession() as session:
+        return await eventually(read, lambda found: len(found) >= at_least)
 
 
 @pytest.mark.slow

@@ -26,6 +26,7 @@ from shoal_host.local.cluster_layout import free_ports
 from tests.support.processes.shoald import PATIENCE_S, clean_environ, family, gone, line_of, number, up
 from tests.support.servers.nats import require_nats
 from tests.support.simulation.seeds import quick_first
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -283,9 +284,7 @@ async def test_ctrl_c_during_startup_leaves_no_process_behind(tmp_path: Path) ->
     async with up(tmp_path / "data", "--nodes", "3", listen=free_block()) as process:
         assert process.stderr is not None
         await asyncio.wait_for(process.stderr.readline(), PATIENCE_S)
-        async with asyncio.timeout(PATIENCE_S):
-            while len(processes := family(process)) < 4:  # noqa: ASYNC110 - polls for child processes
-                await asyncio.sleep(0)
+        processes = await eventually(lambda: family(process), lambda found: len(found) >= 4)
         process.send_signal(signal.SIGINT)
         assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
         await gone(processes)

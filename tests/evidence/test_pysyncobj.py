@@ -15,11 +15,12 @@ import signal
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+
+from tests.support.waiting import eventually_sync
 
 pytestmark = pytest.mark.skipif(
     importlib.util.find_spec("pysyncobj") is None, reason="pysyncobj is not installed (extra slow-test)"
@@ -67,14 +68,14 @@ class Node:
 
     def applied(self) -> set[int]:
         """Wait until this node has caught up, and return the numbers that the test has added to its state."""
-        until(lambda: self.request("add", BARRIER, 1) == [BARRIER])
+        eventually_sync(lambda: self.request("add", BARRIER, 1) == [BARRIER])
         return {number for number in self.request("state")["numbers"] if number < BARRIER}
 
     def finish_dump(self) -> None:
         """Let PySyncObj's forked child finish writing its snapshot (dump), and wait until the child exits."""
         pid = int((self.directory / "dumping").read_text())
         (self.directory / "go-on").write_bytes(b"")
-        until(lambda: not is_ours(pid))
+        eventually_sync(lambda: not is_ours(pid))
         assert (self.directory / "dump").exists()
 
     def end(self) -> None:
@@ -90,13 +91,6 @@ def is_ours(pid: int) -> bool:
         return str(NODE).encode() in Path(f"/proc/{pid}/cmdline").read_bytes()
     except FileNotFoundError:
         return False
-
-
-def until(holds: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + _WAIT_S
-    while not holds():
-        assert time.monotonic() < deadline, "timed out"
-        os.sched_yield()
 
 
 def free_addresses(count: int) -> list[str]:
@@ -140,13 +134,13 @@ def test_with_a_journal_and_no_dump_file_compaction_loses_what_was_acknowledged(
     assert len(acked) > COMPACT_AT
     for node in nodes:
         assert node.applied() >= acked
-        until(lambda node=node: node.request("state")["entries"] < COMPACT_AT)
+        eventually_sync(lambda node=node: node.request("state")["entries"] < COMPACT_AT)
     committed = nodes[0].request("state")["committed"]
     kill_all_and_start_again(nodes)
     for node in nodes:
         # Wait until this node sees a commit by the new leader. After that, the node will not recover any more old
         # entries.
-        until(lambda node=node: node.request("state")["committed"] > committed)
+        eventually_sync(lambda node=node: node.request("state")["committed"] > committed)
         state = node.request("state")
         assert state["numbers"] == []
         assert state["first_index"] > COMPACT_AT  # the journal has lost the compacted entries too
@@ -164,7 +158,7 @@ def test_with_both_files_a_kill_during_a_dump_loses_what_was_acknowledged(nodes:
         assert node.applied() >= before
     nodes[0].request("add", COMPACT_AT, 100)
     for node in nodes:
-        until((node.directory / "dumping").exists)
+        eventually_sync((node.directory / "dumping").exists)
     after = set(nodes[0].request("add", 2 * COMPACT_AT, 400))
     assert after
     for node in nodes:

@@ -24,7 +24,8 @@ from shoal.firmware.status import REPAIR_PORT
 from shoal_device.slots.u_boot import UBootSelector
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.firmware import LAYOUT
-from tests.support.processes.emulated_board import EmulatedBoard, until
+from tests.support.processes.emulated_board import EmulatedBoard, patiently
+from tests.support.waiting import at_least, containing, equal_to
 
 pytestmark = pytest.mark.boots
 
@@ -67,7 +68,7 @@ def test_nobody_gets_in_without_a_token(board: EmulatedBoard) -> None:
 
 def test_all_services_run_and_readings_are_recorded(board: EmulatedBoard, figure) -> None:
     with board.connect() as store:
-        until(lambda: store.streams.get_version("board-barn") > 5)
+        patiently(lambda: store.streams.get_version("board-barn") > 5)
     status = board.status()
     assert status.problems == ()
     assert {name: each.last_exit for name, each in status.services.items() if each.last_exit} == {}
@@ -104,13 +105,13 @@ def test_a_message_to_the_boards_broker_becomes_an_event(board: EmulatedBoard) -
     publish = f"single('tele/plug/SENSOR', '42', qos=1, retain=True, hostname='127.0.0.1', auth={auth})"
     board.ssh(f'python3 -c "from paho.mqtt.publish import single; {publish}"')
     with board.connect() as store:
-        until(lambda: store.streams.get_version("mqtt-barn/tele/plug/SENSOR") >= 0)
+        patiently(lambda: store.streams.get_version("mqtt-barn/tele/plug/SENSOR"), at_least(0))
         assert store.streams.read("mqtt-barn/tele/plug/SENSOR")[0].data == {"value": 42}
 
 
 def test_the_example_program_runs_as_its_own_user(board: EmulatedBoard) -> None:
     board.shoal("app", "push", Path(__file__).parents[2] / "device/examples/thermostat", "--watch", 3)
-    until(lambda: "i2c" in board.shoal("app", "logs").lower())
+    patiently(lambda: board.shoal("app", "logs").lower(), containing("i2c"))
     assert board.ssh(f"stat -c %U /proc/{board.status().services['app'].pid}") == "app\n"
     board.shoal("app", "remove")
     assert "app" not in board.shoal("device", "status")
@@ -127,7 +128,7 @@ def test_no_acknowledged_event_is_lost_when_the_power_is_cut(board: EmulatedBoar
 
     with ThreadPoolExecutor() as pool:
         appending = pool.submit(append)
-        until(lambda: len(acknowledged) > 100 or appending.done())
+        patiently(lambda: len(acknowledged) > 100 or appending.done())
         board.machine.cut_power()
         # A power cut may also corrupt data. Damage the first copy of the boot environment and of the provisioning
         # block, so that the board must boot from their second copies.
@@ -160,7 +161,7 @@ def test_a_full_card_is_reported_and_can_be_read(board: EmulatedBoard) -> None:
     with board.connect() as store:
         assert store.streams.get_version("first") == 0
     board.ssh("rm /data/filler")
-    until(lambda: board.status().data == "ok")
+    patiently(lambda: board.status().data, equal_to("ok"))
 
 
 def test_a_damaged_data_partition_is_reported_and_not_formatted(board: EmulatedBoard) -> None:
@@ -172,6 +173,6 @@ def test_a_damaged_data_partition_is_reported_and_not_formatted(board: EmulatedB
     board.expect("The other slot is damaged")
     board.expect("The data partition cannot be mounted")
     command = ["device", "status", "--url", f"http://127.0.0.1:{board.ports[REPAIR_PORT]}"]
-    until(lambda: "data partition is missing or damaged" in run(*command).stderr)
+    patiently(lambda: run(*command).stderr, containing("data partition is missing or damaged"))
     assert card.read(LAYOUT.data.offset, len(damage)) == damage
     assert UBootSelector(card, LAYOUT).preferred() == "A"

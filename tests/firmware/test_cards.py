@@ -19,7 +19,8 @@ from shoal_device.init.settings import configure_store, move_credentials
 from shoal_host.local.cluster_layout import free_ports
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.firmware import LAYOUT, board_paths
-from tests.support.processes.emulated_board import shoal_command, until
+from tests.support.processes.emulated_board import patiently, shoal_command
+from tests.support.waiting import containing
 from tools.manual import DOCS
 
 SHOAL = Path(sys.executable).with_name("shoal")
@@ -63,13 +64,13 @@ def describe(seeds: list[int], *boards: tuple[str, int, int], extra: str = "") -
 
 def wait_for(made, text: str, *arguments: str) -> None:
     env = os.environ | made["environment"]
-    until(
+    patiently(
         lambda: (
-            text
-            in subprocess.run(
+            subprocess.run(
                 [SHOAL, *arguments], env=env, stdout=subprocess.PIPE, text=True, check=False
             ).stdout
-        )
+        ),
+        containing(text),
     )
 
 
@@ -103,7 +104,7 @@ def test_a_single_board_grows_by_a_join_token_that_is_used_once(image: Path, sta
     describe([ports[4], ports[1]], ("b", ports[2], ports[3]), extra='join_token_file = "join"')
     joined = shoal("flash", image, "b.img", "--provision", "barn.toml")
     boot(stack, "b")
-    until(lambda: not Path("b/data/keys/join-token").exists())
+    patiently(lambda: not Path("b/data/keys/join-token").exists())
     wait_for(made, "b", "cluster", "add", "b")
     wait_for(joined, "2 alive", "cluster", "status")
     assert_no_identity_or_token_is_written_again("b.img")

@@ -19,8 +19,9 @@ from shoal.storage.backups.directory import UNFINISHED
 from shoal_host.image.programs import run
 from shoal_host.local.cluster_layout import free_ports
 from shoal_host.qemu.machine import virt_arguments
-from tests.support.processes.emulated_board import EmulatedBoard, until
+from tests.support.processes.emulated_board import EmulatedBoard, patiently
 from tests.support.processes.usb_ports import UsbPorts
+from tests.support.waiting import containing
 
 PASSWORD, KEY = "hen-house", "5e" * 32
 # An emulated board cannot reach this machine, so its webhook listens on the board.
@@ -43,11 +44,11 @@ def check_that_life_continues(board: EmulatedBoard, sensor_token: str) -> None:
     with shoal.sync.connect(board.url, token=sensor_token, timeout_ms=60_000) as store:
         store.streams.append("freezer", ANY_VERSION, [NewEvent("measured", {"t": 9})])
     assert "POST /secret-topic" in board.ssh(WEBHOOK)
-    until(lambda: [each["status"]["state"] for each in get(board, "inputs")["inputs"]] == ["running"] * 2)
+    patiently(lambda: [each["status"]["state"] for each in get(board, "inputs")["inputs"]] == ["running"] * 2)
     login = {"username": MQTT_USER, "password": PASSWORD}
     single("attic", "21", qos=1, hostname="127.0.0.1", port=board.ports[MQTT_PORT], auth=login)
     with board.connect() as store:
-        until(lambda: all(store.streams.exists(f"{name}/attic") for name in ("home", "mqtt-barn")))
+        patiently(lambda: all(store.streams.exists(f"{name}/attic") for name in ("home", "mqtt-barn")))
     assert board.ssh("cat /data/keys/backup-key").strip() == KEY
 
 
@@ -62,7 +63,7 @@ def record(board: EmulatedBoard) -> None:
     with board.connect() as store:
         store.streams.append("freezer", ANY_VERSION, [NewEvent("measured", {"t": -n}) for n in range(20)])
     seen = set()
-    until(lambda: seen.add(get(board, "health").get("last_backup_at")) or len(seen) > 2)
+    patiently(lambda: seen.add(get(board, "health").get("last_backup_at")) or len(seen) > 2)
 
 
 def events_and_chart(board: EmulatedBoard) -> object:
@@ -82,9 +83,11 @@ def test_a_new_card_gets_all_that_a_dead_one_recorded(image: Path, tmp_path: Pat
         old.expect("READY")
         new.power_on()  # this early, because booting is slow
         later.enter_context(new.machine)
-        until(lambda: "agent" in old.ssh("ls /run/shoal").split())
+        patiently(lambda: old.ssh("ls /run/shoal").split(), containing("agent"))
         usb.plug(stick)
-        (disk,) = until(lambda: [each for each in get(old, "device/disk")["disks"] if each["file_system"]])
+        (disk,) = patiently(
+            lambda: [each for each in get(old, "device/disk")["disks"] if each["file_system"]]
+        )
         assert "is in use" in old.shoal("device", "disk", "--approve", disk["id"])
         thawing = ("--stream", "freezer", "--field", "t", "--above", 5)
         old.shoal(
@@ -97,12 +100,12 @@ def test_a_new_card_gets_all_that_a_dead_one_recorded(image: Path, tmp_path: Pat
         assert "timeout" not in old.shoal("status").lower()
 
         usb.pull(stick)
-        until(lambda: "USB disk is missing" in str(get(old, "health")))
+        patiently(lambda: str(get(old, "health")), containing("USB disk is missing"))
         shutil.copy(stick, clone)
         run("mdel", "-i", clone, "::shoal-key")
         untouched = clone.read_bytes()
         usb.plug(clone, serial=stick.stem)
-        until(lambda: "lacks this board's key" in get(old, "device/disk")["problem"])
+        patiently(lambda: get(old, "device/disk")["problem"], containing("lacks this board's key"))
         usb.plug(stick)
         record(old)
         assert "Dirty bit" in old.ssh("cat /run/shoal/log/agent"), "the pulled disk was not repaired"

@@ -15,7 +15,7 @@ from shoal.firmware.blocks import CardFile, encode_record, read_record
 from shoal.firmware.provisioning import Provisioning
 from shoal_host.qemu.cards import CARD_BYTES
 from tests.support.fixtures.firmware import LAYOUT
-from tests.support.processes.emulated_board import EmulatedBoard, shoal_command, until
+from tests.support.processes.emulated_board import EmulatedBoard, patiently, shoal_command
 from tests.support.released.build import NoHistory, build, environ_of
 
 # The settings use the legacy time zone name Asia/Calcutta. Debian 13 ships such names in a separate package.
@@ -88,7 +88,7 @@ def test_a_released_card_is_updated_and_goes_back_with_its_events_and_keys(
     with board.machine:
         shoal_command("image", "bundle", image, "--output", tmp_path / "1.raucb")
         board.expect("READY")
-        until(lambda: board.status().store_ready)
+        patiently(lambda: board.status().store_ready)
         old, _, unchanged = visit()
         assert old == "Python 3.11"
         assert unchanged.startswith("+0530")

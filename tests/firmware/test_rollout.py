@@ -27,9 +27,10 @@ from shoal_host.image.keys import create_keys
 from shoal_host.local.cluster_layout import Place, free_ports, issue_identities
 from tests.support.fixtures.bundles import small_bundle
 from tests.support.fixtures.firmware import RELEASE
-from tests.support.processes.emulated_board import until
+from tests.support.processes.emulated_board import patiently
 from tests.support.processes.process_board import ProcessBoard
 from tests.support.processes.shoald import clean_environ
+from tests.support.waiting import containing, equal_to
 
 
 class Fleet:
@@ -83,7 +84,7 @@ def running(size: int, version: str) -> Iterator[Fleet]:
 @pytest.fixture(scope="module")
 def fleet() -> Iterator[Fleet]:
     with running(3, "1") as made:
-        until(lambda: made.run("ota", "status").stdout.count("runs version 1") == 3)
+        patiently(lambda: made.run("ota", "status").stdout.count("runs version 1"), equal_to(3))
         made.boots()
         yield made
 
@@ -105,7 +106,7 @@ def test_a_board_is_repaired_through_its_repair_port_and_then_updated_alone(bund
     with running(1, "storeless") as single:
         (board,) = single.boards
         repair = ("--url", f"http://127.0.0.1:{board.repair_port}")
-        until(lambda: "a runs version storeless" in single.run("ota", "status", *repair).stdout)
+        patiently(lambda: single.run("ota", "status", *repair).stdout, containing("a runs version storeless"))
         assert "--store-url" in single.ota("push", bundles["1"], *repair, code=2)
         pushed = json.loads(single.ota("push", bundles["1"], *repair, "--store-url", board.url, "--json"))
         assert (pushed["update"]["phase"], pushed["sent_bytes"]) == ("idle", bundles["1"].stat().st_size)
@@ -171,7 +172,7 @@ def test_a_rollback_is_paused_and_resumed_and_no_second_board_restarts_meanwhile
             board.may_boot.clear()
             held.callback(board.may_boot.set)
         first = pool.submit(fleet.ota, "rollout", *back, code=3)
-        until(lambda: any(board.is_down.is_set() for board in fleet.boards))
+        patiently(lambda: any(board.is_down.is_set() for board in fleet.boards))
         other = ("--url", next(board.url for board in fleet.boards if not board.is_down.is_set()))
         manual_rollback = pool.submit(fleet.ota, "rollback", *other, code=5)
         assert "a rollout is running" in fleet.ota("rollout", *back, *other, code=3)

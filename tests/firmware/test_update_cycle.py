@@ -32,7 +32,7 @@ from shoal_host.image.keys import create_keys, development_keys
 from shoal_host.image.system_files import add_file
 from tests.support.fixtures.bundles import small_bundle
 from tests.support.fixtures.firmware import LAYOUT, RELEASE
-from tests.support.processes.emulated_board import EmulatedBoard, shoal_command, until
+from tests.support.processes.emulated_board import EmulatedBoard, patiently, shoal_command
 
 PROGRAM = """
 import os, time, markupsafe._speedups
@@ -52,7 +52,7 @@ def with_client(board: EmulatedBoard, use):
 
 
 def state(board: EmulatedBoard) -> UpdateStatus:
-    return until(lambda: with_client(board, lambda client: client.get("/install", UpdateStatus)))
+    return patiently(lambda: with_client(board, lambda client: client.get("/install", UpdateStatus)))
 
 
 def install(board: EmulatedBoard, bundle: Path) -> None:
@@ -124,7 +124,10 @@ def test_the_old_slot_boots_when_the_power_is_cut_while_the_other_is_written(
     figure(
         f"sending and checking a whole bundle: {bundle.stat().st_size:,} bytes, {time.monotonic() - started_s:.0f} s"
     )
-    until(lambda: any(CardFile(board.card).read(LAYOUT.root("B").offset, 512)), lambda: str(state(board)))
+    patiently(
+        lambda: any(CardFile(board.card).read(LAYOUT.root("B").offset, 512)),
+        details=lambda: str(state(board)),
+    )
     board.machine.cut_power()
     board.power_on()
     board.expect("version 1 for qemu-virt-arm64 in slot A")

@@ -17,9 +17,9 @@ from urllib.request import Request, urlopen
 import pytest
 
 from tests.support.fixtures import micropython
-from tests.support.processes.emulated_board import until
 from tests.support.processes.shoald import running
 from tests.support.simulation.seeds import FIRST_SEED
+from tests.support.waiting import eventually_sync
 
 pytestmark = micropython.needs_micropython
 
@@ -114,13 +114,15 @@ def test_killing_the_device_and_the_leader_loses_and_repeats_nothing(
 ):
     random, durable = Random(FIRST_SEED), {}
     with running(tmp_path, *names) as nodes:
-        until(lambda: all(each.call("GET", "/v1/info")["stores"] for each in nodes))
+        eventually_sync(lambda: all(each.call("GET", "/v1/info")["stores"] for each in nodes))
         sensor = Sensor(tmp_path / "flash", libraries[form], nodes)
         for run in range(4 * rounds):
             with sensor.counting(run, durable) as wait:
                 wait(random.randrange(1, 100))
                 if run % 4 == 1:
-                    leader = nodes[names.index(until(lambda: nodes[0].call("GET", "/v1/cluster")["leader"]))]
+                    leader = nodes[
+                        names.index(eventually_sync(lambda: nodes[0].call("GET", "/v1/cluster")["leader"]))
+                    ]
                     leader.kill()
                     leader.start()
                     wait(100)

@@ -25,6 +25,7 @@ from tests.support.fixtures.micropython import (
     needs_micropython,
 )
 from tests.support.processes.shoald import Shoald, all_events
+from tests.support.waiting import eventually
 
 pytestmark = [needs_micropython, pytest.mark.asyncio(loop_scope="module")]
 slow = partial(pytest.param, marks=pytest.mark.soak)
@@ -142,15 +143,13 @@ class Site:
 
     async def events(self, event_type, at_least=1):
         """Waits until the device has stored `at_least` events of this type, and returns their data."""
-        for _ in range(400):
-            own = [
-                e for e in await all_events(self.session, self.url) if e["stream_id"] == f"device-{self.name}"
-            ]
-            found = [event["data"] for event in own if event["event_type"] == event_type]
-            if len(found) >= at_least:
-                return found
-            await asyncio.sleep(0.1)  # polls, because the device and the node are other processes
-        raise AssertionError([(event["event_type"], event["data"]) for event in own if event["data"]][:20])
+
+        async def own():
+            stored = await all_events(self.session, self.url)
+            return [(e["event_type"], e["data"]) for e in stored if e["stream_id"] == f"device-{self.name}"]
+
+        found = await eventually(own, lambda found: sum(kind == event_type for kind, _ in found) >= at_least)
+        return [data for kind, data in found if kind == event_type]
 
 
 @pytest_asyncio.fixture(loop_scope="module")

@@ -10,9 +10,9 @@ from playwright.sync_api import expect
 
 from shoal import ANY_VERSION, NewEvent
 from tests.support.fixtures.page import card, check_view, confirm, fill, press
-from tests.support.processes.emulated_board import until
 from tests.support.processes.shoald import free_port, running
 from tests.support.servers.mosquitto import Mosquitto
+from tests.support.waiting import eventually_sync
 
 PASSWORD = "p@ss/w#rd %s?:ü"
 
@@ -228,5 +228,5 @@ def test_an_output_is_added_and_moved_through_a_follower(page, tmp_path, broker,
         page.get_by_label("Start from").select_option("beginning")
         save(page, {})
         expect(results(page)).to_contain_text("sends all events again")
-        until(lambda: received)
+        eventually_sync(lambda: received)
         assert received[0][0] == "site/tank"

@@ -11,7 +11,7 @@ import shoal.sync
 from shoal.security.tokens import TokenFile
 from tests.support.farm import record
 from tests.support.fixtures.page import check_view, fill, press
-from tests.support.processes.emulated_board import until
+from tests.support.waiting import equal_to, eventually_sync
 
 
 @pytest.fixture
@@ -99,7 +99,7 @@ def test_an_admin_of_some_streams_is_offered_no_editors_and_no_incidents(own_nod
     with shoal.sync.connect(own_node.url) as store:
         record(store, "bed-1", "measured", [(1, {"celsius": 21})])
     token = TokenFile(own_node.data_dir).add("admin", streams=["bed-*"])
-    until(lambda: page.request.get(f"{own_node.url}/v1/info").status == 401)
+    eventually_sync(lambda: page.request.get(f"{own_node.url}/v1/info").status, equal_to(401))
     page.add_init_script(f"sessionStorage.setItem('token', '{token}')")
     page.goto(f"{own_node.url}/#/stream?id=bed-1")
     expect(page.locator("h1")).to_have_text("Stream bed-1")

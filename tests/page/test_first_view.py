@@ -11,7 +11,7 @@ import shoal.sync
 from shoal.security.tokens import TokenFile
 from tests.support.farm import DAY, HOUR, every_five_minutes, record, record_hostile
 from tests.support.fixtures.page import card, check_view, fill, follow, press
-from tests.support.processes.emulated_board import until
+from tests.support.waiting import equal_to, eventually_sync
 
 PAGE = 500
 FARM = ["air-cellar", "air-greenhouse", "door", "pump", "tank", "thermostat"]
@@ -150,7 +150,7 @@ def test_a_token_for_some_streams_sees_only_their_sensors(own_node, page) -> Non
         for stream in ("bed-1", "wages"):
             record(store, stream, "measured", [(0, {"amount": 40})])
     token = TokenFile(own_node.data_dir).add("read", streams=["bed-*"])
-    until(lambda: page.request.get(f"{own_node.url}/v1/info").status == 401)
+    eventually_sync(lambda: page.request.get(f"{own_node.url}/v1/info").status, equal_to(401))
     page.goto(own_node.url)
     fill(page, {"Token": token})
     press(page, "Sign in")

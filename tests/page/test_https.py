@@ -16,8 +16,8 @@ from playwright.sync_api import Error, expect
 
 from shoal.security.authority import create_authority
 from tests.support.fixtures.cli import run
-from tests.support.processes.emulated_board import until
 from tests.support.processes.shoald import clean_environ, free_port, shoald_command
+from tests.support.waiting import equal_to, eventually_sync
 
 CLUSTER = ("--mode", "cluster", "--peer-listen", "127.0.0.1:0", "--discovery", "none")
 
@@ -107,7 +107,9 @@ def test_a_running_node_gets_a_certificate_for_browsers_and_follows_a_rotation(s
     def reload(ca_file: str) -> None:
         node.send_signal(signal.SIGHUP)
         curl = ("curl", "-s", "--fail", "--cacert", ca_file, f"{url}livez")
-        until(lambda: subprocess.run(curl, capture_output=True, check=False).returncode == 0)
+        eventually_sync(
+            lambda: subprocess.run(curl, capture_output=True, check=False).returncode, equal_to(0)
+        )
 
     ca("issue board-1 --to tls --browsers")
     reload("shoal-ca/https-ca.pem")

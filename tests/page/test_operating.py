@@ -22,9 +22,9 @@ from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal_device.updates.record import UpdateRecord
 from shoal_host.local.cluster_layout import Place
 from tests.support.fixtures.page import card, check_view, confirm, fill, follow, press
-from tests.support.processes.emulated_board import until
 from tests.support.processes.process_board import ProcessBoard
 from tests.support.processes.shoald import free_port, running
+from tests.support.waiting import equal_to, eventually_sync
 
 
 def test_parked_events_are_replayed_and_skipped_after_a_confirmation(
@@ -134,7 +134,7 @@ def cluster(tmp_path):
 
 def test_a_killed_node_is_shown_at_once_and_members_can_be_changed(cluster, page, expected_errors) -> None:
     expected_errors.append("503")  # requests fail with 503 while there is no leader
-    until(lambda: all(each.call("GET", "/v1/info")["stores"] for each in cluster))
+    eventually_sync(lambda: all(each.call("GET", "/v1/info")["stores"] for each in cluster))
     leader = cluster[0].call("GET", "/v1/cluster")["leader"]
     own, other = (each for each in cluster if each.name != leader)
     page.goto(f"{own.url}/#/cluster")
@@ -173,7 +173,7 @@ def board_after_a_fall_back():
         board.power_on("")
         try:
             status = (sys.executable, "-m", "shoal_host.cli", "ota", "status", "--url", board.url)
-            until(lambda: subprocess.run(status, check=False).returncode == 0)
+            eventually_sync(lambda: subprocess.run(status, check=False).returncode, equal_to(0))
             yield board
         finally:
             board.power_off()

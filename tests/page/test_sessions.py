@@ -11,7 +11,7 @@ import shoal.sync
 from shoal import ANY_VERSION, NewEvent
 from shoal.security.tokens import TokenFile, find
 from tests.support.fixtures.page import check_view, fill, follow, press
-from tests.support.processes.emulated_board import until
+from tests.support.waiting import equal_to, eventually_sync
 
 
 def sign_in(tab, node, token: str) -> None:
@@ -21,7 +21,7 @@ def sign_in(tab, node, token: str) -> None:
 
 
 def until_token_required(page, node) -> None:
-    until(lambda: page.request.get(f"{node.url}/v1/info").status == 401)
+    eventually_sync(lambda: page.request.get(f"{node.url}/v1/info").status, equal_to(401))
 
 
 def test_a_token_stays_in_its_tab_until_it_is_revoked(own_node, page, expected_errors) -> None:
@@ -60,7 +60,7 @@ def test_a_tab_gets_only_the_events_and_controls_that_its_token_allows(own_node,
                 store.streams.append(stream, ANY_VERSION, [NewEvent("noted", {})])
             return set(page.evaluate("received"))
 
-        until(received)
+        eventually_sync(received)
         assert received() == {"bed-1"}
     for view in ("Now", "Events", "Streams", "Subscriptions", "Cluster", "Alarms", "Connectors", "Board"):
         follow(page, view)

@@ -37,6 +37,7 @@ from tests.support.released import decisions
 from tests.support.released.build import environ_of
 from tests.support.released.responses import Responses, get_all, lost
 from tests.support.released.workload import Writer, readings
+from tests.support.waiting import eventually
 
 TIMEOUT_S = 30.0
 
@@ -179,8 +180,7 @@ async def test_a_copy_without_the_key_has_no_secrets_and_misses_the_backups_of_a
         for name in ("hot", "trouble"):
             assert sending.NOT_RESTORED in str((await node.call("POST", f"/v1/alarms/{name}/test")).json)
         missed = "the regular backups of the node board-1 have stopped"
-        while missed not in str((await node.call("GET", "/v1/health")).json):  # noqa: ASYNC110 - the node is polled
-            await asyncio.sleep(0.01)
+        await eventually(lambda: node.call("GET", "/v1/health"), lambda reply: missed in str(reply.json))
     assert [url for url in contacted if "secret" in url] == []
 
 

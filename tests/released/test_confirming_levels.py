@@ -21,6 +21,7 @@ from tests.support.released.build import environ_of
 from tests.support.released.cluster import cluster, make_members, replace_release
 from tests.support.released.responses import get_all, lost
 from tests.support.released.workload import Writer, readings
+from tests.support.waiting import eventually
 
 TIMEOUT_S = 30.0
 
@@ -138,10 +139,10 @@ async def test_a_node_that_was_recovered_alone_can_still_roll_back_to_the_releas
         await asyncio.gather(*(member.node.kill9() for member in lost))
         own = await writer.call("GET", "cluster")
         alone = {"node_id": survivor.node_id, "cluster_id": own["cluster_id"]}
-        async with asyncio.timeout(TIMEOUT_S):
-            while own["leader"] is not None or own["quorum"]["alive"] > 1:
-                await asyncio.sleep(0.02)  # Poll, because the node runs in another process.
-                own = await writer.call("GET", "cluster")
+        own = await eventually(
+            lambda: writer.call("GET", "cluster"),
+            lambda own: own["leader"] is None and own["quorum"]["alive"] <= 1,
+        )
         await writer.call("POST", "cluster/recover", alone)
         await writer.append("s", readings(3, 3))
         assert await survivor.node.stop() == 0

@@ -8,6 +8,7 @@ import time
 from collections.abc import AsyncIterator, Coroutine, Sequence
 from contextlib import AsyncExitStack, asynccontextmanager
 from dataclasses import dataclass, field
+from operator import not_
 from pathlib import Path
 from typing import Any
 
@@ -26,6 +27,7 @@ from shoal_host.lab.recorder import OperationRecord, Recorder
 from shoal_host.lab.workload import Workload, drain_all
 from tests.support.released.cluster import cluster, replace_release
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
+from tests.support.waiting import eventually
 
 ROUNDS = in_soak(4)
 """The number of times that the cluster is updated and rolled back."""
@@ -149,8 +151,7 @@ async def roll(directory: Path, release: Path) -> Outcome:
                 # Repeat, since unacked events return only after their leases expire.
                 while await lag(store, PULLED):
                     await drain_all(SEED, members, recorder)
-                while await lag(store, PUSHED):  # noqa: ASYNC110 - the lag can only be polled
-                    await asyncio.sleep(0.02)
+                await eventually(lambda: lag(store, PUSHED), not_)
     operations = [line.operation for line in recorder.lines if isinstance(line, OperationRecord)]
     violations = differences + check(History(operations, final))
     return Outcome(violations, len(final), timed, seen, update_gaps, return_gaps)

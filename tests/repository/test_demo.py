@@ -9,7 +9,7 @@ import re
 import signal
 import subprocess
 import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
 from urllib.request import urlopen
@@ -19,6 +19,7 @@ import pytest
 
 from tests.support import ROOT
 from tests.support.processes.shoald import PATIENCE_S, clean_environ
+from tests.support.waiting import equal_to, eventually_sync
 from tools.simulated_home.house import Home, stream_of
 from tools.simulated_home.signals import DAY, HOUR, WEEK, sunshine
 
@@ -78,13 +79,6 @@ def demo(tmp_path: Path) -> Iterator[Demo]:
             os.killpg(started.make.pid, signal.SIGKILL)
 
 
-def wait_until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.5)
-
-
 def test_the_home_has_a_past_live_readings_and_an_alarm_that_ends(demo: Demo) -> None:
     demo.wait_for_address()
     (process,) = demo.processes
@@ -108,8 +102,8 @@ def test_the_home_has_a_past_live_readings_and_an_alarm_that_ends(demo: Demo) ->
         return [each["message"] for alarm in demo.get("/v1/alarms")["alarms"] for each in alarm["firing"]]
 
     assert firing() == []
-    wait_until(lambda: firing() == ["Water leak in Cellar floor is wet"])
-    wait_until(lambda: not firing())
+    eventually_sync(firing, equal_to(["Water leak in Cellar floor is wet"]))
+    eventually_sync(lambda: not firing())
     after, television = streams(), "home/zigbee2mqtt/Television"
     assert after[television]["version"] > before[television]["version"] + 3
     silent_at_us = [each["fields"][0].get("silent_at_us") for each in after.values()]

@@ -9,7 +9,7 @@ from pathlib import Path
 import psutil
 
 from tests.support import ROOT
-from tests.support.processes.emulated_board import until
+from tests.support.processes.emulated_board import patiently
 
 BUILD = (ROOT / "build/service").resolve()
 HOST = "192.0.2.1"
@@ -76,7 +76,7 @@ class Guest:
             f">'{BUILD}/{self.name}.log' 2>&1"
         )
         self._nspawn = psutil.Popen(["bash", "-ec", enter + nspawn], stdin=subprocess.DEVNULL)
-        until(lambda: self._init() and self.succeeds("systemctl is-active multi-user.target"))
+        patiently(lambda: self._init() and self.succeeds("systemctl is-active multi-user.target"))
 
     def _init(self):
         assert self._nspawn.poll() is None, (BUILD / f"{self.name}.log").read_text()

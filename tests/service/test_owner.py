@@ -11,8 +11,9 @@ from itertools import count
 import pytest
 
 from tests.service.guests import HOST, Guest, commands, host, make_network
-from tests.support.processes.emulated_board import until
+from tests.support.processes.emulated_board import patiently
 from tests.support.servers.mosquitto import Mosquitto
+from tests.support.waiting import containing, equal_to
 
 TUTORIAL, CLUSTER = "start/raspberry-pi.md", "operate/cluster.md"
 SENSOR = """
@@ -73,15 +74,15 @@ def test_a_sensor_raises_an_alarm_after_a_restart(pi, token, shoal, phone):
     pi.restart_by(*commands(TUTORIAL, "2."))
     pi.run(SENSOR)
     pi.run(*commands(TUTORIAL, "3."))
-    until(lambda: "ds18b20-01" in shoal("streams"))
+    patiently(lambda: shoal("streams"), containing("ds18b20-01"))
     pi.run(commands(TUTORIAL, "4.")[0].replace("https://ntfy.sh", f"http://{HOST}"), f"{token}\n")
-    until(lambda: "28.5, above 28" in str(phone))
+    patiently(lambda: str(phone), containing("28.5, above 28"))
 
 
 def test_a_card_that_fails_twice_is_reported_once(pi, shoal, phone):
     for failures in (1, 2):
         pi.run("sudo -u shoal prlimit --fsize=0 --pid $(systemctl show --value --property=MainPID shoald)")
-        until(lambda: sum("It works again now" in each for each in phone) == failures)  # noqa: B023 - called at once
+        patiently(lambda: sum("It works again now" in each for each in phone), equal_to(failures))
     assert sum("cannot write and stops" in each for each in phone) == 1
 
 
@@ -97,7 +98,7 @@ def backed_up(shoal):
         return json.loads(shoal("status --json || true"))["backup"]  # an alarm is firing
 
     before = last()
-    until(lambda: last() != before)
+    patiently(lambda: last() != before)
 
 
 def change_the_card(pi):
@@ -123,12 +124,12 @@ def test_life_continues_after_each_of_two_dead_cards(pi, shoal, phone):
             change_the_card(pi)
             broker.publish("attic", f'{{"death": {death}}}')
             assert plug_in_the_stick(pi) != key
-            until(lambda: pi.succeeds(f"sudo sh -c 'ls /mnt/backup/shoal-{2 * death}-*/*.secrets'"))  # noqa: B023 - called at once
+            patiently(lambda: pi.succeeds(f"sudo sh -c 'ls /mnt/backup/shoal-{2 * death}-*/*.secrets'"))  # noqa: B023 - called at once
             said = pi.run(f"echo {key} >saved-key; {commands(TUTORIAL, '5.')[1]}", "y\n")
             assert all(each in said for each in ("must be off", "append ds18b20", "no token or secret")), said
             # The sensor's program still has its first token, and now finds another warm sensor.
             pi.run(f"sudo cp -r /sys/bus/w1/devices/28-{{01,1{death}}}; sudo systemctl start ds18b20")
-            until(lambda: f"ds18b20-1{death} is 28.5" in str(phone))  # noqa: B023 - called at once
+            patiently(lambda: f"ds18b20-1{death} is 28.5" in str(phone))  # noqa: B023 - called at once
             assert shoal("read home/attic").count("death") == death
         shoal("input remove home")
 
@@ -213,7 +214,10 @@ def test_one_node_grows_to_three(pi, shoal, admit, boards):
     assert "1 may fail" in admit(pi, "board-3")
     boards["board-3"].restart_by("sudo reboot")
     shoal("append diary in_the_cluster '{}'", boards["board-3"])
-    until(lambda: all(name in shoal("streams") for name in boards), lambda: "the new agents record nothing")
+    patiently(
+        lambda: all(name in shoal("streams") for name in boards),
+        details=lambda: "the new agents record nothing",
+    )
 
 
 def token_of_agent(board):
@@ -226,7 +230,7 @@ def is_refused(token, board):
 
 def continues(shoal, stream, on):
     before = shoal(f"read {stream} --backward --count 1", on)
-    until(lambda: shoal(f"read {stream} --backward --count 1", on) != before)
+    patiently(lambda: shoal(f"read {stream} --backward --count 1", on) != before)
 
 
 def test_all_that_a_removed_board_did_continues_or_is_reported(pi, token, shoal, boards, phone):
@@ -253,7 +257,7 @@ def test_all_that_a_removed_board_did_continues_or_is_reported(pi, token, shoal,
     for name in boards:
         continues(shoal, f"board-{name}", second)
     for news in (r"no-readings.*ds18b20-01", r"trouble.*backups"):
-        until(lambda: any(re.search(news, each) for each in phone), lambda: str(phone))  # noqa: B023 - called at once
+        patiently(lambda: any(re.search(news, each) for each in phone), details=lambda: str(phone))  # noqa: B023 - called at once
     plug_in_the_stick(second)
     assert sum("backups" in each and "[firing]" in each for each in phone) == 1, phone
     backed_up(partial(shoal, on=second))
@@ -265,7 +269,7 @@ def test_the_first_board_returns_and_dies_and_is_replaced(pi, token, shoal, admi
     second.run(f"sudo chown -R pi shoal-ca; echo {token} >token")  # It stands in for the owner's computer.
     pi.boot()
     assert "1 may fail" in admit(second, "board-1", new=pi)
-    until(lambda: "board-board-1" in shoal("streams", second))
+    patiently(lambda: shoal("streams", second), containing("board-board-1"))
     agent = token_of_agent(pi)
     pi.pull_the_plug()
     shoal("append log the_first_has_died '{}'", second)

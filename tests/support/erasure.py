@@ -9,7 +9,7 @@ from typing import Final
 
 from shoal.node.node import Node
 from shoal.types import ANY_VERSION, NewEvent
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 SECRET: Final = "ada@example.org"
 
@@ -34,5 +34,5 @@ async def fill(node: Node, rounds: int = 40, store: str = "main", seed: int = 1)
 
 async def erased(node: Node) -> None:
     """Wait until the node has erased everything of which it knows."""
-    await until(lambda: node.failed.done() or not node.jobs.erasure.is_pending)
+    await eventually(lambda: node.failed.done() or not node.jobs.erasure.is_pending)
     assert not node.failed.done(), node.failed.exception()

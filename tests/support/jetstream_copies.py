@@ -17,7 +17,7 @@ from shoal.jetstream.copies import Copies
 from shoal.jetstream.service import JetStreamNode
 from shoal.node.node import Dependencies, Node
 from tests.support.fixtures.nodes import small
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 
 class Log:
@@ -47,7 +47,7 @@ class Log:
             running._copies.run = asyncio.Event().wait  # the test decides when to copy
             await running.start()
             node = running.node
-            await until(lambda: "main" in node.stores and (node.leads or not leads), poll_s=0.002)
+            await eventually(lambda: "main" in node.stores and (node.leads or not leads))
             yield node
 
     def copies(self, node: Node) -> Copies:

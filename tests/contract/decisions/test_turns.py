@@ -10,7 +10,7 @@ from shoal import ANY_VERSION, Query, QueryItem
 from shoal.errors import WrongExpectedVersion
 from shoal.store.api.decisions import turns
 from tests.support.bank import ONE, Account, OverdrawnError, book
-from tests.support.waiting import TIMEOUT_S, until
+from tests.support.waiting import TIMEOUT_S, at_least, equal_to, eventually
 
 BANK = Query((QueryItem(tags=("bank",)),))
 
@@ -35,7 +35,7 @@ async def holding_the_turn(store):
     done = asyncio.Event()
     decision = overtaken_once(store, done.wait)
     holder = asyncio.create_task(store.decide("a", Account, decision))
-    await until(lambda: decision.calls == 2)
+    await eventually(lambda: decision.calls, equal_to(2))
     try:
         yield holder
     finally:
@@ -55,14 +55,14 @@ async def test_each_of_many_simultaneous_orders_is_decided_at_most_twice(store, 
 
     async def decision(account):
         seen.append(account.cents)
-        await until(lambda: len(seen) >= 12)  # All first attempts run at once.
+        await eventually(lambda: len(seen), at_least(12))  # All first attempts run at once.
         return [ONE]
 
     await asyncio.gather(*map(order, range(12)))
     assert await store.load(BANK, Account) == Account(12)
     assert seen == [0] * 12 + [*range(1, 12)]
     gc.collect()
-    await until(lambda: not turns._LOCKS)
+    await eventually(lambda: not turns._LOCKS)
 
 
 async def test_a_turn_delays_neither_first_attempts_nor_other_streams(store):
@@ -89,7 +89,7 @@ async def test_the_queue_continues_after_cancellations_and_refusals(store):
     async with holding_the_turn(store) as holder:
         decisions = [overtaken_once(store), overtaken_once(store, refuse), overtaken_once(store)]
         calls = [asyncio.create_task(store.decide("a", Account, each)) for each in decisions]
-        await until(lambda: any(len(lock._waiters or ()) == 3 for lock in turns._LOCKS.values()))
+        await eventually(lambda: any(len(lock._waiters or ()) == 3 for lock in turns._LOCKS.values()))
         calls[0].cancel()
         holder.cancel()
         results = await asyncio.gather(*calls, return_exceptions=True)

@@ -21,6 +21,7 @@ from tests.support.fixtures.consumers import (
     positions,
     pull,
 )
+from tests.support.waiting import at_least, eventually
 
 # -- assigning events to consumers -------------------------------------------------------------------
 
@@ -143,8 +144,7 @@ async def test_a_pool_handles_everything_and_parks_what_keeps_failing(store):
         order.setdefault(event.stream_id, []).append(event.version)
 
     async def all_settled() -> None:
-        while await checkpoint(store) < 100:  # noqa: ASYNC110 - the store has no notification to wait for
-            await asyncio.sleep(0)
+        await eventually(lambda: checkpoint(store), at_least(100))
 
     options = {"pool_size": 4, "max_retries": 1, "backoff_ms": [1]}
     async with asyncio.timeout(30), store.subscriptions.subscribe("all", None, "sub", **options) as consumer:

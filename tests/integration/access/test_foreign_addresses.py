@@ -15,6 +15,7 @@ from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.tokens import add, bearer, revoke
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -125,8 +126,10 @@ async def test_a_revoked_token_fails_although_one_address_is_down_and_one_accept
     async with site.connect() as store:
         await read(store)
         await revoke(tmp_path / "own", site.token)
-        while (await site.own.call("GET", "/v1/info", headers=bearer(site.token))).status != 401:  # noqa: ASYNC110 - the node polls its file
-            await asyncio.sleep(0.05)
+        await eventually(
+            lambda: site.own.call("GET", "/v1/info", headers=bearer(site.token)),
+            lambda reply: reply.status == 401,
+        )
         await site.move(site.open, None)
         for call in (append, append_by_request, read, tail, consume):
             with pytest.raises(Unauthorized, match="revoked"):

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import asynccontextmanager
+from functools import partial
 
 import pytest
 
@@ -18,6 +19,7 @@ from tests.support.fixtures.cli import run
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.tokens import add, bearer
+from tests.support.waiting import eventually
 
 TOKENS = "/v1/tokens"
 
@@ -39,8 +41,9 @@ def revoke(node, caller: str, token: str):
 async def first_admin(data_dir, nodes) -> str:
     admin = await add(data_dir, "admin")
     for node in nodes:
-        while (await node.call("GET", TOKENS, headers=bearer(admin))).status != 200:  # noqa: ASYNC110 - polls
-            await asyncio.sleep(0.05)
+        await eventually(
+            partial(node.call, "GET", TOKENS, headers=bearer(admin)), lambda reply: reply.status == 200
+        )
     return admin
 
 

@@ -30,10 +30,10 @@ from tests.support.fixtures.alarms import (
     webhook,
 )
 from tests.support.fixtures.backups import restored
-from tests.support.fixtures.cluster import until
 from tests.support.fixtures.http_node import configured, running_node
 from tests.support.fixtures.nodes import opened
 from tests.support.fixtures.tokens import add, bearer
+from tests.support.waiting import containing, equal_to, eventually
 
 
 @pytest.fixture
@@ -188,7 +188,7 @@ async def test_evaluation_continues_after_an_error(node, hook, monkeypatch, capl
     with monkeypatch.context() as broken:
         broken.setattr(fields, "value_at", fail)
         await measure(node, "oven", 31)
-        await until(lambda: logged in caplog.text)
+        await eventually(lambda: caplog.text, containing(logged))
     assert await hook.next() == "[firing] hot: celsius in oven is 31, above 30"
 
 
@@ -197,7 +197,7 @@ async def test_a_target_that_never_responds_does_not_delay_other_targets(node, h
     async with tcp_server(lambda reader, _: reader.read()) as port:
         await set_alarm(node, "hot", HOT, f"http://127.0.0.1:{port}", hook.url)
         await measure(node, "oven", 31, 20)
-        await until(lambda: len(hook.attempts) == 2)
+        await eventually(lambda: len(hook.attempts), equal_to(2))
         # The attempt has not timed out yet.
         assert (await node.call("GET", "/v1/alarms/hot")).json["delivery_error"] is None
         await node.call("DELETE", "/v1/alarms/hot")

@@ -18,8 +18,9 @@ from shoal.testing.clock import FakeClock
 from shoal_host.group import main
 from tests.integration.alarms.test_failing_node import fail, stops
 from tests.support.fixtures.alarms import HOT, SECRET, hurry, measure, set_alarm, shown, stepped, webhook
-from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import equal_to, eventually
 
 A, B, C = (f"http://127.0.0.1:1/{SECRET}-{letter}" for letter in "abc")
 ELSEWHERE = f"http://127.0.0.1:2/{SECRET}"
@@ -110,9 +111,9 @@ async def test_a_heartbeat_removes_no_target(tmp_path):
         await set_defaults(node, A)
         beating = f"set trouble problem --heartbeat {check.url}"
         assert f"notifies {masked(A)} (default)" in await alarm(node, beating)
-        await until(lambda: check.beats == 1)
+        await eventually(lambda: check.beats, equal_to(1))
         await set_defaults(node, B)
-        await until(lambda: check.beats == 2)
+        await eventually(lambda: check.beats, equal_to(2))
         await alarm(node, f"set trouble problem --notify {own.url}")
         for _ in range(2):
             assert f"notifies {masked(own.url)}\n" in await alarm(node, beating)
@@ -264,12 +265,12 @@ async def test_the_defaults_hear_of_a_failing_follower_and_of_the_outage(tmp_pat
     monkeypatch.setattr(outages, "ELECTION_MS", 0)
     async with webhook() as hook, in_process_cluster(tmp_path, monkeypatch) as cluster:
         leader = await cluster.grow(2)
-        await until(lambda: not leader.shoald._host.outages.may_be_untold())
+        await eventually(lambda: not leader.shoald._host.outages.may_be_untold())
         await set_defaults(leader.http, hook.url)
         await cluster.up["n2"].node.node.store("main").read_barrier(None)
         await fail(cluster.up["n2"].shoald)
         await cluster.stop("n2")
         assert stops(hook) == [await hook.next()]
-        await until(lambda: leader.node.node.leadership.leader is None)
+        await eventually(lambda: leader.node.node.leadership.leader is None)
         await cluster.start("n2")
         assert "It works again now" in await hook.next()

@@ -15,8 +15,9 @@ from shoal.features.alarms.notify import failure, heartbeat
 from shoal.server.shoald import Shoald
 from shoal_host.group import main
 from tests.support.fixtures.alarms import HOT, SECRET, hurry, set_alarm, shown, webhook
-from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import HttpNode, configured, running_node
+from tests.support.waiting import eventually
 
 PROBLEM = {"kind": "problem"}
 WORN = OSError(errno.EROFS, "Read-only file system")
@@ -42,7 +43,7 @@ def stops(hook):
 
 async def beats(hook):
     count = hook.beats
-    await until(lambda: hook.beats >= count + 3)
+    await eventually(lambda: hook.beats >= count + 3)
 
 
 async def pauses(hook):

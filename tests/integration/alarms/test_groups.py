@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from tests.support.fixtures.alarms import HOT, hurry, measure, set_alarm, shown, webhook
-from tests.support.fixtures.cluster import until
 from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import equal_to, eventually
 
 FROST = {"kind": "value", "field": "celsius", "below": 3}
 
@@ -25,7 +25,7 @@ async def test_a_phone_gets_one_message_for_all_that_waits_and_a_program_one_for
         await shown(node, "hot", "delivery_error")
         await measure(node, "oven", 20)
         await measure(node, "shed", 0)
-        await until(lambda: len(program.attempts) == 4)
+        await eventually(lambda: len(program.attempts), equal_to(4))
         await node.call("DELETE", "/v1/alarms/gone")
         await set_alarm(node, "hot", HOT, program.url, phone.as_phone, for_ms=1)
         phone.status = 200
@@ -47,7 +47,7 @@ async def test_a_group_keeps_its_id_and_content_through_news_and_a_restart(tmp_p
             for stream in ("oven", "kiln"):
                 await measure(node, stream, 40)
             await set_alarm(node, "hot", HOT, phone.as_phone)
-            await until(lambda: phone.attempts)
+            await eventually(lambda: phone.attempts)
             await measure(node, "shed", 0)
             await set_alarm(node, "frost", FROST, phone.as_phone)
         phone.status = 200

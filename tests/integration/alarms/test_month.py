@@ -30,7 +30,7 @@ from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.alarms import hurry, webhook
 from tests.support.fixtures.http_node import configured
 from tests.support.simulation.seeds import FIRST_SEED
-from tests.support.waiting import until
+from tests.support.waiting import equal_to, eventually
 
 STEP_MS, DAY, SLOT = 3_600_000, 24, 60
 ROOMS = ("attic", "bath", "hall", "study")
@@ -120,16 +120,16 @@ class Home:
         )
 
     async def poll(self, after_ms=0):
-        await until(lambda: len(self.sleepers) == POLLING_TASKS, poll_s=0.0005)
+        await eventually(lambda: len(self.sleepers), equal_to(POLLING_TASKS))
         self.clock.advance(after_ms)
         self.outages.keep()
         while self.sleepers:
             self.sleepers.pop().set()
-        await until(lambda: len(self.sleepers) == POLLING_TASKS, poll_s=0.0005)
+        await eventually(lambda: len(self.sleepers), equal_to(POLLING_TASKS))
 
     async def delivered(self):
-        await until(lambda: not self.outages.may_be_untold())
-        await until(lambda: not any(each.state.outbox for each in self.alarms._alarms.values()))
+        await eventually(lambda: not self.outages.may_be_untold())
+        await eventually(lambda: not any(each.state.outbox for each in self.alarms._alarms.values()))
 
     async def send(self, device, *messages, is_wired=False):
         topic, now_us = f"zigbee2mqtt/{device}", self.clock.wall().epoch_us
@@ -236,7 +236,7 @@ async def test_the_phone_hears_of_every_cause_and_of_nothing_else(home):
         if "cut" in changed or "restart" in causes:
             home.phone.status = 503  # the router starts later than the board
             await home.boot()
-            await until(
+            await eventually(
                 lambda is_cut="cut" in changed: not is_cut or home.alarms.get("trouble").view().delivery_error
             )
             await home.poll(5_000)

@@ -14,7 +14,8 @@ from shoal.node.state_file import Workplace
 from shoal.storage.dependencies import Dependencies
 from shoal.testing.clock import START_US, FakeClock
 from tests.support.fixtures.alarms import hurry, set_alarm, webhook
-from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.cluster import in_process_cluster
+from tests.support.waiting import eventually
 
 MINUTE, HOUR = 60_000, 3_600_000
 
@@ -133,14 +134,14 @@ async def test_a_cluster_that_was_down_tells_once(tmp_path, monkeypatch):
     monkeypatch.setattr(outages, "ELECTION_MS", 0)
     async with webhook() as hook, in_process_cluster(tmp_path, monkeypatch) as cluster:
         leader = await cluster.grow(2)
-        await until(lambda: not leader.shoald._host.outages.may_be_untold())
+        await eventually(lambda: not leader.shoald._host.outages.may_be_untold())
         for name in ("trouble", "same"):
             await set_alarm(leader.http, name, {"kind": "problem"}, hook.url)
         await cluster.stop("n2")
-        await until(lambda: leader.node.node.leadership.leader is None)
+        await eventually(lambda: leader.node.node.leadership.leader is None)
         await cluster.start("n2")
         assert "It works again now" in await hook.next()
-        await until(
+        await eventually(
             lambda: not any(each.shoald._host.outages.may_be_untold() for each in cluster.up.values())
         )
         assert len(hook.attempts) == 1

@@ -32,8 +32,8 @@ from shoal.security.certificates import make_ca, make_key, make_request, sign
 from shoal_host.local.cluster_layout import free_ports
 from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.alarms import HOT, SECRET, hurry, measure, set_alarm, webhook
-from tests.support.fixtures.cluster import until
 from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import equal_to, eventually
 
 NOTE = Notification(
     "id-1", "firing", "oven", "31 °C", "2027-01-01T00:00:00.000000Z", "main", "hot", "Fires.", "hot: 31 °C"
@@ -109,7 +109,7 @@ async def mail_server(*, starttls=None, tls=None, login=True):
     async with await asyncio.get_running_loop().create_server(session, "127.0.0.1", 0, ssl=tls) as server:
         inbox.port = server.sockets[0].getsockname()[1]
         yield inbox
-        await until(lambda: not any(each.transport for each in sessions))
+        await eventually(lambda: not any(each.transport for each in sessions))
 
 
 @pytest.fixture
@@ -172,9 +172,9 @@ async def test_the_name_of_a_stream_adds_no_mail_header(tmp_path, monkeypatch):
         await set_alarm(node, "hot", HOT, URLS[2].format(inbox.port))
         for count, stream in enumerate(("a\r\nBcc: eve@x.test", "=?utf-8?q?a=0D=0ABcc:_eve@x.test?="), 1):
             await measure(node, quote(stream), 31)
-            await until(lambda count=count: len(inbox.mails) == count)
+            await eventually(lambda count=count: len(inbox.mails) == count)
         await set_alarm(node, "both", HOT, URLS[2].format(inbox.port))
-        await until(lambda: len(inbox.mails) == 3)
+        await eventually(lambda: len(inbox.mails), equal_to(3))
     assert not any("Bcc" in mail for _, mail in inbox.mails)
     *lone, group = (mail["Subject"] for _, mail in inbox.mails)
     assert all("eve@x.test" in subject for subject in lone)
@@ -191,7 +191,7 @@ async def test_a_subscriber_of_a_broker_gets_the_notification(broker, trust):
     client.connect("127.0.0.1", plain)
     client.subscribe("shop/alarms", qos=1)
     with client.socket():
-        await until(lambda: client.loop_read() or subscribed)
+        await eventually(lambda: client.loop_read() or subscribed)
         assert (
             await send(f"mqtt://ada:x@127.0.0.1:{plain}/t", NOTE)
             == "the broker refused the connection: not authorized"
@@ -205,7 +205,7 @@ async def test_a_subscriber_of_a_broker_gets_the_notification(broker, trust):
         assert UNTRUSTED in await send(url, NOTE)
         trust()
         assert await send(url, NOTE) is None
-        await until(lambda: client.loop_read() or len(got) == 2)
+        await eventually(lambda: client.loop_read() or len(got) == 2)
     assert got == [(1, msgspec.to_builtins(NOTE))] * 2
 
 

@@ -16,8 +16,9 @@ from shoal.storage.disk.files import RealFiles
 from shoal.storage.disk.marked import MARKER
 from shoal_host.group import main
 from tests.support.archives import disk, with_archives
-from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.nodes import opened
+from tests.support.waiting import equal_to, eventually
 
 
 async def test_a_full_disk_is_reported_before_any_write(tmp_path: Path) -> None:
@@ -44,7 +45,7 @@ async def test_the_leaders_unmounted_archive_shows_in_health_and_in_commands_sen
         follower = await cluster.start("n2", archives=[f"usb={two}"])
         await cluster.ready("n2")
         await cluster.restore_leader("n1")
-        await until(lambda: leader.node.members.archives() == {"n2": ("usb",)})
+        await eventually(leader.node.members.archives, equal_to({"n2": ("usb",)}))
 
         async def shoal(*arguments: str) -> Any:
             line = [*arguments, "--url", follower.http.url, "--json"]

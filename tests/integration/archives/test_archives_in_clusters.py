@@ -11,8 +11,9 @@ from shoal.errors import InvalidRequest
 from shoal.storage.disk.marked import MARKER
 from shoal.types import ANY_VERSION
 from tests.support.archives import archived, disk
-from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.nodes import events
+from tests.support.waiting import equal_to, eventually
 
 
 async def test_every_node_needs_the_archive_and_a_new_leader_continues_it(
@@ -25,7 +26,7 @@ async def test_every_node_needs_the_archive_and_a_new_leader_continues_it(
         second = await cluster.start("n2", archives=[f"usb={two}"])
         await cluster.ready("n2")
         await cluster.restore_leader("n1")
-        await until(lambda: first.node.members.archives() == {"n2": ("usb",)})
+        await eventually(first.node.members.archives, equal_to({"n2": ("usb",)}))
         async with shoal.connect(first.http.url) as store:
             with pytest.raises(InvalidRequest, match="missing on n2"):
                 await store.retention.set("s", max_count=5, archive="nas")

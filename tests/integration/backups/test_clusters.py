@@ -14,8 +14,9 @@ from shoal_host.local import service
 from tests.support.backup_directories import one_round
 from tests.support.fixtures.backups import back_up
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.nodes import events
+from tests.support.waiting import eventually
 
 ADVICE = "shoal cluster invite --replace"
 
@@ -49,7 +50,7 @@ def replace(tmp_path):
 async def join(cluster, first, name, **options):
     await cluster.start(name)
     await first.change("join", address=cluster.peer_address(name), **options)
-    await until(lambda: first.node.members.configuration.find(name) is not None)
+    await eventually(lambda: first.node.members.configuration.find(name) is not None)
     await first.node.node.store("main").read_barrier("linearizable")
 
 
@@ -80,7 +81,9 @@ async def test_every_kind_of_file_follows_the_number_of_members(cluster, disk, r
     copy = await asyncio.to_thread(run, "restore", str(disk), "--data-dir", str(tmp_path / "copy"))
     assert (copy.exit_code, ADVICE in copy.output) == (0, False)
 
-    await until(lambda: role != "witness" or all(m.voter for m in first.node.members.configuration.members))
+    await eventually(
+        lambda: role != "witness" or all(m.voter for m in first.node.members.configuration.members)
+    )
     for name in reversed(others):
         await first.change("leave", node_id=name)
     await node.store("main").read_barrier("linearizable")

@@ -16,9 +16,9 @@ from shoal_host.arguments.options import Target
 from shoal_host.commands.data import backup_directory
 from tests.support.backup_directories import content_of
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.cluster import until
 from tests.support.fixtures.http_node import configured, running_node
 from tests.support.fixtures.nodes import events, everything, opened, small
+from tests.support.waiting import eventually
 
 
 async def shoal(*arguments: str | Path, code: int = 0) -> str:
@@ -88,7 +88,7 @@ async def test_a_long_round_counts_while_it_advances_and_a_stop_makes_a_last_one
         await began.wait()
         last_us = job.last_us
         clock.advance(300_000)
-        await until(lambda: job._remote_ms == clock.monotonic_ms())
+        await eventually(lambda: job._remote_ms == clock.monotonic_ms())
         assert (await is_missed(), job.last_us) == (False, last_us)
         await server._node.store("main").streams.append("s", ANY_VERSION, events(1))
         keeping.cancel()

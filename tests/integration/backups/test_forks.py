@@ -15,7 +15,7 @@ from shoal.system.node_files import TERMS_FILE
 from shoal.types import ANY_VERSION
 from tests.support.backup_directories import content_of, one_round, restore_beside
 from tests.support.fixtures.nodes import commit, events, everything, image, opened, settle, small
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -33,7 +33,7 @@ async def empty_journal(node):
     last = node.consensus.commit_index
     await node.store("main").streams.append(f"erased-{last}", ANY_VERSION, events(1))
     await node.store("main").streams.delete(f"erased-{last}", hard=True)
-    await until(lambda: node.driver.core.log.first_index > last + 1)
+    await eventually(lambda: node.driver.core.log.first_index > last + 1)
 
 
 async def forked(node):

@@ -24,6 +24,7 @@ from tests.support.fixtures.backups import back_up, fill, restored
 from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.fixtures.nodes import FailingFiles, events, everything, opened, small
 from tests.support.fixtures.tokens import add, bearer
+from tests.support.waiting import eventually
 
 
 async def saved(node: HttpNode, path: Path, query: str = "") -> BackupFile:
@@ -71,9 +72,7 @@ async def test_a_client_that_disconnects_lets_the_next_backup_start(tmp_path: Pa
                 assert (second.status, second.code) == (429, "too-busy")
                 assert "another backup of this node is being made" in second.json["detail"]
                 response.close()
-            async with asyncio.timeout(20):
-                while (await node.call("GET", "/v1/backup")).status == 429:  # noqa: ASYNC110 - the node has no event to wait on
-                    await asyncio.sleep(0.01)
+            await eventually(lambda: node.call("GET", "/v1/backup"), lambda reply: reply.status != 429)
 
 
 @pytest.mark.slow

@@ -30,8 +30,8 @@ from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.backup_directories import content_of, one_round, restore_beside
 from tests.support.fixtures.backups import fill
-from tests.support.fixtures.cluster import until
 from tests.support.fixtures.nodes import events, everything, opened, small
+from tests.support.waiting import eventually
 
 DAY_MS = 86_400_000
 
@@ -206,14 +206,14 @@ async def test_a_node_needs_the_marker_and_outlasts_a_disk_that_hangs(
     config = replace(small(tmp_path / "data"), backup_dir=disk, backup_every=0.01)
     async with opened(config, Dependencies(clock=clock)) as node:
         job = node.jobs.backups
-        await until(lambda: job._failure is not None)
+        await eventually(lambda: job._failure is not None)
         assert (await kinds(node), await files(disk, "*"), job.last_us) == (["backup-failed"], [], None)
         Path(str(job._failure).split("`touch ")[1].rstrip("`")).write_bytes(b"")
-        await until(lambda: job._failure is None)
+        await eventually(lambda: job._failure is None)
         assert job.last_us
         monkeypatch.setattr(directory.BackupDirectory, "acquire", hang)
         monkeypatch.setattr(loop, "LAST_ROUND_S", 0.05)
-        await until(hangs.is_set)
+        await eventually(hangs.is_set)
         await node.store("main").streams.append("s", ANY_VERSION, events(1))
         clock.advance(60_000)
         assert await kinds(node) == ["backup-failed"]
@@ -263,10 +263,10 @@ async def test_a_disk_that_was_missing_is_no_problem_while_it_takes_the_first_ba
     monkeypatch.setattr(directory, "sync_file", lambda *_: (written.set(), done.wait(60)))
     config = replace(small(tmp_path / "data"), backup_dir=disk, backup_every=0.01)
     async with opened(config, Dependencies(clock=FakeClock())) as node:
-        await until(lambda: node.jobs.backups._failure)
+        await eventually(lambda: node.jobs.backups._failure)
         (disk / MARKER).write_bytes(b"")
-        await until(written.is_set)
+        await eventually(written.is_set)
         meanwhile = await kinds(node)
         done.set()
-        await until(lambda: node.jobs.backups._failure is None)
+        await eventually(lambda: node.jobs.backups._failure is None)
         assert (meanwhile, await kinds(node)) == (["backup-running"], [])

@@ -14,8 +14,9 @@ from shoal.node.node import Dependencies, Node
 from shoal.storage.disk.marked import MARKER
 from shoal.testing.clock import FakeClock
 from tests.support.backup_directories import one_round, restore_beside
-from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.nodes import commit, opened, small
+from tests.support.waiting import equal_to, eventually
 
 
 @pytest.fixture
@@ -31,7 +32,7 @@ async def report(node: Node, every_ms: int) -> None:
 
 
 async def misses(node, after_ms: int = 0) -> bool:
-    await until(lambda: node.jobs.backups._present_ms)
+    await eventually(lambda: node.jobs.backups._present_ms)
     await node.jobs.backups._promise()
     if after_ms:
         node.dependencies.clock.advance(after_ms)
@@ -47,7 +48,7 @@ async def test_a_restored_node_misses_the_backups_until_they_resume_or_end(tmp_p
         if is_remote:
             await report(node, 60_000)
             await one_round(node, disk)
-        await until(lambda: node.jobs.backups._promises.known)
+        await eventually(lambda: node.jobs.backups._promises.known)
     config = small(await asyncio.to_thread(restore_beside, disk, node_id=node.consensus.own.node_id))
     async with opened(config, Dependencies(clock=FakeClock())) as node:
         assert (await misses(node, 100_000), await misses(node, 100_000)) == (False, True)
@@ -78,28 +79,26 @@ async def test_members_miss_the_one_that_backs_up_and_any_of_them_takes_the_last
     tmp_path, disk, monkeypatch
 ):
     async def becomes(node: Node, expected: bool) -> None:
-        async with asyncio.timeout(30):
-            while await misses(node) != expected:  # noqa: ASYNC110 - findings are only polled
-                await asyncio.sleep(0.01)
+        await eventually(lambda: misses(node), equal_to(expected))
 
     monkeypatch.setattr(regular, "_is_overdue", lambda *_: True)
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         await cluster.grow()
         first, second, _ = (each.node.node for each in cluster.up.values())
         await report(second, 1_000)
-        await until(lambda: first.jobs.backups._promises.known)
+        await eventually(lambda: first.jobs.backups._promises.known)
         assert (await misses(first), await misses(second)) == (False, True)
         await report(first, 0)
         await becomes(second, False)
 
         await cluster.stop(name := [*cluster.up][-1])
         await cluster.start(name, backup_dir=str(disk))
-        await until(lambda: second.jobs.backups._promises.known)
+        await eventually(lambda: second.jobs.backups._promises.known)
         await becomes(second, False)
         await cluster.stop(name)
         await becomes(second, True)
         await cluster.start(name)
-        await until(lambda: not second.jobs.backups._promises.known)
+        await eventually(lambda: not second.jobs.backups._promises.known)
 
 
 async def test_a_single_node_reads_the_record_again_only_after_a_commit(tmp_path, disk, monkeypatch):
@@ -107,10 +106,10 @@ async def test_a_single_node_reads_the_record_again_only_after_a_commit(tmp_path
     monkeypatch.setattr(promises.Promises, "set", lambda *a, **k: reads.append(a) or read(*a, **k))
     async with opened(small(tmp_path / "data")) as node:
         await commit(node)
-        await until(lambda: reads)
+        await eventually(lambda: reads)
         await asyncio.sleep(30 * regular.WATCH_S)
         before = len(reads)
         assert before <= 3
         await node.store("main").streams.append("a", ANY_VERSION, [NewEvent("t", {})])
         await commit(node)
-        await until(lambda: len(reads) > before)
+        await eventually(lambda: len(reads) > before)

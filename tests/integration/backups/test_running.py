@@ -30,8 +30,8 @@ from shoal.testing.power_cut import PowerCutDisk
 from shoal.testing.power_cut_images import build_image
 from shoal.types import ANY_VERSION
 from tests.support.backup_directories import content_of, one_round
-from tests.support.fixtures.cluster import until
 from tests.support.fixtures.nodes import events, everything, opened, small
+from tests.support.waiting import eventually
 
 HOUR_MS = 3_600_000
 
@@ -157,7 +157,7 @@ async def test_a_running_node_heals_within_an_hour_and_makes_daily_increments(tm
     async def wait(hours: int) -> list[Point]:
         for step_ms in (hours * HOUR_MS, 1, 1):  # a whole round lies between the first report and the third
             clock.advance(step_ms)
-            await until(lambda: node.jobs.backups.last_us == clock.epoch_ms() * 1_000)
+            await eventually(lambda: node.jobs.backups.last_us == clock.epoch_ms() * 1_000)
         return await listed(disk)
 
     clock = FakeClock(BUILD_EPOCH_US)
@@ -195,9 +195,9 @@ async def test_a_long_verification_is_no_problem_and_gives_way_to_the_last_round
     monkeypatch.setattr(BackupDirectory, "problem_of", verify)
     config = replace(small(tmp_path / "data"), backup_dir=disk, backup_every=0.01)
     async with opened(config, Dependencies(clock=clock)) as node:
-        await until(lambda: steps)
+        await eventually(lambda: steps)
         clock.advance(300_000)
-        await until(lambda: steps.count(clock.monotonic_ms()) > 1)
+        await eventually(lambda: steps.count(clock.monotonic_ms()) > 1)
         assert await node.jobs.backups.findings(names=True) == []
         await append(node)
         expected = await everything(node)

@@ -6,6 +6,7 @@ import json
 import shutil
 import time
 from contextlib import asynccontextmanager, closing
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -22,23 +23,25 @@ from tests.support.fixtures.cli import run
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.tokens import add, bearer, revoke
 from tests.support.servers.mosquitto import Mosquitto
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import eventually
 
 WARM = {"kind": "value", "field": "celsius", "above": 5}
 HOOK = f"http://127.0.0.1:1/{SECRET}"
 
 
-async def poll(node, path, condition):
-    async with asyncio.timeout(TIMEOUT_S):
-        while not ((reply := await node.call("GET", path)).status == 200 and condition(reply.json)):  # noqa: ASYNC110 - the node is polled
-            await asyncio.sleep(0.01)
+async def json_when(node, path, condition):
+    reply = await eventually(
+        partial(node.call, "GET", path), lambda reply: reply.status == 200 and condition(reply.json)
+    )
     return reply.json
 
 
 async def backed_up(node):
     """Wait for a round that began after this call, and return a time after it."""
     seen = set()
-    await poll(node, "/v1/health", lambda health: seen.add(health.get("last_backup_at")) or len(seen) > 2)
+    await json_when(
+        node, "/v1/health", lambda health: seen.add(health.get("last_backup_at")) or len(seen) > 2
+    )
     return timestamp(time.time_ns() // 1000)
 
 
@@ -144,7 +147,7 @@ async def test_default_targets_and_what_waits_for_them_are_restored(services, wa
             await set_alarm(node, "warm", WARM)
             await set_alarm(node, "muted", WARM, "none")
             await measure(node, "freezer", 9)
-            await poll(node, "/v1/alarms/warm", lambda alarm: alarm["delivery_error"])
+            await json_when(node, "/v1/alarms/warm", lambda alarm: alarm["delivery_error"])
             await backed_up(node)
         for file in await first.files("*.s*"):
             assert SECRET.encode() not in await asyncio.to_thread(file.read_bytes)
@@ -211,7 +214,7 @@ async def test_only_a_replacement_collects_what_waits_at_the_broker(services, br
     first, new, of_copy = services
 
     async def connected(node):
-        return await poll(node, "/v1/inputs/home", lambda found: found["status"]["state"] == "running")
+        return await json_when(node, "/v1/inputs/home", lambda found: found["status"]["state"] == "running")
 
     async with first.running() as node:
         await node.call(
@@ -234,7 +237,7 @@ async def test_only_a_replacement_collects_what_waits_at_the_broker(services, br
             assert "a new client id" in str(await connected(node))
     await new.restore("--key-file", first.key)
     async with new.running() as node:
-        await poll(node, "/v1/events", lambda found: len(found["events"]) == 30)
+        await json_when(node, "/v1/events", lambda found: len(found["events"]) == 30)
 
 
 @pytest.mark.slow
@@ -243,9 +246,9 @@ async def test_secrets_are_written_when_they_change_and_only_then(services, monk
     first = services[0]
 
     async def written(number):
-        async with asyncio.timeout(TIMEOUT_S):
-            while [int(each.stem) for each in await first.files("*.secrets")] != [number]:  # noqa: ASYNC110 - a disk is polled
-                await asyncio.sleep(0.01)
+        await eventually(
+            lambda: first.files("*.secrets"), lambda found: [int(each.stem) for each in found] == [number]
+        )
 
     async with first.running("1h") as node:
         await written(1)
@@ -254,17 +257,17 @@ async def test_secrets_are_written_when_they_change_and_only_then(services, monk
         await revoke(first.data, first.agent)
         await written(3)
         await measure(node, "freezer", 9)
-        await poll(node, "/v1/alarms/warm", lambda found: found["firing"])
+        await json_when(node, "/v1/alarms/warm", lambda found: found["firing"])
     async with first.running() as node:
         await backed_up(node)
         await written(3)
         await asyncio.to_thread((await first.files("*.secrets"))[0].write_bytes, b"")
         await written(4)
         await asyncio.to_thread(first.key.write_text, "my password")
-        await poll(node, "/v1/health", lambda health: "backup-secrets" in str(health))
+        await json_when(node, "/v1/health", lambda health: "backup-secrets" in str(health))
         await backed_up(node)
         await asyncio.to_thread(first.key.write_text, "ab" * 32)
-        health = await poll(node, "/v1/health", lambda health: "key has changed" in str(health))
+        health = await json_when(node, "/v1/health", lambda health: "key has changed" in str(health))
         assert "backup-secrets" not in str(health)
 
 
@@ -390,7 +393,7 @@ async def test_going_back_lists_the_tokens_that_only_the_former_folder_has(servi
 
 
 async def key_warning(node, *, shown=True):
-    return str(await poll(node, "/v1/health", lambda health: ("backup-secrets" in str(health)) == shown))
+    return str(await json_when(node, "/v1/health", lambda health: ("backup-secrets" in str(health)) == shown))
 
 
 async def test_a_missing_key_is_not_replaced_and_is_reported_until_it_is_back(services):
@@ -420,7 +423,7 @@ async def test_no_key_is_generated_before_a_late_disk_is_mounted(services, lost)
     disk = await asyncio.to_thread(first.stick.rename, first.stick.with_name("unmounted"))
     await asyncio.to_thread(first.stick.mkdir)
     async with first.running() as node:
-        await poll(node, "/v1/health", lambda health: "backup-failed" in str(health))
+        await json_when(node, "/v1/health", lambda health: "backup-failed" in str(health))
         await asyncio.to_thread(disk.replace, first.stick)
         await key_warning(node)
     assert not await asyncio.to_thread(first.key.exists)

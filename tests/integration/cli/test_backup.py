@@ -21,6 +21,7 @@ from tests.support.fakes.scripted_node import ScriptedNode, problem
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import opened, small
+from tests.support.waiting import eventually
 
 
 async def shoal(*arguments: str | Path) -> tuple[int, str]:
@@ -146,9 +147,7 @@ async def test_a_signal_leaves_nothing(tmp_path: Path, ending: signal.Signals) -
             stdout=PIPE,
             stderr=PIPE,
         )
-        async with asyncio.timeout(60):
-            while not any(path.stat().st_size for path in tmp_path.iterdir()):  # noqa: ASYNC110 - polls a file
-                await asyncio.sleep(0.01)
+        await eventually(lambda: any(path.stat().st_size for path in tmp_path.iterdir()))
         process.send_signal(ending)
         _, err = await process.communicate()
     assert (process.returncode, err) == (130, b"")

@@ -23,8 +23,9 @@ from shoal.testing.clock import FakeClock
 from shoal_host.admin import cluster_client
 from shoal_host.group import main
 from tests.support.fakes.memory_node import MemoryFeatureLevel, MemoryNode
-from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, voters
 from tests.support.fixtures.http_node import configured, running_node
+from tests.support.waiting import equal_to, eventually
 
 
 async def shoal(*arguments: str, code: int = 0, stdin: str | None = None) -> Result:
@@ -402,12 +403,12 @@ async def test_a_node_with_data_is_adopted(cluster: InProcessCluster, tmp_path: 
     asked = asyncio.create_task(
         shoal("cluster", "add", address, "--adopt", str(alone), "--url", leader.http.url, "--json")
     )
-    await until(lambda: not alone.exists() or asked.done())
+    await eventually(lambda: not alone.exists() or asked.done())
     await cluster.start("n2")
     adopted = json.loads((await asked).stdout)["adopted"]
     assert (adopted["streams"], adopted["events"], adopted["snapshots"]) == (3, 6, 1)
     assert Path(adopted["moved_to"]).name == "alone.adopted-1"
-    await until(lambda: voters(leader) == 2)
+    await eventually(lambda: voters(leader), equal_to(2))
     after = (await leader.http.call("GET", "/v1/streams/s")).json["events"]
     kept = ("version", "event_id", "event_type", "data", "metadata", "tags")
     assert [{key: event[key] for key in kept} for event in after] == [
@@ -518,7 +519,7 @@ async def test_data_of_a_removed_node_is_adopted_but_not_that_of_a_stopped_membe
     await leader.http.append("s", 1)
     for node_id in cluster.up:
         await cluster.ready(node_id)
-    await until(lambda: all(each.node.node.store("main").head == 1 for each in cluster.up.values()))
+    await eventually(lambda: all(each.node.node.store("main").head == 1 for each in cluster.up.values()))
     data_dir = cluster.directory / "n3"
     await cluster.stop("n3")
     asked = ("cluster", "add", "n3", "--adopt", str(data_dir), "--url", leader.http.url)

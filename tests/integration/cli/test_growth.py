@@ -15,9 +15,10 @@ from shoal.system.durable import write_durably
 from shoal_host.invitations.trust import require_own_authority
 from tests.integration.cli.test_cluster import shoal
 from tests.support.fixtures.alarms import HOT, SECRET, hurry, measure, set_alarm, shown, webhook
-from tests.support.fixtures.cluster import CLUSTER, in_process_cluster, until
+from tests.support.fixtures.cluster import CLUSTER, in_process_cluster
 from tests.support.fixtures.http_node import running_node
 from tests.support.processes.shoald import free_port
+from tests.support.waiting import containing, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -39,11 +40,10 @@ async def invite(cluster) -> str:
 
 
 async def finding(node, kind):
-    while True:
-        for each in (await node.call("GET", "/v1/health")).json["findings"]:
-            if each["kind"] == kind:
-                return each
-        await asyncio.sleep(0.02)
+    async def by_kind():
+        return {each["kind"]: each for each in (await node.call("GET", "/v1/health")).json["findings"]}
+
+    return (await eventually(by_kind, containing(kind)))[kind]
 
 
 async def test_loopback_addresses_of_all_stores_are_named_without_secrets(cluster):
@@ -91,7 +91,7 @@ async def test_notifications_arrive_once_the_target_has_a_name_on_the_network(cl
 @pytest.mark.parametrize("unknown", ["authorities", "members"], ids=["earlier release", "firewall"])
 async def test_another_authority_of_the_same_name_is_refused(cluster, tmp_path, unknown):
     member = await cluster.grow(1)
-    await until(lambda: member.node.view()["members"][0]["addresses"])
+    await eventually(lambda: member.node.view()["members"][0]["addresses"])
     view = await member.view() | {unknown: []}
     own = Authorities(cluster.authority, cluster.authority.certificate, "begin")
     await require_own_authority(view, own, tmp_path / "ca")
@@ -102,6 +102,6 @@ async def test_another_authority_of_the_same_name_is_refused(cluster, tmp_path, 
 
 async def test_a_member_reports_a_host_that_its_certificate_lacks(cluster):
     member = await cluster.start("n1", bootstrap_expect=1, advertise="127.0.0.2:1", **{"http.tls": "cluster"})
-    await until(lambda: any(each["url"] for each in member.node.view()["members"]))
+    await eventually(lambda: any(each["url"] for each in member.node.view()["members"]))
     found = await collect(member.shoald._service.context, Access(None))
     assert ["--host 127.0.0.2" in each.remedy for each in found if each.kind == "certificate-host"] == [True]

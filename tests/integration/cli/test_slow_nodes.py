@@ -35,7 +35,7 @@ from tests.support.fakes.scripted_node import (
     problem,
 )
 from tests.support.fakes.tcp_server import tcp_server
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 from tests.unit.client.test_cluster import certificate
 
 SLOW_S, DEAD_S = 0.15, 1_000
@@ -200,10 +200,10 @@ async def test_a_tail_stays_with_a_late_node_unless_another_is_faster():
         async with connect(node.url, other.url, attempt_ms=30, on_tail=changes.append) as store:
             await anext(events := store.streams.tail(EventFilter(), 0))
             waiting = asyncio.ensure_future(anext(events))
-            await until(lambda: len(probes) > 2)
+            await eventually(lambda: len(probes) > 2)
             assert changes == []
             other.alive = STORED
-            await until(lambda: other.seen)
+            await eventually(lambda: other.seen)
             waiting.cancel()
             await asyncio.wait([waiting])
 

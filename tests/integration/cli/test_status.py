@@ -28,6 +28,7 @@ from tests.support.fixtures import tokens
 from tests.support.fixtures.alarms import HOT, hurry, measure, set_alarm, shown, webhook
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import eventually
 
 ROOMY = Space(100 * 10**9, 60 * 10**9, 0.4, "ok")
 
@@ -122,8 +123,7 @@ async def test_each_problem_is_named_once_with_a_remedy_and_as_plain_text(node):
         await shown(node, "hot", "delivery_error")
         broker = {"url": f"mqtt://127.0.0.1:{closed_port()}", "topics": ["a/#"]}
         assert (await node.call("PUT", "/v1/inputs/home", broker)).status < 300
-        while not (await node.call("GET", "/v1/health")).json["problems"]:  # noqa: ASYNC110 - a poll
-            await asyncio.sleep(0.01)
+        await eventually(lambda: node.call("GET", "/v1/health"), lambda reply: reply.json["problems"])
         found = await report(node.url, code=1)
         text = (await shoal("status", "--url", node.url, code=1)).stdout
     assert sorted(" ".join(what.split()[:4]) for what in whats(found["problems"])) == [
@@ -279,14 +279,12 @@ async def test_a_cluster_through_a_follower_until_it_has_no_leader(tmp_path, mon
         assert (found["node"]["id"], found["cluster"]["may_fail"], found["store"]["events"]) == (first, 1, 1)
         assert (found["alarms"], found["not_checked"]) == ([], [])
         await cluster.stop(second)
-        while (await leader.view())["quorum"]["margin"]:  # noqa: ASYNC110 - a poll
-            await asyncio.sleep(0.05)
+        await eventually(leader.view, lambda view: not view["quorum"]["margin"])
         assert (
             sum(f"{second} is down" in what for what in whats((await report(url, code=1))["problems"])) == 1
         )
         await cluster.stop(leading)
-        while (await cluster.up[first].view())["quorum"]["margin"] >= 0:  # noqa: ASYNC110 - a poll
-            await asyncio.sleep(0.05)
+        await eventually(cluster.up[first].view, lambda view: view["quorum"]["margin"] < 0)
         found = await report(url, code=5)
         assert (found["cluster"]["may_fail"], found["store"]["events"], found["alarms"]) == (None, 1, None)
 
@@ -301,8 +299,7 @@ async def test_a_witness_shows_the_store_of_the_other_members(tmp_path, monkeypa
         assert (found["node"]["role"], found["store"]["events"], found["not_checked"]) == ("witness", 1, [])
         for name in ("n1", "n2"):
             await cluster.stop(name)
-        while (await witness.view())["quorum"]["margin"] >= 0:  # noqa: ASYNC110 - a poll
-            await asyncio.sleep(0.05)
+        await eventually(witness.view, lambda view: view["quorum"]["margin"] < 0)
         assert (await report(witness.http.url, code=5))["store"]["events"] is None
 
 

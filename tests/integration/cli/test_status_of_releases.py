@@ -15,6 +15,7 @@ from tests.released.test_alarms_of_releases import released_node
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.http_node import running_node
 from tests.support.released import data as kept
+from tests.support.waiting import eventually
 
 
 @pytest.mark.slow
@@ -66,8 +67,7 @@ async def test_each_problem_of_a_released_node_is_named_once(release, tmp_path):
         await node.call(
             "PUT", "/v1/inputs/home", {"url": f"mqtt://127.0.0.1:{closed_port()}", "topics": ["a"]}
         )
-        while not (await node.call("GET", "/v1/health")).json["problems"]:  # noqa: ASYNC110 - a poll
-            await asyncio.sleep(0.01)
+        await eventually(lambda: node.call("GET", "/v1/health"), lambda reply: reply.json["problems"])
         found = [each for each in (await report(node.url, code=1))["problems"] if each["kind"] != "disk-low"]
     assert [each["kind"] for each in found] == ["connector-failing", "retention-held", "subscription-parked"]
     assert found[1]["what"].startswith("old events of '1. OG Bad' stay")

@@ -15,9 +15,10 @@ from shoal.errors import AlreadyExists
 from shoal.model.capabilities import ACTIVE_CONSUMER
 from shoal.model.delivery import consumers
 from shoal.testing.clock import FakeClock
-from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.consumers import append
 from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import containing, eventually
 
 ONE = "/v1/subscriptions/s"
 ACTIVE = "küche 100%"
@@ -47,7 +48,7 @@ async def busy_consumer_and_standby(cluster):
         waiting = asyncio.create_task(anext(await stack.enter_async_context(standby)))
         stack.push_async_callback(cancel_and_wait, waiting)
         known = stores[1].subscriptions._requests._running
-        await until(lambda: known and known["s", "standby"].headers)
+        await eventually(lambda: known and known["s", "standby"].headers)
         yield stores[0], active, event, waiting
 
 
@@ -58,8 +59,9 @@ async def test_a_busy_consumer_keeps_its_turn(cluster, how):
     async with busy_consumer_and_standby(cluster) as (store, active, event, standby):
         await (cluster.stop("n1") if how == "stop" else leader.change("transfer-leader", node_id="n2"))
         await append(store, 2)
-        while "standby" not in (stats := await store.subscriptions.stats("s")).consumers:  # noqa: ASYNC110 - the node is polled
-            await asyncio.sleep(0.02)
+        stats = await eventually(
+            lambda: store.subscriptions.stats("s"), lambda stats: "standby" in stats.consumers
+        )
         assert stats.consumers == [ACTIVE, "standby"]
         await active.ack(event)
         await active.flush()
@@ -87,7 +89,7 @@ async def test_a_follower_forwards_what_the_standby_remembers_and_keep_alives_en
     attending = asyncio.create_task(
         leader.http.call("POST", f"{ONE}/attend", {"consumer": "a", "wait_ms": 60_000})
     )
-    await until(lambda: "s" in leader.node.node.store("main").subscriptions._dispatchers)
+    await eventually(lambda: leader.node.node.store("main").subscriptions._dispatchers, containing("s"))
     await leader.change("transfer-leader", node_id="n2")
     assert (await asyncio.wait_for(attending, 20)).json == {"active": None}
     await cluster.leader()
@@ -105,9 +107,9 @@ async def test_only_a_direct_keep_alive_that_breaks_proves_an_exit(cluster, monk
     body = {"consumer": "a", "wait_ms": 60_000}
     attending = asyncio.create_task(cluster.up[through].http.call("POST", f"{ONE}/attend", body))
     dispatcher = leader.node.node.store("main").subscriptions._dispatchers["s"]
-    await until(lambda: dispatcher._keep_alives.open)
+    await eventually(lambda: dispatcher._keep_alives.open)
     await cancel_and_wait(attending)
-    await until(lambda: not dispatcher._keep_alives.open)
+    await eventually(lambda: not dispatcher._keep_alives.open)
     assert dispatcher.delivery.consumers.active() == active
 
 

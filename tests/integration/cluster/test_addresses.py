@@ -13,7 +13,8 @@ from shoal.cluster import cluster_node, members
 from shoal.peers import addresses
 from shoal.peers.wrong_port import http_port_advice
 from shoal_host.local.cluster_layout import free_ports
-from tests.support.fixtures.cluster import PATIENCE_S, InProcessCluster, in_process_cluster, until
+from tests.support.fixtures.cluster import PATIENCE_S, InProcessCluster, in_process_cluster
+from tests.support.waiting import containing, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -43,7 +44,7 @@ async def test_a_node_with_a_new_address_is_found_through_a_common_peer(cluster:
     await cluster.start("n2", seeds=seeds)
     await cluster.ready("n2")
     core = (first := cluster.up["n1"]).node._driver.core
-    await until(lambda: core.role != "leader" or core.followers()["n2"][0] == core.log.last_index)
+    await eventually(lambda: core.role != "leader" or core.followers()["n2"][0] == core.log.last_index)
     async with asyncio.timeout(PATIENCE_S):
         # Under load, a leadership transfer can time out and still succeed, so check who leads before trying again.
         while core.leader != "n2":
@@ -68,7 +69,7 @@ async def test_a_node_keeps_its_addresses_while_the_interfaces_cannot_be_listed(
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(addresses, "reachable_addresses", without_descriptors)
-    await until(lambda: len(attempts) > 2 or node.node.failed.done())
+    await eventually(lambda: len(attempts) > 2 or node.node.failed.done())
     assert (node.node.failed.done(), node.members.advertised) == (False, before)
     assert caplog.text.count("Too many open files") == 1
 
@@ -101,7 +102,7 @@ async def test_an_address_change_of_a_running_node_reaches_the_leader(
         member = leader.node.members.find("n2")
         return () if member is None else member.addresses
 
-    await until(lambda: expected() == (f"127.0.0.7:{port}",))
+    await eventually(lambda: expected() == (f"127.0.0.7:{port}",))
 
 
 async def test_recovery_is_refused_while_an_unreachable_node_is_still_running(
@@ -114,8 +115,8 @@ async def test_recovery_is_refused_while_an_unreachable_node_is_still_running(
     monkeypatch.setattr(first.node.transport, "probe", lambda _: None)
     monkeypatch.setattr(first.node.members, "addresses_to_dial", lambda: {"n2": (nowhere,)})
     await cluster.start("n2")
-    await until(first.node.members.running)
-    await until(lambda: first.node.members.margin < 0 and first.node._driver.leader is None)
+    await eventually(first.node.members.running)
+    await eventually(lambda: first.node.members.margin < 0 and first.node._driver.leader is None)
     ready = await first.http.call("GET", "/readyz")
     assert (ready.status, ready.code) == (503, "no-quorum")
     assert f"n2 at {nowhere}" in ready.json["detail"]
@@ -134,7 +135,7 @@ async def test_an_http_port_given_as_a_peer_address_is_reported_with_the_right_p
     expected = (
         f"{http} is an HTTP port, for clients. The node's port for other nodes is {peer[10:]}: write {peer}"
     )
-    await until(lambda: expected in str(cluster.up["n2"].node.why_unavailable()))
+    await eventually(lambda: str(cluster.up["n2"].node.why_unavailable()), containing(expected))
     monkeypatch.setattr(members, "DISCOVERY_TIMEOUT_S", 1.5)
     await cluster.ready("n1")
     joining = await first.http.call("POST", "/v1/cluster/join", {"address": http})

@@ -16,9 +16,10 @@ from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile, encode_since
 from shoal.types import ANY_VERSION
 from tests.support.backup_directories import content_of, one_round
-from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, voters
 from tests.support.fixtures.cluster import Member as Running
 from tests.support.fixtures.nodes import events, everything
+from tests.support.waiting import equal_to, eventually
 
 
 @pytest.fixture
@@ -58,7 +59,7 @@ async def test_increments_from_different_members_restore_the_first_node_of_a_new
     first = await cluster.leader()
     await cluster.start("w")
     await first.change("join", address=cluster.peer_address("w"), role="witness")
-    await until(lambda: voters(first) == 3)
+    await eventually(lambda: voters(first), equal_to(3))
     await cluster.ready("w")
     follower = next(
         member for member in cluster.up.values() if member.node.node.stores and member is not first
@@ -83,10 +84,10 @@ async def test_increments_from_different_members_restore_the_first_node_of_a_new
     second = await cluster.start("a2")
     await node.change("join", address=cluster.peer_address("a2"))
     # The restored node has no log entries from before the backup, so node a2 needs a Raft snapshot to catch up.
-    await until(second.node.must_reopen.is_set)
+    await eventually(second.node.must_reopen.is_set)
     await cluster.stop("a2")
     await cluster.start("a2")
-    await until(lambda: voters(node) == 2)
+    await eventually(lambda: voters(node), equal_to(2))
     await cluster.ready("a2")
     assert await numbers(cluster.up["a2"]) == [0, 1, 2, 3]
 
@@ -114,7 +115,7 @@ async def test_the_backups_of_a_recovered_cluster_name_their_origin(
     )
     await one_round(last.node.node, disk)
     await cluster.stop(other)
-    await until(lambda: last.node.members.margin < 0 and last.node._driver.leader is None)
+    await eventually(lambda: last.node.members.margin < 0 and last.node._driver.leader is None)
     await last.change("recover", node_id=own, cluster_id="reef")
     await cluster.stop(own)
     last = await cluster.start(own)

@@ -14,7 +14,8 @@ from shoal.storage.transfer.exporter import Exporter
 from shoal.storage.transfer.incoming_database import IncomingStore
 from shoal_host.invitations.admission import next_step
 from tests.support.erasure import erased
-from tests.support.fixtures.cluster import in_process_cluster, until, voters
+from tests.support.fixtures.cluster import in_process_cluster, voters
+from tests.support.waiting import equal_to, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -36,7 +37,7 @@ async def add(cluster, node_id):
     leader = await cluster.leader()
     await cluster.start(node_id)
     await leader.change("join", address=cluster.peer_address(node_id))
-    await until(lambda: leader.node.members.find(node_id).voter)
+    await eventually(lambda: leader.node.members.find(node_id).voter)
     assert cluster.up[node_id].node.members.find(node_id), "it was promoted before it had the history"
     await cluster.ready(node_id)
 
@@ -51,7 +52,7 @@ async def test_a_new_node_follows_a_leader_that_joined_later(cluster, caplog):
     await add(cluster, "n2")
     await cluster.restore_leader("n2")
     await add(cluster, "n3")
-    await until(lambda: voters(cluster.up["n3"]) == 3)
+    await eventually(lambda: voters(cluster.up["n3"]), equal_to(3))
     assert "removed" not in caplog.text
     assert "split brain" not in caplog.text
 
@@ -79,7 +80,7 @@ async def test_a_member_that_was_off_while_all_others_were_replaced_catches_up(c
     await retire(cluster, "n2")
     caplog.clear()
     back = await cluster.start("n3")
-    await until(lambda: back.node.members.find("n5") and not back.node.members.find("n2"))
+    await eventually(lambda: back.node.members.find("n5") and not back.node.members.find("n2"))
     await cluster.ready("n3")
     assert "was removed" not in caplog.text
 
@@ -95,7 +96,9 @@ async def test_a_copy_from_when_the_founder_was_alone_stops_acknowledging(cluste
     await cluster.wipe("n1")
     (cluster.directory / "copy").rename(cluster.directory / "n1")
     copy = await cluster.start("n1")
-    await until(lambda: copy.node._driver.leader is None and "only voter" in str(copy.node.why_unavailable()))
+    await eventually(
+        lambda: copy.node._driver.leader is None and "only voter" in str(copy.node.why_unavailable())
+    )
     assert (await copy.http.append("s", 1)).status == 503
 
     # Follow the advice.
@@ -107,7 +110,7 @@ async def test_a_copy_from_when_the_founder_was_alone_stops_acknowledging(cluste
 async def test_a_member_is_not_removed_if_the_rest_would_have_no_quorum(cluster):
     leader = await cluster.grow()
     await cluster.stop("n3")
-    await until(lambda: not leader.node.members.alive("n3"))
+    await eventually(lambda: not leader.node.members.alive("n3"))
     refused = await leader.http.call("POST", "/v1/cluster/leave", {"node_id": "n2"})
     assert refused.status == 400
     assert "shoal cluster remove n3" in refused.json["detail"]
@@ -122,7 +125,7 @@ async def test_a_learner_that_is_down_is_not_promoted(cluster):
     await leader.change("join", address=cluster.peer_address("n2"), role="learner")
     await cluster.ready("n2")
     await cluster.stop("n2")
-    await until(lambda: not leader.node.members.alive("n2"))
+    await eventually(lambda: not leader.node.members.alive("n2"))
     refused = await leader.http.call("POST", "/v1/cluster/promote", {"node_id": "n2"})
     assert "n2 cannot be reached" in refused.json["detail"]
     assert (await leader.http.append("s", 1)).status == 201
@@ -135,7 +138,7 @@ async def test_a_former_card_with_a_members_name_does_not_hide_that_member(clust
     await add(cluster, "n3")
     await asyncio.to_thread(shutil.copytree, cluster.directory / "tls/n3", cluster.directory / "tls/former")
     former = await cluster.start("former")
-    await until(lambda: former.node.monitor.removed and leader.node.members.non_members())
+    await eventually(lambda: former.node.monitor.removed and leader.node.members.non_members())
     assert leader.node.node.feature_level.status().waits_for == []
     assert leader.node.members.margin == 1
     assert not cluster.up["n3"].node.monitor.removed
@@ -154,7 +157,7 @@ async def test_a_copy_outlasts_long_steps_and_shows_them(cluster, monkeypatch, c
         def shown():
             return next_step(leader.node.view(), "n2", "", None, added=True).text
 
-        await until(lambda: shown() == text)
+        await eventually(shown, equal_to(text))
         await asyncio.sleep(3)
         assert shown() == text
         for member in cluster.up.values():
@@ -181,7 +184,7 @@ async def test_a_copy_outlasts_long_steps_and_shows_them(cluster, monkeypatch, c
     finally:
         sender_done.set()
         receiver_done.set()
-    await until((await cluster.start("n2")).node.must_reopen.is_set)
+    await eventually((await cluster.start("n2")).node.must_reopen.is_set)
     await cluster.stop("n2")
     await cluster.start("n2")
-    await until(lambda: voters(leader) == 2 and "progress" not in leader.node.view()["members"][1])
+    await eventually(lambda: voters(leader) == 2 and "progress" not in leader.node.view()["members"][1])

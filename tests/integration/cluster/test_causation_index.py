@@ -8,8 +8,9 @@ import pytest
 
 from shoal import ANY_VERSION, NewEvent
 from shoal.storage.tables.related_index import unindexed_through
-from tests.support.fixtures.cluster import in_process_cluster, until, voters
+from tests.support.fixtures.cluster import in_process_cluster, voters
 from tests.support.fixtures.nodes import commit
+from tests.support.waiting import equal_to, eventually
 
 SEGMENT_BYTES = 64 * 1024
 COUNT = 40
@@ -32,15 +33,15 @@ async def test_the_index_covers_the_events_of_a_snapshot_and_later_ones(
         await commit(leader.node.node)
         joining = await cluster.start("n2")
         await leader.change("join", address=cluster.peer_address("n2"))
-        await until(joining.node.must_reopen.is_set)  # The snapshot has arrived.
+        await eventually(joining.node.must_reopen.is_set)  # The snapshot has arrived.
         await cluster.stop("n2")
         follower = (await cluster.start("n2")).node.node
-        await until(lambda: voters(leader) == 2)
+        await eventually(lambda: voters(leader), equal_to(2))
         await cluster.ready("n2")
         await cluster.restore_leader("n1")
         await append(COUNT)
         store = follower.store("main")
-        await until(lambda: store.head == COUNT + 1)
+        await eventually(lambda: store.head == COUNT + 1)
         await commit(follower)
 
         ids = [f"e{number}" for number in range(COUNT + 1)]

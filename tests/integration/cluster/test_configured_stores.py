@@ -9,7 +9,8 @@ import pytest
 from shoal.errors import NoQuorum
 from shoal.node import leadership
 from shoal.node.stores import Stores
-from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.cluster import in_process_cluster
+from tests.support.waiting import eventually
 
 
 async def test_a_leader_retries_creating_a_store(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -26,4 +27,4 @@ async def test_a_leader_retries_creating_a_store(tmp_path: Path, monkeypatch: py
         monkeypatch.setattr(leadership, "RETRY_S", 0)
         monkeypatch.setattr(Stores, "make", fails_at_first)
         await first.change("transfer-leader", node_id="n2")
-        await until(lambda: not failures and "main" in first.node.node.stores)
+        await eventually(lambda: not failures and "main" in first.node.node.stores)

@@ -16,7 +16,8 @@ import pytest
 
 from shoal.security.authority import create_authority, load_authority
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, voters
+from tests.support.waiting import containing, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -55,7 +56,7 @@ async def test_copies_of_a_card_report_each_other_until_they_are_renamed(
         await cluster.start(card, bootstrap_expect=2, seeds=addresses)
     for card, other in zip(("n1", "n2"), reversed(addresses), strict=True):
         server, node = cluster.up[card].http, cluster.up[card].node
-        await until(node.monitor._duplicates.conflict)
+        await eventually(node.monitor._duplicates.conflict)
         ready = await server.call("GET", "/readyz")
         message = ready.json["detail"]
         assert (ready.status, ready.code) == (503, "no-leader")
@@ -63,7 +64,7 @@ async def test_copies_of_a_card_report_each_other_until_they_are_renamed(
         assert "shoal ca rename" in message
         assert (await server.call("GET", "/v1/cluster")).json["conflict"] == message
         assert (await server.call("GET", "/v1/health")).json["conflict"] == message
-        await until(lambda message=message: message in caplog.text)  # type: ignore[misc] # default argument
+        await eventually(lambda message=message: message in caplog.text)  # type: ignore[misc] # default argument
     doctor = await asyncio.to_thread(run, "doctor", "--url", server.url, "--json")
     steps = {step["step"]: step for step in json.loads(doctor.stdout)["steps"]}
     assert (steps["identity"]["result"], "shoal ca rename" in steps["identity"]["do"]) == ("FAILS", True)
@@ -107,12 +108,12 @@ async def test_a_copy_of_a_running_member_does_not_replace_it(cluster: InProcess
     seeds = [cluster.peer_address("n1"), cluster.peer_address("n2")]
     for _ in range(2):
         copy = await cluster.start("copy", seeds=seeds)
-        await until(lambda copy=copy: address in str(copy.node.why_unavailable()))  # type: ignore[misc] # default argument
-        await until(lambda: address in first.node.view()["conflict"])
+        await eventually(lambda copy=copy: address in str(copy.node.why_unavailable()))  # type: ignore[misc] # default argument
+        await eventually(lambda: first.node.view()["conflict"], containing(address))
         message = str(copy.node.why_unavailable())
         assert f"another node, at {address}, has the same identity as n3, which is at" in message
         assert "shoal ca rename" in message
-        await until(lambda copy=copy: copy.node.stale_members.instance.forgot)  # type: ignore[misc] # default argument
+        await eventually(lambda copy=copy: copy.node.stale_members.instance.forgot)  # type: ignore[misc] # default argument
         await cluster.stop("copy")
     assert first.node.members.addresses_to_dial()["n3"][0] == original
     assert third.node.why_unavailable() is None
@@ -135,7 +136,7 @@ async def test_a_member_reconnects_while_its_old_connection_is_still_open(
                 cluster.up[node_id].node.transport, "last_contact_of_duplicate", lambda _: (0, "n3:4590")
             )
         third = await cluster.start("n3")
-        await until(lambda: "an earlier connection of n3 has not ended yet" in caplog.text)
+        await eventually(lambda: caplog.text, containing("an earlier connection of n3 has not ended yet"))
     await cluster.ready("n3")
     assert (third.node.stale_members.instance.forgot, first.node.view()["conflict"], voters(first)) == (
         False,

@@ -9,7 +9,8 @@ import pytest
 
 from shoal.node import erasure
 from tests.support.erasure import erased, fill, holders
-from tests.support.fixtures.cluster import in_process_cluster, until, voters
+from tests.support.fixtures.cluster import in_process_cluster, voters
+from tests.support.waiting import equal_to, eventually
 
 
 @pytest.mark.slow
@@ -23,7 +24,7 @@ async def test_all_members_erase_and_a_witness_waits_for_the_member_that_is_down
         leader = await cluster.grow(2)
         third = await cluster.start("n3")
         await leader.change("join", address=cluster.peer_address("n3"), role=role)
-        await until(lambda: voters(leader) == 3)
+        await eventually(lambda: voters(leader), equal_to(3))
         await cluster.ready("n3")
         node = leader.node.node
         await fill(node, 5)
@@ -37,16 +38,16 @@ async def test_all_members_erase_and_a_witness_waits_for_the_member_that_is_down
             assert "waits until every member with databases has the delete" in problem
             assert holders(tmp_path / "n3")
         returned = await cluster.start("n2")
-        await until(returned.shoald.must_reopen.is_set)  # it has received a copy of the databases
+        await eventually(returned.shoald.must_reopen.is_set)  # it has received a copy of the databases
         await cluster.stop("n2")
         # The next erasure must keep the entries that follow the copy, or the member would need another one.
         await node.store("main").streams.delete("another", hard=True)
-        await until(lambda: node.jobs.erasure.erased_index == node._journal.erasing_index)
+        await eventually(lambda: node.jobs.erasure.erased_index == node._journal.erasing_index)
         await asyncio.sleep(0.3)
         assert node.jobs.erasure.is_pending
         await cluster.start("n2")
         await erased(node)
-        await until(lambda: holders(tmp_path) == [])
+        await eventually(lambda: holders(tmp_path), equal_to([]))
         await cluster.ready("n2")
         found = await cluster.up["n2"].http.call("GET", "/v1/streams/kept?consistency=local")
         assert len(found.json["events"]) == 15

@@ -14,8 +14,9 @@ from shoal.cluster import stale_members
 from shoal.cluster.announcement import decode_announcement
 from shoal.raft.history import after_fork
 from tests.support.backup_directories import one_round
-from tests.support.fixtures.cluster import in_process_cluster, until, voters
+from tests.support.fixtures.cluster import in_process_cluster, voters
 from tests.support.fixtures.nodes import image
+from tests.support.waiting import containing, equal_to, eventually
 
 
 @pytest.fixture
@@ -59,13 +60,17 @@ async def lose_events(cluster, *rolled_back):
     first = cluster.up["n1"]
     await append(first, 1)
     names = sorted(cluster.up)
-    await until(
+    await eventually(
         lambda: {len(cluster.up[n].node.stale_members._saved.connected) for n in names} == {len(names) - 1}
     )
-    await until(lambda: len({each.node._driver.durable_index for each in cluster.up.values()}) == 1)
+    await eventually(
+        lambda: len({each.node._driver.durable_index for each in cluster.up.values()}), equal_to(1)
+    )
     snapshot(cluster, *rolled_back)
     await append(first, 2, 3, 4)
-    await until(lambda: len({each.node._driver.durable_index for each in cluster.up.values()}) == 1)
+    await eventually(
+        lambda: len({each.node._driver.durable_index for each in cluster.up.values()}), equal_to(1)
+    )
     before = history(first)
     for name in reversed(names):
         await cluster.stop(name)
@@ -74,9 +79,9 @@ async def lose_events(cluster, *rolled_back):
 
 
 async def until_set_apart(cluster, name, before):
-    await until(lambda: all(each.node.view()["forked"] == [name] for each in cluster.up.values()))
+    await eventually(lambda: all(each.node.view()["forked"] == [name] for each in cluster.up.values()))
     others = [each for other, each in cluster.up.items() if other != name]
-    await until(lambda: all(history(each) != before and each.node._driver.leader for each in others))
+    await eventually(lambda: all(history(each) != before and each.node._driver.leader for each in others))
 
 
 @pytest.mark.slow
@@ -98,7 +103,7 @@ async def test_the_survivor_keeps_its_events_and_the_quorum_begins_a_new_history
         for name in ("n2", "n3"):
             await cluster.stop(name)
             await cluster.start(name)
-        await until(
+        await eventually(
             lambda: all(each.node._driver.core.log.first_index > last for each in cluster.up.values())
         )
         await cluster.leader()
@@ -132,7 +137,7 @@ async def test_a_member_that_joins_later_leaves_the_survivor_alone(cluster, monk
     await until_set_apart(cluster, "n1", before)
     await cluster.start("n4")
     await leader.change("join", address=cluster.peer_address("n4"))
-    await until(lambda: voters(leader) == 4)
+    await eventually(lambda: voters(leader), equal_to(4))
     await leader.change("transfer-leader", node_id="n4")
     await until_set_apart(cluster, "n1", before)
     await append(cluster.up["n4"], 10)
@@ -150,7 +155,7 @@ async def test_no_side_is_named_until_one_has_a_quorum(cluster, monkeypatch):
     await cluster.ready("n2")
     await cluster.stop("n3")
     await cluster.start("n1")
-    await until(lambda: all(each.node.view()["disputed"] for each in cluster.up.values()))
+    await eventually(lambda: all(each.node.view()["disputed"] for each in cluster.up.values()))
     for member in cluster.up.values():
         (finding,) = await findings(member)
         assert finding["what"].startswith("n1 and n2 have different")
@@ -165,7 +170,7 @@ async def test_a_member_that_joined_after_the_images_reports_the_fork(cluster):
     snapshot(cluster, "n1", "n2")
     await cluster.start("n3")
     await first.change("join", address=cluster.peer_address("n3"))
-    await until(lambda: voters(first) == 3)
+    await eventually(lambda: voters(first), equal_to(3))
     await append(first, 1)
     await cluster.ready("n3")
     assert await read(cluster.up["n3"]) == [1]
@@ -175,7 +180,7 @@ async def test_a_member_that_joined_after_the_images_reports_the_fork(cluster):
         await cluster.start(name)
     await cluster.leader()
     survivor = await cluster.start("n3")
-    await until(lambda: survivor.node.view()["forked"] == ["n3"])
+    await eventually(lambda: survivor.node.view()["forked"], equal_to(["n3"]))
     assert await read(survivor, "local") == [1]
 
 
@@ -208,10 +213,14 @@ async def test_a_quorum_of_old_copies_waits_for_the_recovery_that_the_good_membe
     roll_back(cluster, "n2", "n3")
     for name in ("n2", "n3"):
         await cluster.start(name)
-    await until(lambda: "run on n2, n3, so those do not vote. Stop them, run" in good.node.view()["status"])
+    await eventually(
+        lambda: good.node.view()["status"], containing("run on n2, n3, so those do not vote. Stop them, run")
+    )
     for name in ("n2", "n3"):
         await cluster.stop(name)
-    await until(lambda: "cannot be reached" in good.node.view()["status"] and not good.node.members.running())
+    await eventually(
+        lambda: "cannot be reached" in good.node.view()["status"] and not good.node.members.running()
+    )
     await good.change("recover", node_id="n1", cluster_id="reef")
     await cluster.ready("n1")
     assert await read(good) == [1]
@@ -238,10 +247,10 @@ async def test_nobody_waits_without_cause(cluster, monkeypatch, how):
     monkeypatch.setattr(stale_members, "RETURN_S", 3_600)
     await cluster.grow()
     pair = [cluster.up[name].node.stale_members for name in ("n1", "n2")]
-    await until(lambda: all("n3" in each._saved.connected for each in pair))
+    await eventually(lambda: all("n3" in each._saved.connected for each in pair))
     if "crash" in how:
         await cluster.stop("n3")
-        await until(lambda: all("n3" not in each._saved.connected for each in pair))
+        await eventually(lambda: all("n3" not in each._saved.connected for each in pair))
         snapshot(cluster, "n1", "n2")
     await cluster.close()
     if "crash" in how:
@@ -256,7 +265,9 @@ async def test_the_backups_of_a_follower_prove_that_all_disks_went_back(cluster,
     first = await cluster.grow()
     (disk := tmp_path / "disk").mkdir()
     await append(first, 1)
-    await until(lambda: len({each.node._driver.durable_index for each in cluster.up.values()}) == 1)
+    await eventually(
+        lambda: len({each.node._driver.durable_index for each in cluster.up.values()}), equal_to(1)
+    )
     snapshot(cluster, *cluster.up)
     await append(first, 2)
     await one_round(first.node.node, disk)

@@ -14,7 +14,8 @@ import pytest
 import shoal
 from shoal.errors import OtherHistory
 from shoal.types import EventFilter
-from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster
+from tests.support.waiting import equal_to, eventually
 
 ALL = EventFilter()
 
@@ -60,7 +61,7 @@ async def test_a_client_that_read_events_that_a_recovered_node_lacks_gets_an_err
     leader = await cluster.leader()
     away = next(node_id for node_id in cluster.up if cluster.up[node_id] is not leader)
     await leader.http.append("s", 1)
-    await until(lambda: cluster.up[away].node.node.store("main").head == 1)
+    await eventually(lambda: cluster.up[away].node.node.store("main").head, equal_to(1))
     await cluster.stop(away)
     await leader.http.append("s", 2, 3)
     async with shoal.connect(leader.http.url) as before:
@@ -71,7 +72,7 @@ async def test_a_client_that_read_events_that_a_recovered_node_lacks_gets_an_err
         await cluster.stop(node_id)
         await cluster.wipe(node_id)
     last = await cluster.start(away)
-    await until(lambda: last.node.members.margin < 0 and last.node._driver.leader is None)
+    await eventually(lambda: last.node.members.margin < 0 and last.node._driver.leader is None)
     await last.change("recover", node_id=away, cluster_id="reef")
     await cluster.ready(away)
     assert (await last.http.append("s", "two", "three", "four")).json["position"] == 4

@@ -14,7 +14,8 @@ from msgspec import structs
 from shoal.peers.hello import OLD_KEY
 from shoal.raft.membership import is_retired
 from shoal.security.identity import issue, load_identity
-from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, voters
+from tests.support.waiting import containing, equal_to, eventually
 
 
 @pytest.fixture
@@ -41,20 +42,20 @@ async def test_a_replaced_key_is_refused(cluster: InProcessCluster, caplog: pyte
     node.transport.reload(new)  # Reloading the key keeps existing connections open.
     # Wait until the key change is committed. Before that, the old key is valid and an election could undo the change.
     logs = [member.node._driver.core.log for member in cluster.up.values()]
-    await until(lambda: all(is_retired(log.committed_configuration, old.key_hash) for log in logs))
+    await eventually(lambda: all(is_retired(log.committed_configuration, old.key_hash) for log in logs))
     assert known() == new.key_hash
-    await until(lambda: all(member.node.members.alive("n2") for member in cluster.up.values()))
+    await eventually(lambda: all(member.node.members.alive("n2") for member in cluster.up.values()))
     node.transport.reload(old)
     for link in [link for member in cluster.up.values() for link in member.node.transport._links]:
         link.end()
-    await until(lambda: not leader.node.members.alive("n2"))
+    await eventually(lambda: not leader.node.members.alive("n2"))
     with caplog.at_level(logging.WARNING, "shoal.cluster"):
-        await until(lambda: "a replaced key of n2" in caplog.text)
+        await eventually(lambda: caplog.text, containing("a replaced key of n2"))
     assert known() == new.key_hash
-    await until(lambda: "its key was replaced by a newer one" in str(node.why_unavailable()))
+    await eventually(lambda: str(node.why_unavailable()), containing("its key was replaced by a newer one"))
     assert not node.monitor.removed
     node.transport.reload(new)
-    await until(lambda: leader.node.members.alive("n2"))
+    await eventually(lambda: leader.node.members.alive("n2"))
 
 
 @pytest.mark.slow
@@ -67,7 +68,7 @@ async def test_a_new_leader_that_saw_only_the_old_key_does_not_restore_it(cluste
     new = await asyncio.to_thread(load_identity, tls_dir)
     cluster.up["n2"].node.transport.reload(new)
     members = leader.node.members
-    await until(lambda: retired(leader, "n2", old_peer.key_hash))
+    await eventually(lambda: retired(leader, "n2", old_peer.key_hash))
     members.discovered["n2"] = old_peer
     await members.reconcile()
     member = members.find("n2")
@@ -90,7 +91,7 @@ async def test_nodes_that_restart_with_new_keys_form_a_cluster_again(cluster: In
         await cluster.start(node_id)
     leader = await cluster.leader()
     for node_id, before in old.items():
-        await until(lambda node_id=node_id, before=before: retired(leader, node_id, before.key_hash))  # type: ignore[misc] # default argument
+        await eventually(lambda node_id=node_id, before=before: retired(leader, node_id, before.key_hash))  # type: ignore[misc] # default argument
 
 
 @pytest.mark.soak
@@ -103,13 +104,13 @@ async def test_a_replaced_key_stays_refused_when_the_node_is_wiped_and_added_aga
     old = await asyncio.to_thread(load_identity, tls_dir)
     await asyncio.to_thread(partial(issue, cluster.authority, "n3", tls_dir, renew=True))
     await cluster.start("n3")
-    await until(lambda: retired(leader, "n3", old.key_hash))
+    await eventually(lambda: retired(leader, "n3", old.key_hash))
     await cluster.stop("n3")
     await cluster.wipe("n3")
     await cluster.start("n3")
-    await until(leader.node.members.non_members)
+    await eventually(leader.node.members.non_members)
     await leader.change("join", node_id="n3")
-    await until(lambda: voters(leader) == 3)
+    await eventually(lambda: voters(leader), equal_to(3))
     assert retired(leader, "n3", old.key_hash)
 
 
@@ -128,11 +129,11 @@ async def test_the_key_of_a_removed_node_is_refused_for_a_new_node_with_its_name
     await cluster.start("n3")
     members = leader.node.members
     new = await asyncio.to_thread(load_identity, tls_dir)
-    await until(lambda: "n3" in members.discovered and members.discovered["n3"].key_hash == new.key_hash)
+    await eventually(lambda: "n3" in members.discovered and members.discovered["n3"].key_hash == new.key_hash)
     thief = structs.replace(members.discovered["n3"], key_hash=old.key_hash)
     assert not members.on_hello(thief), "the old key would be added in place of the new node"
     await leader.change("join", node_id="n3")
-    await until(lambda: voters(leader) == 3)
+    await eventually(lambda: voters(leader), equal_to(3))
     assert retired(leader, "n3", old.key_hash)
     refusal = members.admission.refusal(thief)
     assert refusal is not None
@@ -152,9 +153,9 @@ async def test_a_removed_node_is_added_again_with_its_key(
     assert is_retired(leader.node.members.configuration, key_hash)
     await cluster.wipe("n3")
     await cluster.start("n3")
-    await until(leader.node.members.non_members)
+    await eventually(leader.node.members.non_members)
     await leader.change("join", node_id="n3")
-    await until(lambda: voters(leader) == 3)
+    await eventually(lambda: voters(leader), equal_to(3))
     assert not retired(leader, "n3", key_hash)
     assert "n3 is added with the key of a removed member" in caplog.text
 

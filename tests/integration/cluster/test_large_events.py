@@ -10,7 +10,8 @@ from shoal.config import Config
 from shoal.node.node import Node
 from shoal.peers.frames import FRAME_BYTES_MAX
 from shoal.types import ANY_VERSION, Limits, NewEvent
-from tests.support.fixtures.cluster import in_process_cluster, until, voters
+from tests.support.fixtures.cluster import in_process_cluster, voters
+from tests.support.waiting import equal_to, eventually
 
 
 @pytest.mark.soak
@@ -32,8 +33,8 @@ async def test_an_event_larger_than_a_frame_does_not_stop_a_new_member_from_catc
         await cluster.ready("n1")
         await cluster.start("n2", bootstrap_expect=0)
         await first.change("join", address=cluster.peer_address("n2"))
-        await until(lambda: voters(first) == 2)
+        await eventually(lambda: voters(first), equal_to(2))
         second = cluster.up["n2"]
-        await until(lambda: second.node.monitor._applied() >= first.node.monitor._applied())
+        await eventually(lambda: second.node.monitor._applied() >= first.node.monitor._applied())
         page = await second.http.call("GET", "/v1/streams/s?from=1&consistency=local")
         assert [event["data"] for event in page.json["events"]] == [2]

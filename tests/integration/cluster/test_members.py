@@ -24,8 +24,9 @@ from shoal.raft.log import Configuration
 from shoal.raft.log import Member as LogMember
 from shoal.server.shoald import Shoald
 from shoal.storage.tables.schema import SCHEMAS
-from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, voters
 from tests.support.fixtures.http_node import configured
+from tests.support.waiting import containing, equal_to, eventually
 
 
 @pytest.fixture
@@ -76,11 +77,11 @@ async def test_an_empty_node_logs_what_it_waits_for(
     with caplog.at_level(logging.INFO, "shoal.cluster"):
         seed = cluster.peer_address("n2")
         await cluster.start("n1", bootstrap_expect=None, seeds=[seed])
-        await until(lambda: "run `shoal cluster add n1`" in caplog.text)
+        await eventually(lambda: caplog.text, containing("run `shoal cluster add n1`"))
         leader = await cluster.start("n2", bootstrap_expect=1)
         await cluster.ready("n2")
         await leader.change("join", address=cluster.peer_address("n1"))
-        await until(lambda: "this node is a member of the cluster now" in caplog.text)
+        await eventually(lambda: caplog.text, containing("this node is a member of the cluster now"))
 
 
 @pytest.mark.slow
@@ -122,16 +123,18 @@ async def test_a_removed_node_reports_its_removal_and_does_not_disrupt_the_clust
     leader = await cluster.grow()
     out = cluster.up["n3"]
     await leader.change("leave", node_id="n3")
-    await until(lambda: out.node.monitor.removed)
+    await eventually(lambda: out.node.monitor.removed)
     view = await out.view()
     assert view["removed"]
     assert "move its data directory aside" in view["status"]
     ready = await out.http.call("GET", "/readyz")
     assert (ready.status, ready.code) == (503, "unavailable")
     assert "shoal cluster add n3" in ready.json["detail"]
-    await until(lambda: "this node was removed from the cluster" in caplog.text)
+    await eventually(lambda: caplog.text, containing("this node was removed from the cluster"))
     term = leader.node._driver.term
-    await until(lambda: out.node._driver.core.role == "pre-candidate")  # The removed node campaigns.
+    await eventually(
+        lambda: out.node._driver.core.role, equal_to("pre-candidate")
+    )  # The removed node campaigns.
     assert (await leader.http.append("s", 1)).status == 201
     assert leader.node._driver.term == term
     assert {m["id"] for m in (await leader.view())["members"]} == {"n1", "n2"}
@@ -142,8 +145,8 @@ async def test_a_removed_leader_transfers_leadership_and_leaves(cluster: InProce
     first = await cluster.grow()
     assert (await first.http.append("s", 1)).status == 201
     await first.change("leave", node_id="n1")
-    await until(lambda: cluster.up["n2"].node._driver.leader in {"n2", "n3"})
-    await until(lambda: first.node.monitor.removed)
+    await eventually(lambda: cluster.up["n2"].node._driver.leader in {"n2", "n3"})
+    await eventually(lambda: first.node.monitor.removed)
     gone = cluster.up.pop("n1")
     leader = await cluster.leader()
     assert (await leader.http.append("s", 2)).status == 201
@@ -157,7 +160,7 @@ async def test_a_removed_node_with_its_data_is_not_added_again(cluster: InProces
     await leader.change("leave", node_id="n3")
     await cluster.stop("n3")
     await cluster.start("n3")
-    await until(leader.node.members.non_members)
+    await eventually(leader.node.members.non_members)
     refused = await leader.http.call(
         "POST", "/v1/cluster/join", {"node_id": "n3", "address": cluster.peer_address("n3")}
     )
@@ -172,7 +175,7 @@ async def test_a_discovered_node_that_was_turned_off_is_eventually_forgotten(
 ) -> None:
     leader = await cluster.grow(2)
     await cluster.start("n3", seeds=[cluster.peer_address("n1")])
-    await until(leader.node.members.non_members)
+    await eventually(leader.node.members.non_members)
     await cluster.stop("n3")
     for _ in range(3):
         leader.node.members.forget_gone()
@@ -180,11 +183,11 @@ async def test_a_discovered_node_that_was_turned_off_is_eventually_forgotten(
         "the node may only be restarting"
     )
     monkeypatch.setattr(cluster_members, "SILENT_MS", 0)
-    await until(lambda: not leader.node.members.non_members())
+    await eventually(lambda: not leader.node.members.non_members())
     assert leader.node.members.find("n2") is not None
     monkeypatch.undo()
     await cluster.start("n3", seeds=[cluster.peer_address("n1")])
-    await until(leader.node.members.non_members)
+    await eventually(leader.node.members.non_members)
 
 
 @pytest.mark.slow
@@ -195,7 +198,7 @@ async def test_a_wiped_node_is_added_in_place_of_its_old_incarnation(cluster: In
     await cluster.stop("n3")
     await cluster.wipe("n3")
     back = await cluster.start("n3")
-    await until(leader.node.members.non_members)
+    await eventually(leader.node.members.non_members)
     assert (await leader.view())["met"] == [
         {
             "id": "n3",
@@ -205,13 +208,13 @@ async def test_a_wiped_node_is_added_in_place_of_its_old_incarnation(cluster: In
         }
     ]
     await leader.change("join", node_id="n3")
-    await until(lambda: voters(leader) == 3)
+    await eventually(lambda: voters(leader), equal_to(3))
     after = leader.node.members.find("n3")
     assert before is not None
     assert after is not None
     assert before.incarnation != after.incarnation
     await cluster.ready("n3")
-    await until(lambda: back.node.node.store("main").head == 1)
+    await eventually(lambda: back.node.node.store("main").head, equal_to(1))
     read = await back.http.call("GET", "/v1/streams/s?consistency=local")
     assert [event["data"] for event in read.json["events"]] == [1]
 
@@ -229,7 +232,9 @@ async def test_a_learner_remains_a_learner_until_it_is_promoted(cluster: InProce
     await cluster.start("n2")
     await leader.change("join", address=cluster.peer_address("n2"), role="learner")
     await cluster.ready("n2")
-    await until(lambda: leader.node._driver.core.followers()["n2"][0] >= leader.node._driver.commit_index)
+    await eventually(
+        lambda: leader.node._driver.core.followers()["n2"][0] >= leader.node._driver.commit_index
+    )
     for _ in range(3):  # Give the leader several chances to promote n2.
         await leader.node.members.reconcile()
     assert (await leader.view())["members"][1]["role"] == "learner"
@@ -272,7 +277,7 @@ async def test_a_node_that_was_removed_and_wiped_can_be_added_immediately(cluste
     await cluster.start("n3", seeds=[])
     leader.node.members.discovered["n3"] = remembered
     await leader.change("join", node_id="n3", address=cluster.peer_address("n3"))
-    await until(lambda: voters(leader) == 3)
+    await eventually(lambda: voters(leader), equal_to(3))
 
 
 @pytest.mark.soak
@@ -297,7 +302,7 @@ async def test_requests_fail_immediately_after_a_long_time_without_a_leader(
     await cluster.stop("n1")
     await cluster.stop("n3")
     last = cluster.up["n2"]
-    await until(lambda: last.node._driver.leader is None and last.node.members.margin < 0)
+    await eventually(lambda: last.node._driver.leader is None and last.node.members.margin < 0)
     for call in (
         last.http.append("s", 2),
         last.http.call("GET", "/v1/streams/s"),
@@ -318,7 +323,7 @@ async def test_a_removed_node_refuses_writes_with_the_reason(
     leader = await cluster.grow()
     gone = cluster.up["n3"]
     await leader.change("leave", node_id="n3")
-    await until(lambda: gone.node.monitor.removed)
+    await eventually(lambda: gone.node.monitor.removed)
     refused = await asyncio.wait_for(gone.http.append("s", 1), 2)
     assert (refused.status, refused.code, refused.json["outcome"]) == (503, "unavailable", "not-applied")
     assert "this node was removed from the cluster" in refused.json["detail"]
@@ -350,7 +355,7 @@ async def test_a_partly_completed_add_of_a_wiped_node_is_reported(
     await cluster.stop("n3")
     await cluster.wipe("n3")
     await cluster.start("n3")
-    await until(leader.node.members.non_members)
+    await eventually(leader.node.members.non_members)
 
     def refuses(before: Configuration, learner: LogMember) -> Configuration:
         raise NoLeader("leadership changed meanwhile")
@@ -361,7 +366,7 @@ async def test_a_partly_completed_add_of_a_wiped_node_is_reported(
     assert "Add it again" in reply.json["detail"]
     monkeypatch.undo()
     await leader.change("join", node_id="n3")
-    await until(lambda: voters(leader) == 3)
+    await eventually(lambda: voters(leader), equal_to(3))
 
 
 async def test_an_exception_in_the_periodic_task_stops_the_node(
@@ -441,7 +446,7 @@ async def test_a_feature_level_is_confirmed_when_every_member_understands_it(
     old = await leader.http.call("POST", "/v1/cluster/join", {"address": cluster.peer_address("n4")})
     assert (old.status, old.code) == (400, "invalid-request")
     assert "install shoal" in old.json["detail"]
-    await until(lambda: cluster.up["n2"].node.members.configuration.feature_level == later)
+    await eventually(lambda: cluster.up["n2"].node.members.configuration.feature_level, equal_to(later))
     await cluster.stop("n2")
     monkeypatch.setattr(feature_levels, "LATEST_LEVEL", now)
     with pytest.raises(StorageError, match=f"levels up to {now}"):

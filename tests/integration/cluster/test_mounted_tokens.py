@@ -3,6 +3,8 @@
 import asyncio
 import errno
 import shutil
+from functools import partial
+from operator import not_
 
 import pytest
 
@@ -12,6 +14,7 @@ from shoal.security.tokens import TokenFile, token_id
 from shoal.system.node_files import SECRET_TOKENS_FILE, TOKENS_FILE
 from tests.support.fixtures.cluster import PATIENCE_S, in_process_cluster
 from tests.support.fixtures.tokens import add, bearer, revoke, until_known
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 NAMES = ("n1", "n2", "n3")
@@ -46,11 +49,9 @@ class Pods:
     async def call(self, name, token, method="GET", path="/v1/info", body=None):
         return await self.cluster.up[name].http.call(method, path, body, headers=bearer(token))
 
-    async def until(self, token, status, names=NAMES):
-        async with asyncio.timeout(PATIENCE_S):
-            for name in names:
-                while (await self.call(name, token)).status != status:  # noqa: ASYNC110 - polls
-                    await asyncio.sleep(0.05)
+    async def until_status(self, token, status, names=NAMES):
+        for name in names:
+            await eventually(partial(self.call, name, token), lambda reply: reply.status == status)
 
     async def findings(self, name):
         health = (await self.call(name, self.admin, path="/v1/health")).json
@@ -88,9 +89,7 @@ async def pods(tmp_path, monkeypatch):
 
 
 async def until_shared(member, count):
-    async with asyncio.timeout(PATIENCE_S):
-        while len(member.node.node.shared_tokens.tokens) != count or not member.node.tokens.index:  # noqa: ASYNC110 - polls
-            await asyncio.sleep(0.02)
+    await eventually(lambda: len(member.node.node.shared_tokens.tokens) == count and member.node.tokens.index)
 
 
 async def test_a_revocation_that_cannot_be_stored_fails_is_reported_and_locks_the_token_out(pods):
@@ -98,22 +97,21 @@ async def test_a_revocation_that_cannot_be_stored_fails_is_reported_and_locks_th
     reply = await pods.call("n1", pods.admin, "DELETE", f"/v1/tokens/{token_id(pods.leaked)}")
     assert reply.status >= 500
     assert "From release 0.6" in reply.json["detail"]
-    await pods.until(pods.leaked, 401)
+    await pods.until_status(pods.leaked, 401)
     for name in NAMES:
         (finding,) = await pods.findings(name)
         assert "must not be mounted" in finding["remedy"]
 
     await revoke(pods.secret, pods.leaked)
     await pods.roll(with_secret=True)
-    async with asyncio.timeout(PATIENCE_S):
-        while any([await pods.findings(name) for name in NAMES]):  # noqa: ASYNC110 - polls
-            await asyncio.sleep(0.05)
+    for name in NAMES:
+        await eventually(partial(pods.findings, name), not_)
 
 
 async def test_a_token_that_has_left_the_secret_is_refused_although_the_cluster_still_has_it(pods):
     await pods.jam()
-    await pods.until(pods.leaked, 401)
-    await pods.until(pods.later, 200)
+    await pods.until_status(pods.leaked, 401)
+    await pods.until_status(pods.later, 200)
 
 
 async def test_after_the_move_exactly_the_tokens_of_the_secret_are_valid(pods):
@@ -127,7 +125,7 @@ async def test_after_the_move_exactly_the_tokens_of_the_secret_are_valid(pods):
             while (await pods.call(name, pods.later)).status != 200:
                 assert (await pods.call(name, pods.leaked)).status != 200
                 await asyncio.sleep(0.01)
-    await pods.until(pods.leaked, 401)
+    await pods.until_status(pods.leaked, 401)
     for name in NAMES:
         await until_shared(pods.cluster.up[name], 2)
         listed = (await pods.call(name, pods.admin, path="/v1/tokens")).json["tokens"]
@@ -145,15 +143,15 @@ async def test_a_pod_that_moves_late_keeps_what_was_changed_meanwhile(pods):
     await pods.cluster.stop("n1")
     for name in ("n2", "n3"):
         await pods.restart(name, with_secret=False)
-        await pods.until(pods.admin, 200, [name])
+        await pods.until_status(pods.admin, 200, [name])
     new = await add(pods.cluster.directory / "n2", "admin")
     await revoke(pods.cluster.directory / "n2", pods.admin)
     await until_known(pods.cluster.up.values(), pods.admin, known=False)
 
     await pods.restart("n1", with_secret=False)
-    await pods.until(new, 200)
-    await pods.until(pods.admin, 401)
-    await pods.until(pods.leaked, 200)
+    await pods.until_status(new, 200)
+    await pods.until_status(pods.admin, 401)
+    await pods.until_status(pods.leaked, 200)
 
 
 async def test_a_second_move_takes_the_secret_and_not_the_file_that_the_first_has_left(pods):
@@ -164,8 +162,8 @@ async def test_a_second_move_takes_the_secret_and_not_the_file_that_the_first_ha
     for name in NAMES:
         await pods.copy_secret(name)
         await pods.restart(name, with_secret=False, underneath=left)
-    await pods.until(new, 200)
-    await pods.until(pods.admin, 401)
+    await pods.until_status(new, 200)
+    await pods.until_status(pods.admin, 401)
 
 
 @pytest.mark.parametrize("copy", [None, b"", b'{"format": 1, "tokens": ['])
@@ -175,16 +173,14 @@ async def test_without_a_whole_copy_a_pod_admits_nobody_and_revokes_nothing(pods
     if copy is not None:
         await asyncio.to_thread((directory / SECRET_TOKENS_FILE).write_bytes, copy)
     await pods.restart("n3", with_secret=False)
-    async with asyncio.timeout(PATIENCE_S):
-        while pods.cluster.up["n3"].node.tokens.file_error is None:  # noqa: ASYNC110 - polls
-            await asyncio.sleep(0.02)
+    await eventually(lambda: pods.cluster.up["n3"].node.tokens.file_error is not None)
     for token in (pods.admin, pods.leaked, ""):
         assert "From release 0.6" in (await pods.call("n3", token)).json["detail"]
     with pytest.raises(tokens.ConfigError, match="From release"):  # as in `shoal tokens create`
         await asyncio.to_thread(TokenFile(directory).clear_if_wiped)
     assert pods.cluster.up["n3"].node.node.shared_tokens.revoked == ()
-    await pods.until(pods.admin, 200, ("n1", "n2"))
+    await pods.until_status(pods.admin, 200, ("n1", "n2"))
 
     await pods.copy_secret("n3")
-    await pods.until(pods.later, 200)
-    await pods.until(pods.leaked, 401)
+    await pods.until_status(pods.later, 200)
+    await pods.until_status(pods.leaked, 401)

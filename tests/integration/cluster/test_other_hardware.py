@@ -12,7 +12,8 @@ import pytest
 
 from shoal.system.node_files import MEMBER_STARTS_FILE
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, voters
+from tests.support.waiting import containing, equal_to, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -65,14 +66,14 @@ async def test_a_member_on_other_hardware_waits_until_it_is_accepted_through_any
     first = await cluster.grow()
     before = cluster.peer_address("n3")
     third = await move(cluster, "n3")
-    await until(lambda: waits(third))
+    await eventually(lambda: waits(third))
     await first.http.append("s", 1)
     message = third.node.view()["conflict"]
     assert f"it is at {cluster.peer_address('n3')}, and was at {before}. Until you accept that" in message
     assert "`shoal cluster accept n3`" in message
     ready = await third.http.call("GET", "/readyz")
     assert (ready.status, ready.json["detail"]) == (503, message)
-    await until(lambda: message in caplog.text)
+    await eventually(lambda: caplog.text, containing(message))
     for member in (first, third):
         assert "shoal cluster accept n3" in await shoal(member, "cluster", "status")
         assert "shoal cluster accept n3" in await shoal(member, "doctor")
@@ -84,7 +85,7 @@ async def test_a_member_on_other_hardware_waits_until_it_is_accepted_through_any
         cluster.up["n2"], "cluster", "accept", "n3"
     )
     await cluster.ready("n3")
-    await until(lambda: first.node.view()["conflict"] == "")
+    await eventually(lambda: first.node.view()["conflict"], equal_to(""))
     assert voters(first) == 3
     for node_id in ("n3", "n1"):
         await cluster.stop(node_id)
@@ -110,8 +111,8 @@ async def test_other_members_detect_new_hardware_when_the_card_has_no_record(
     await cluster.ready("n2")
     cluster.serials["n3"] = ("another board",)
     third = await cluster.start("n3")
-    await until(lambda: waits(third))
-    await until(lambda: "shoal cluster accept n3" in second.node.view()["conflict"])
+    await eventually(lambda: waits(third))
+    await eventually(lambda: second.node.view()["conflict"], containing("shoal cluster accept n3"))
     await second.change("accept", node_id="n3")
     await cluster.ready("n3")
 
@@ -124,14 +125,14 @@ async def test_a_waiting_member_acknowledges_nothing_to_nodes_that_would_count_i
     for node_id in ("n1", "n2"):
         monkeypatch.setattr(cluster.up[node_id].node.stale_members, "objection", lambda _: None)
     third = await move(cluster, "n3")
-    await until(lambda: first.node.members.alive("n3") and third.node.members.alive("n1"))
+    await eventually(lambda: first.node.members.alive("n3") and third.node.members.alive("n1"))
     had = third.node._driver.core.log.last_index
     await first.http.append("s", 1)
     await cluster.stop("n2")
-    await until(lambda: first.node._driver.leader is None)  # The leader has lost its quorum.
+    await eventually(lambda: first.node._driver.leader is None)  # The leader has lost its quorum.
     assert (waits(third), third.node._driver.core.log.last_index) == (True, had)
     await third.change("accept", node_id="n3")
-    await until(lambda: third.node._driver.core.log.last_index > had)
+    await eventually(lambda: third.node._driver.core.log.last_index > had)
 
 
 @pytest.mark.soak
@@ -146,7 +147,7 @@ async def test_a_cluster_that_moved_as_a_whole_is_accepted_without_a_leader(
     for node_id in ("n1", "n2", "n3"):
         await cluster.start(node_id)
     members = list(cluster.up.values())
-    await until(lambda: all(map(waits, members)))
+    await eventually(lambda: all(map(waits, members)))
     for node_id in cluster.up:
         await members[0].change("accept", node_id=node_id)
     for node_id in cluster.up:
@@ -160,7 +161,7 @@ async def test_recovery_is_not_suggested_when_a_member_only_waits_to_be_accepted
 ) -> None:
     first = await cluster.grow(2)
     await move(cluster, "n2")
-    await until(lambda: "needed" in str(first.node.why_unavailable()) and first.node.view()["conflict"])
+    await eventually(lambda: "needed" in str(first.node.why_unavailable()) and first.node.view()["conflict"])
     ready = await first.http.call("GET", "/readyz")
     assert (ready.code, "shoal cluster accept n2" in ready.json["detail"]) == ("no-quorum", True)
     assert "recover" not in ready.json["detail"]
@@ -176,12 +177,12 @@ async def test_a_waiting_member_stops_waiting_after_it_recovers_the_cluster(
 ) -> None:
     await cluster.grow(2)
     second = await move(cluster, "n2")
-    await until(lambda: waits(second))
+    await eventually(lambda: waits(second))
     await cluster.stop("n1")
-    await until(lambda: second.node._driver.leader is None and not second.node.members.alive("n1"))
+    await eventually(lambda: second.node._driver.leader is None and not second.node.members.alive("n1"))
     await second.change("recover", node_id="n2", cluster_id="reef")
     await cluster.ready("n2")
-    await until(lambda: not waits(second))
+    await eventually(lambda: not waits(second))
 
 
 @pytest.mark.parametrize("now", [("board 3", "another"), ("another", "network 3"), ()], ids=str)
@@ -227,9 +228,9 @@ async def test_an_old_copy_on_other_hardware_is_accepted_and_catches_up(
     image.rename(cluster.directory / "n3")
     cluster.serials["n3"] = ("another board",)
     third = await cluster.start("n3")
-    await until(lambda: waits(third) and third.node.stale_members.instance.forgot)
-    await until(lambda: "shoal cluster accept n3" in first.node.view()["conflict"])
+    await eventually(lambda: waits(third) and third.node.stale_members.instance.forgot)
+    await eventually(lambda: first.node.view()["conflict"], containing("shoal cluster accept n3"))
     await first.change("accept", node_id="n3")
-    await until(lambda: not third.node.stale_members.instance.forgot and voters(first) == 3)
+    await eventually(lambda: not third.node.stale_members.instance.forgot and voters(first) == 3)
     await cluster.ready("n3")
     assert (await third.http.call("GET", "/v1/streams/s")).status == 200

@@ -14,7 +14,8 @@ from shoal.storage.disk.files import RealFiles
 from shoal.storage.recovery import mark_damaged, mark_diverged
 from shoal.store.pipeline import proposal
 from tests.support.damage.bits import flip
-from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until
+from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -39,7 +40,7 @@ async def quarantined(cluster: InProcessCluster) -> Member:
     first = await cluster.grow()
     await append(first, 6)
     diverged = cluster.up["n3"]
-    await until(
+    await eventually(
         lambda: (
             diverged.node.node.sequencer.decider.applied_index
             == first.node.node.sequencer.decider.applied_index
@@ -47,7 +48,7 @@ async def quarantined(cluster: InProcessCluster) -> Member:
     )
     diverged.node.node.sequencer.decider.stores["main"].state.position += 1
     await append(first, 6, 6)
-    await until(diverged.node.node.failed.done)
+    await eventually(diverged.node.node.failed.done)
     error = diverged.node.node.failed.exception()
     assert isinstance(error, StateDiverged)
     await cluster.stop("n3")
@@ -63,11 +64,11 @@ async def test_a_diverged_node_stops_and_rejoins_with_a_copy(cluster: InProcessC
     assert "Ask n1 (http" in refused.json["detail"]
     assert (await back.http.call("GET", "/readyz")).status == 503
     assert "copied from the leader" in (await back.view())["status"]
-    await until(back.node.must_reopen.is_set)
+    await eventually(back.node.must_reopen.is_set)
     await cluster.stop("n3")
     back = await cluster.start("n3")
     await append(first, 6, 12)
-    await until(
+    await eventually(
         lambda: (
             back.node.node.sequencer.decider.applied_index == first.node.node.sequencer.decider.applied_index
         )
@@ -100,7 +101,7 @@ async def test_a_quarantined_node_votes_but_does_not_lead(cluster: InProcessClus
     back = await cluster.start("n3")
     second = await cluster.start("n2")
     assert await cluster.leader() is second
-    await until(back.node.must_reopen.is_set)
+    await eventually(back.node.must_reopen.is_set)
     await append(second, 2, 12)
 
 
@@ -110,7 +111,7 @@ async def test_a_node_with_damaged_databases_rejoins_with_a_copy(cluster: InProc
     for number in range(150):
         assert (await first.http.append("s", "x" * 1_000 + str(number))).status == 201
     damaged = cluster.up["n3"].node.node
-    await until(lambda: damaged._journal.first_index > 1)
+    await eventually(lambda: damaged._journal.first_index > 1)
     await cluster.stop("n3")
     directory = cluster.directory / "n3" / "db" / "g1"
     (path,) = directory.glob("main-*.db")
@@ -120,10 +121,10 @@ async def test_a_node_with_damaged_databases_rejoins_with_a_copy(cluster: InProc
     mark_damaged(directory)
     back = await cluster.start("n3", **{"storage.segment_bytes": 64 * 1024})
     assert any("is copied again from the leader" in note for note in back.node.node.notes)
-    await until(back.node.must_reopen.is_set)
+    await eventually(back.node.must_reopen.is_set)
     await cluster.stop("n3")
     back = await cluster.start("n3", **{"storage.segment_bytes": 64 * 1024})
-    await until(
+    await eventually(
         lambda: (
             back.node.node.sequencer.decider.applied_index == first.node.node.sequencer.decider.applied_index
         )
@@ -139,7 +140,7 @@ async def stopped_with_a_past(cluster: InProcessCluster) -> None:
     first = await cluster.grow(**SMALL)
     for number in range(150):
         assert (await first.http.append("s", f"reading-{number:04}" + "x" * 1_000)).status == 201
-    await until(lambda: all(each.node.node._journal.first_index > 1 for each in cluster.up.values()))
+    await eventually(lambda: all(each.node.node._journal.first_index > 1 for each in cluster.up.values()))
     await cluster.close()
 
 
@@ -155,17 +156,17 @@ async def test_two_damaged_survivors_keep_working_until_the_third_sends_a_copy(
         await asyncio.to_thread(flip, cluster.directory / name, "db/g1/main-*.db", mark)
         await cluster.start(name, **SMALL)
     assert not (await cluster.up["n1"].node.node.verify()).ok
-    await until(cluster.up["n2"].node.node.wants_copy)  # it has met its own damage while it sent a copy
+    await eventually(cluster.up["n2"].node.node.wants_copy)  # it has met its own damage while it sent a copy
     await cluster.stop("n1")
     await cluster.start("n1", **SMALL)
     await append(await cluster.leader(), 1)
     assert all(["damage" in await kinds(each) for each in cluster.up.values()])
     await cluster.start("n3", **SMALL)
     for name in ("n1", "n2"):
-        await until(cluster.up[name].node.must_reopen.is_set)
+        await eventually(cluster.up[name].node.must_reopen.is_set)
         await cluster.stop(name)
         node = (await cluster.start(name, **SMALL)).node.node
-        await until(lambda node=node: node.store("main").head == 151)
+        await eventually(lambda node=node: node.store("main").head == 151)
         assert (await node.verify()).ok
         assert not node.wants_copy()
 
@@ -175,7 +176,7 @@ async def test_two_members_without_databases_say_so_and_hold_few_elections(clust
     for name in ("n2", "n3"):
         await asyncio.to_thread(mark_diverged, RealFiles(), cluster.directory / name / "db" / "g1")
         member = await cluster.start(name, **SMALL)
-    await until(lambda: member.node._driver.leader)
+    await eventually(lambda: member.node._driver.leader)
     term = member.node._driver.term
     await asyncio.sleep(2)
     assert member.node._driver.term // TERM_IDS - term // TERM_IDS < 8

@@ -9,7 +9,8 @@ from typing import Any
 import pytest
 
 from shoal import telemetry
-from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, voters
+from tests.support.waiting import equal_to, eventually
 
 
 @pytest.fixture
@@ -31,9 +32,11 @@ async def test_the_last_of_three_recovers_and_others_are_added(cluster: InProces
     for number in range(5):
         assert (await leader.http.append("s", number)).status == 201
     last = cluster.up["n2"]
-    await until(lambda: last.node.node.sequencer.decider.applied_index == leader.node._driver.commit_index)
+    await eventually(
+        lambda: last.node.node.sequencer.decider.applied_index == leader.node._driver.commit_index
+    )
     await destroy(cluster, "n1", "n3")
-    await until(lambda: last.node.members.margin < 0 and last.node._driver.leader is None)
+    await eventually(lambda: last.node.members.margin < 0 and last.node._driver.leader is None)
     ready = await last.http.call("GET", "/readyz")
     assert (ready.status, ready.code) == (503, "no-quorum")
     assert "shoal cluster recover" in ready.json["detail"]
@@ -50,9 +53,9 @@ async def test_the_last_of_three_recovers_and_others_are_added(cluster: InProces
         await cluster.start(node_id)
         await last.change("join", address=cluster.peer_address(node_id))
         await cluster.ready(node_id)
-    await until(lambda: voters(last) == 3)
+    await eventually(lambda: voters(last), equal_to(3))
     for node_id in ("n1", "n2", "n4"):
-        await until(lambda node_id=node_id: cluster.up[node_id].node.node.store("main").head == 6)  # type: ignore[misc] # default argument
+        await eventually(lambda node_id=node_id: cluster.up[node_id].node.node.store("main").head == 6)  # type: ignore[misc] # default argument
         read = await cluster.up[node_id].http.call("GET", "/v1/streams/s?consistency=local")
         assert [event["data"] for event in read.json["events"]] == list(range(6))
 
@@ -85,9 +88,9 @@ async def test_a_node_that_the_others_removed_cannot_be_recovered(
     await cluster.stop("n3")
     await leader.change("leave", node_id="n3")
     out = await cluster.start("n3")
-    await until(lambda: out.node.monitor.removed)
+    await eventually(lambda: out.node.monitor.removed)
     assert out.node.members.find("n3") is not None
-    await until(lambda: out.node.members.margin < 0)
+    await eventually(lambda: out.node.members.margin < 0)
     refused = await out.http.call("POST", "/v1/cluster/recover", {"node_id": "n3", "cluster_id": "reef"})
     assert (refused.status, refused.code) == (400, "invalid-request")
     assert "report that this node was removed" in refused.json["detail"]
@@ -112,11 +115,11 @@ async def test_telemetry_and_metrics_follow_the_quorum(cluster: InProcessCluster
         assert "shoal_peers_connected 1.0" in page
         assert 'shoal_follower_lag_entries{node="n2"}' in page
         await cluster.stop("n2")
-        await until(lambda: ("quorum", "lost") in received and ("node", "down") in received)
+        await eventually(lambda: ("quorum", "lost") in received and ("node", "down") in received)
         page = (await leader.http.call("GET", "/metrics")).body.decode()
         assert "shoal_quorum_margin -1.0" in page
         await cluster.start("n2")
-        await until(lambda: ("quorum", "restored") in received and ("node", "up") in received)
+        await eventually(lambda: ("quorum", "restored") in received and ("node", "up") in received)
     finally:
         telemetry.detach("test")
 
@@ -133,15 +136,15 @@ async def test_former_members_with_data_are_reported_as_a_split_brain(cluster: I
         await cluster.stop("n1")
         await cluster.stop("n3")
         last = cluster.up["n2"]
-        await until(lambda: last.node._driver.leader is None and last.node.members.margin < 0)
+        await eventually(lambda: last.node._driver.leader is None and last.node.members.margin < 0)
         await last.change("recover", node_id="n2", cluster_id="reef")
         await cluster.ready("n2")
         # Wait until the two stopped nodes are forgotten.
-        await until(lambda: not last.node.members.discovered)
+        await eventually(lambda: not last.node.members.discovered)
         assert received == []
         await cluster.start("n1")
         await cluster.start("n3")
-        await until(lambda: received)
+        await eventually(lambda: received)
         assert received[0]["nodes"] == "n1,n3"
         assert {m["id"] for m in (await last.view())["members"]} == {"n2"}
     finally:
@@ -157,7 +160,7 @@ async def test_removed_members_that_still_run_are_not_a_split_brain(
     for node_id in ("n2", "n3"):
         await first.change("leave", node_id=node_id)
     first.node.monitor.tick()  # the leader forgets n2 and n3, which then reconnect as non-members
-    await until(lambda: len(first.node.members.non_members()) == 2)
+    await eventually(lambda: len(first.node.members.non_members()), equal_to(2))
     first.node.monitor.tick()
     assert "split brain" not in caplog.text
     first.node.monitor._removed_keys.clear()  # as after a restart

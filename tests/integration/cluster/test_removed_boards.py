@@ -8,8 +8,9 @@ import pytest
 from shoal.cluster.token_sync import TokenSync
 from shoal.security.tokens import TokenFile, token_id
 from tests.support.fixtures.cli import run
-from tests.support.fixtures.cluster import in_process_cluster, until, voters
+from tests.support.fixtures.cluster import in_process_cluster, voters
 from tests.support.fixtures.tokens import bearer, lets_in, until_known
+from tests.support.waiting import equal_to, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -82,7 +83,7 @@ async def test_each_successor_of_the_same_name_keeps_only_its_own_token(cluster)
         await shoal(cluster, "n2", "cluster add n3")
         await until_known(cluster.up.values(), own)
         await until_known(cluster.up.values(), former, known=False)
-        await until(lambda: voters(cluster.up["n1"]) == 3)
+        await eventually(lambda: voters(cluster.up["n1"]), equal_to(3))
         former = own
 
 

@@ -12,7 +12,8 @@ import pytest
 from shoal.cluster.member_starts import KnownProcess, StartsRecord
 from shoal.raft import membership
 from shoal.system.node_files import MEMBER_STARTS_FILE
-from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, voters
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -58,9 +59,9 @@ async def grow_and_forget(cluster: InProcessCluster) -> None:
 async def assert_all_caught_up(cluster: InProcessCluster) -> None:
     """Waits until all three nodes are voters, and checks that each has the event that the test appended."""
     nodes = [member.node for member in cluster.up.values()]
-    await until(lambda: not any(node.stale_members.instance.forgot for node in nodes))
-    await until(lambda: all(voters(member) == 3 for member in cluster.up.values()))
-    await until(lambda: all(node.members.alive(other) for node in nodes for other in cluster.up))
+    await eventually(lambda: not any(node.stale_members.instance.forgot for node in nodes))
+    await eventually(lambda: all(voters(member) == 3 for member in cluster.up.values()))
+    await eventually(lambda: all(node.members.alive(other) for node in nodes for other in cluster.up))
     for node_id in cluster.up:
         await cluster.ready(node_id)
         assert await streams_of(cluster, node_id) == [200, 404]
@@ -80,7 +81,7 @@ async def test_an_old_image_that_first_connects_to_a_lagging_node_loses_no_event
     await cluster.start("n2")
     await cluster.stop("n2")
     second, third = await cluster.start("n2"), await cluster.start("n3")
-    await until(lambda: second.node._driver.leader or second.node.stale_members.instance.forgot)
+    await eventually(lambda: second.node._driver.leader or second.node.stale_members.instance.forgot)
     assert (second.node._driver.leader, third.node._driver.leader) == (None, None)
     ready = await second.http.call("GET", "/readyz")
     assert (ready.status, "lacks entries that it had acknowledged" in ready.json["detail"]) == (503, True)
@@ -96,15 +97,15 @@ async def test_a_node_that_was_found_stale_remembers_that_after_a_restart(cluste
     """
     await grow_and_forget(cluster)
     second = await cluster.start("n2")
-    await until(lambda: second.node.stale_members.instance.forgot)
+    await eventually(lambda: second.node.stale_members.instance.forgot)
     await cluster.stop("n1")
     await cluster.stop("n2")
     (cluster.directory / "n3" / MEMBER_STARTS_FILE).unlink()
     second, third = await cluster.start("n2"), await cluster.start("n3")
-    await until(lambda: third.node.members.alive("n2") and second.node.members.alive("n3"))
+    await eventually(lambda: third.node.members.alive("n2") and second.node.members.alive("n3"))
     now_ms, core = third.node.node.dependencies.clock.monotonic_ms, third.node._driver.core
     end_ms = now_ms() + 3 * core.timeout_ms
-    await until(lambda: now_ms() > end_ms)
+    await eventually(lambda: now_ms() > end_ms)
     assert (second.node._driver.leader, third.node._driver.leader) == (None, None)
     await cluster.start("n1")
     await assert_all_caught_up(cluster)
@@ -156,4 +157,4 @@ async def test_records_of_former_members_do_not_displace_those_of_members(cluste
         msgspec.json.encode(msgspec.structs.replace(saved(), processes=former))
     )
     await cluster.start("n2")
-    await until(lambda: {"n1", "n3"} <= {known.node_id for known in saved().processes[: len(former)]})
+    await eventually(lambda: {"n1", "n3"} <= {known.node_id for known in saved().processes[: len(former)]})

@@ -14,10 +14,11 @@ from msgspec import structs
 import shoal
 from shoal.errors import Timeout
 from shoal.http.protocol import cancellation
-from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until
+from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster
 from tests.support.fixtures.consumers import leases, pull
 from tests.support.fixtures.tokens import add, bearer
 from tests.support.simulation.seeds import quick_first
+from tests.support.waiting import containing, eventually
 
 ONE = "/v1/subscriptions/s"
 ALL = {"type": "all"}
@@ -148,7 +149,7 @@ async def test_a_missing_subscription_is_reported_as_not_found_on_every_node(
 async def test_concurrent_changes_of_different_options_are_all_kept(cluster: InProcessCluster) -> None:
     leader = await cluster.grow()
     await leader.http.call("PUT", ONE, ALL)
-    await until(lambda: all("s" in known(each) for each in cluster.up.values()))
+    await eventually(lambda: all("s" in known(each) for each in cluster.up.values()))
     changes = {"n1": {"max_retries": 7}, "n2": {"ack_timeout_ms": 7_000}, "n3": {"max_in_flight": 77}}
     responses = await asyncio.gather(
         *(cluster.up[node_id].http.call("PATCH", ONE, change) for node_id, change in changes.items())
@@ -190,7 +191,7 @@ async def test_a_token_for_some_streams_changes_no_other_subscription_through_a_
     admin = bearer(await add(cluster.directory / "n1", "admin"))
     text = await add(cluster.directory / "n2", "append", ["pub"])
     assert (await leader.http.call("PUT", ONE, PUBLIC, headers=admin)).status == 201
-    await until(lambda: "s" in known(follower))
+    await eventually(lambda: known(follower), containing("s"))
     resume = lag(follower)
     await leader.http.call("DELETE", ONE, headers=admin)
     await leader.http.call("PUT", ONE, ALL, headers=admin)
@@ -210,12 +211,12 @@ async def test_a_command_in_flight_applies_only_to_the_subscription_that_was_che
     leader = await cluster.grow()
     follower = cluster.up["n2"]
     await leader.http.call("PUT", ONE, PUBLIC)
-    await until(lambda: "s" in known(follower))
+    await eventually(lambda: known(follower), containing("s"))
     sequencer: Any = leader.node.node.sequencer
     take, held = sequencer.followers.take, []
     monkeypatch.setattr(sequencer.followers, "take", lambda *forwarded: held.append(forwarded))
     call = asyncio.create_task(follower.http.call(method, ONE + path, body))
-    await until(lambda: held)
+    await eventually(lambda: held)
     await leader.http.call("DELETE", ONE)
     await leader.http.call("PUT", ONE, PUBLIC)
     monkeypatch.undo()
@@ -324,7 +325,7 @@ async def test_a_follower_has_applied_a_delete_when_it_responds(cluster: InProce
     await follower.http.append("cart", 1)
     resume = lag(follower)
     deleting = asyncio.create_task(follower.http.call("DELETE", "/v1/streams/cart"))
-    await until(lambda: leader.node.node.store("main")._context.memory.deletes)
+    await eventually(lambda: leader.node.node.store("main")._context.memory.deletes)
     await asyncio.wait([deleting], timeout=0.3)
     assert not deleting.done()
     resume()

@@ -6,6 +6,7 @@ import asyncio
 import json
 import shutil
 from collections.abc import AsyncIterator
+from operator import not_
 from pathlib import Path
 
 import pytest
@@ -24,16 +25,10 @@ from shoal.storage.dependencies import Dependencies
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.system.node_files import RECORD_FILE, TOKENS_FILE
 from shoal_host.group import main
-from tests.support.fixtures.cluster import (
-    PATIENCE_S,
-    InProcessCluster,
-    Member,
-    in_process_cluster,
-    until,
-    voters,
-)
+from tests.support.fixtures.cluster import PATIENCE_S, InProcessCluster, Member, in_process_cluster, voters
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.tokens import add, bearer, lets_in, place, revoke, until_known
+from tests.support.waiting import equal_to, eventually
 
 INFO = "/v1/info"
 
@@ -48,12 +43,10 @@ async def join(cluster: InProcessCluster, first: Member, node_id: str, token: st
     """Starts a node and adds it to the cluster, retrying while there is no leader."""
     added = await cluster.start(node_id)
     asked = {"address": cluster.peer_address(node_id), **more}
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            reply = await first.http.call("POST", "/v1/cluster/join", asked, headers=bearer(token))
-            if reply.status != 503:
-                break
-            await asyncio.sleep(0.05)
+    reply = await eventually(
+        lambda: first.http.call("POST", "/v1/cluster/join", asked, headers=bearer(token)),
+        lambda reply: reply.status != 503,
+    )
     assert reply.status == 200, reply.body
     return added
 
@@ -64,19 +57,15 @@ async def record_of(member: Member) -> TokenRecord:
 
 async def until_shared(member: Member) -> None:
     """Waits until the node has recorded that it uses the cluster's shared tokens."""
-    async with asyncio.timeout(PATIENCE_S):
-        while not (await record_of(member)).shared:  # noqa: ASYNC110 - polls a file
-            await asyncio.sleep(0.01)
+    await eventually(lambda: record_of(member), lambda found: found.shared)
 
 
 async def until_reached(member: Member, *waits_for: str) -> None:
     """Waits until `member` reports that its last token change has reached all members except `waits_for`."""
-    async with asyncio.timeout(PATIENCE_S):
-        while True:
-            record = await record_of(member)
-            if record.index > 0 and not record.unshared and record.waits_for == waits_for:
-                return
-            await asyncio.sleep(0.01)
+    await eventually(
+        lambda: record_of(member),
+        lambda record: record.index > 0 and not record.unshared and record.waits_for == waits_for,
+    )
 
 
 @pytest.mark.slow
@@ -205,7 +194,7 @@ async def test_a_node_added_later_gets_the_tokens_and_restores_no_revoked_token(
     await until_known(cluster.up.values(), revoked, known=False)
     own = await add(later, "read")
     added = await join(cluster, first, "n3", good)
-    await until(lambda: voters(first) == 3)
+    await eventually(lambda: voters(first), equal_to(3))
     await until_known([added], revoked, known=False)
     await until_known(cluster.up.values(), own)
     assert not await lets_in(first, revoked)
@@ -243,7 +232,7 @@ async def test_a_node_that_catches_up_by_copy_has_the_current_tokens(cluster: In
     for _ in range(30):
         reply = await first.http.append("s", "x" * 8_000, headers=bearer(good))
         assert reply.status == 201, reply.body
-    await until(lambda: first.node.node._journal.first_index > 1)
+    await eventually(lambda: first.node.node._journal.first_index > 1)
     await join(cluster, first, "n3", good)
     async with asyncio.timeout(PATIENCE_S):
         await cluster.up["n3"].node.must_reopen.wait()
@@ -276,9 +265,7 @@ async def test_a_damaged_token_file_is_left_unchanged_and_refuses_every_token(
     path = place(cluster.up["n2"]) / TOKENS_FILE
     whole = await asyncio.to_thread(path.read_bytes)
     await asyncio.to_thread(path.write_bytes, whole[:-20])
-    async with asyncio.timeout(PATIENCE_S):
-        while await lets_in(cluster.up["n2"], token):  # noqa: ASYNC110 - polls
-            await asyncio.sleep(0.05)
+    await eventually(lambda: lets_in(cluster.up["n2"], token), not_)
     other = await add(place(first), "admin")
     await until_reached(first, "n2")
     assert await asyncio.to_thread(path.read_bytes) == whole[:-20]
@@ -299,9 +286,7 @@ async def test_tokens_are_local_until_the_level_is_confirmed_and_revocations_the
         await asyncio.to_thread(shutil.copy, place(first) / TOKENS_FILE, place(cluster.up[node_id]))
     third = await add(place(cluster.up["n3"]), "admin")
     await until_known([first, cluster.up["n3"]], common)
-    async with asyncio.timeout(PATIENCE_S):
-        while len((await record_of(first)).seen) < 2:  # noqa: ASYNC110 - polls a file
-            await asyncio.sleep(0.01)
+    await eventually(lambda: record_of(first), lambda found: len(found.seen) >= 2)
     await revoke(place(first), own)
     await until_known([cluster.up["n2"]], own)
     assert not (await record_of(first)).shared
@@ -418,10 +403,10 @@ async def test_a_node_that_is_catching_up_does_not_call_a_valid_token_unknown(
     monkeypatch.setattr(new.node._tokens, "_catch_up", slowly)
     await leader.change("join", address=cluster.peer_address("n2"))
     token = await add(place(leader), "read")
-    await until(lambda: new.node.node.shared_tokens.tokens)
+    await eventually(lambda: new.node.node.shared_tokens.tokens)
     assert (await new.http.call("GET", INFO, headers=bearer(token))).status == 503
     released.set()
-    await until(lambda: not new.node.may_lack_token(token_id(token)))
+    await eventually(lambda: not new.node.may_lack_token(token_id(token)))
     await asyncio.sleep(0.05)  # The node reloads its tokens at most every 20 ms.
     assert (await new.http.call("GET", INFO, headers=bearer(token))).status == 200
     assert (await new.http.call("GET", INFO, headers=bearer("wrong"))).status == 401

@@ -14,7 +14,8 @@ from typing import Any
 
 import pytest
 
-from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until, voters
+from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, voters
+from tests.support.waiting import equal_to, eventually
 
 WITNESS = {"storage.witness_bytes": 512 * 1024}
 EVENT = "x" * 10_000
@@ -32,7 +33,7 @@ async def site(cluster: InProcessCluster, **values: object) -> Member:
     leader = await cluster.grow(2)
     await cluster.start("w", **{**WITNESS, **values})
     await leader.change("join", address=cluster.peer_address("w"), role="witness")
-    await until(lambda: voters(leader) == 3)
+    await eventually(lambda: voters(leader), equal_to(3))
     await cluster.ready("w")
     return leader
 
@@ -89,7 +90,7 @@ async def test_the_witness_reports_its_role_and_serves_no_store(cluster: InProce
     view = await witness.view()
     assert (view["role"], view["status"]) == ("witness", "")
     assert {m["id"]: m["role"] for m in view["members"]}["w"] == "witness"
-    await until(
+    await eventually(
         lambda: (
             witness.node.node.journal_only.applied_index == first.node.node.sequencer.decider.applied_index
         )
@@ -117,7 +118,7 @@ async def test_a_witness_discards_only_entries_that_both_nodes_have(cluster: InP
     first = await site(cluster)
     witness = cluster.up["w"]
     await append(first, 60)
-    await until(lambda: journal_of(witness)[0] > 1)
+    await eventually(lambda: journal_of(witness)[0] > 1)
     await cluster.stop("n2")
     begins = journal_of(witness)[1] + 1
     await append(first, 20, 60)
@@ -147,7 +148,7 @@ async def test_a_full_witness_stops_acknowledging_and_discards_nothing(
     await appending  # Under load the append may time out, but the event is still stored.
     await cluster.ready("n2")
     await append(first, 3, stored + 1)
-    await until(lambda: not limit.full)
+    await eventually(lambda: not limit.full)
     assert await numbers(back) == list(range(stored + 4))
 
 
@@ -181,18 +182,18 @@ async def test_a_witness_that_is_far_behind_receives_no_databases(cluster: InPro
     for member in (first, second):
         node = member.node.node
         await node.hold(node._engine.make_durable)
-        await until(lambda node=node: node.driver.commit_index == node.sequencer.decider.applied_index)  # type: ignore[misc] # default argument
+        await eventually(lambda node=node: node.driver.commit_index == node.sequencer.decider.applied_index)  # type: ignore[misc] # default argument
         drop(member)
-    await until(lambda: first.node._driver.core.log.first_index > held + 1)
+    await eventually(lambda: first.node._driver.core.log.first_index > held + 1)
     witness = await cluster.start("w", **WITNESS)
-    await until(witness.node.must_reopen.is_set)
+    await eventually(witness.node.must_reopen.is_set)
     await cluster.stop("w")
     witness = await cluster.start("w", **WITNESS)
     begins, last = journal_of(witness)
     assert begins > held + 1
     assert last >= begins - 1
     assert not any((cluster.directory / "w" / "db").glob("g*/main*"))
-    await until(lambda: journal_of(witness)[1] == first.node._driver.core.log.last_index)
+    await eventually(lambda: journal_of(witness)[1] == first.node._driver.core.log.last_index)
     await cluster.stop("n2")
     await append(first, 3, 1)
     await cluster.stop("n1")
@@ -220,7 +221,7 @@ async def fill(node: Member, witness: Member) -> tuple[int, asyncio.Future[Any]]
     stored = 0
     while True:
         appending = asyncio.ensure_future(node.http.append("s", f"{stored} {EVENT}"))
-        await until(lambda: appending.done() or limit.full)  # noqa: B023 - used within this iteration
+        await eventually(lambda: appending.done() or limit.full)  # noqa: B023 - used within this iteration
         stored += appending.done()
         if limit.full:
             return stored, appending
@@ -236,4 +237,4 @@ async def until_received(member: Member, count: int) -> None:
         return accepts(entries)
 
     driver.accepts = counted
-    await until(lambda: not left)
+    await eventually(lambda: not left)

@@ -6,6 +6,7 @@ import asyncio
 import json
 import os
 from contextlib import closing
+from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -23,7 +24,7 @@ from shoal_device.logs import append_log
 from tests.support.fixtures.firmware import board_paths
 from tests.support.fixtures.http_node import running_node
 from tests.support.servers.mosquitto import PROGRAM, Mosquitto
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import eventually
 
 PASSWORD = "p@ss:w/rd #%41]^"
 BARN = Provisioning("barn", static=StaticAddress("eth0", "127.0.0.1/8"), mqtt_password=PASSWORD)
@@ -67,10 +68,10 @@ async def boot(paths, node, settings):
     await BrokerInput(paths, {"SHOAL_URL": node.url}).ensure()
 
 
-async def poll(node, path, condition):
-    async with asyncio.timeout(TIMEOUT_S):
-        while not ((reply := await node.call("GET", path)).status == 200 and condition(reply.json)):  # noqa: ASYNC110 - the node is polled
-            await asyncio.sleep(0.01)
+async def json_when(node, path, condition):
+    reply = await eventually(
+        partial(node.call, "GET", path), lambda reply: reply.status == 200 and condition(reply.json)
+    )
     return reply.json
 
 
@@ -89,14 +90,14 @@ async def test_a_plug_is_charted_although_the_node_was_away_and_the_broker_resta
     await asyncio.to_thread(broker.run)
     async with running_node(tmp_path) as node:
         await boot(broker.paths, node, BARN)
-        await poll(node, "/v1/inputs/mqtt-barn", lambda found: found["status"]["state"] == "running")
+        await json_when(node, "/v1/inputs/mqtt-barn", lambda found: found["status"]["state"] == "running")
     await asyncio.to_thread(broker.send, 42)
     broker.process.terminate()
     await asyncio.to_thread(broker.process.wait)
     await asyncio.to_thread(broker.run)
     async with running_node(tmp_path) as node:
         chart = "/v1/series?stream=mqtt-barn/tele/plug/SENSOR&field=ENERGY.Power"
-        assert (await poll(node, chart, lambda found: found["points"]))["points"][0]["last"] == 42
+        assert (await json_when(node, chart, lambda found: found["points"]))["points"][0]["last"] == 42
 
 
 @pytest.mark.slow
@@ -114,7 +115,7 @@ async def test_the_input_uses_announced_names_and_stores_other_topics_too(broker
         for topic in ("tank", "unannounced"):
             await asyncio.to_thread(send, topic, 4)
         wanted = ["Tank", "mqtt-barn/unannounced"]
-        assert await poll(
+        assert await json_when(
             node, "/v1/latest", lambda found: [each["title"] for each in found["streams"]] == wanted
         )
 
@@ -123,12 +124,12 @@ async def test_the_input_uses_announced_names_and_stores_other_topics_too(broker
                 send, "zigbee2mqtt/bridge/devices", [{"ieee_address": "0x1", "friendly_name": name}]
             )
             await asyncio.to_thread(send, f"zigbee2mqtt/{name}", {"temperature": 20})
-            await poll(
+            await json_when(
                 node, f"/v1/latest?stream=mqtt-barn/zigbee2mqtt/{name}", lambda found: found["streams"]
             )
         for new, old in (("third", "second"), ("second", "first")):
             path = f"/v1/overrides?stream=mqtt-barn/zigbee2mqtt/{new}"
-            found = await poll(node, path, lambda found: found["defaults"].get("continues"))
+            found = await json_when(node, path, lambda found: found["defaults"].get("continues"))
             assert found["defaults"]["continues"] == f"mqtt-barn/zigbee2mqtt/{old}"
 
 

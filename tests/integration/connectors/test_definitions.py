@@ -22,6 +22,7 @@ from shoal.testing.clock import FakeClock
 from tests.support.fixtures.backups import restored
 from tests.support.fixtures.cluster import PATIENCE_S, in_process_cluster
 from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import containing, equal_to, eventually
 
 SECRET = "s3cret"
 URL = f"mqtt://ada:{SECRET}@127.0.0.1:1"
@@ -44,7 +45,7 @@ class FakeConnectors:
 
     async def only(self):
         """Wait until exactly one connector runs, and return it."""
-        await until(lambda: len(self.running) == 1)
+        await eventually(lambda: len(self.running), equal_to(1))
         return self.running[0]
 
 
@@ -71,12 +72,6 @@ class FakeConnector:
     async def remove(self):
         await self.test()
         self.fakes.removed.append(self.context.id)
-
-
-async def until(condition):
-    async with asyncio.timeout(PATIENCE_S):
-        while not condition():  # noqa: ASYNC110 - the fakes offer no asyncio.Event to await
-            await asyncio.sleep(0.005)
 
 
 @pytest.fixture
@@ -153,7 +148,7 @@ async def test_a_refused_definition_leaves_the_former_one_running(node, fakes, m
 async def test_a_failure_is_shown_everywhere_logged_once_and_retried(node, fakes, caplog, error, reason):
     fakes.error = error
     await put(node, {"url": URL}, "/v1/outputs/central")
-    await until(lambda: "is failing" in caplog.text)
+    await eventually(lambda: caplog.text, containing("is failing"))
     assert (await node.call("POST", "/v1/outputs/central/test")).json == {"target": HIDDEN, "error": reason}
     listed, health, metrics = [
         await node.call("GET", path) for path in ("/v1/outputs", "/v1/health", "/metrics")
@@ -210,7 +205,7 @@ async def test_dropping_a_store_stops_its_connectors(node, fakes):
     await put(await node.fresh())
     name = (await fakes.only()).context.store.name
     assert (await node.call("DELETE", f"/v1/stores/{name}")).status == 204
-    await until(lambda: not fakes.running)
+    await eventually(lambda: not fakes.running)
 
 
 async def test_a_backup_has_the_definitions_without_their_secrets(node, fakes, tmp_path_factory):
@@ -238,7 +233,7 @@ async def test_only_the_leader_runs_a_connector_and_the_next_continues(tmp_path,
             first = await fakes.only()
             await first.context.save(json.dumps([1]).encode())
             await cluster.restore_leader("n2")
-            await until(lambda: fakes.running and first not in fakes.running)
+            await eventually(lambda: fakes.running and first not in fakes.running)
             second = await fakes.only()
             assert second.context.store is cluster.up["n2"].node.node.store("main")
             assert (second.url, second.context.id, second.context.saved) == (URL, first.context.id, b"[1]")

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 from contextlib import asynccontextmanager, closing, suppress
-from functools import partial
 
 import pytest
 
@@ -28,8 +27,7 @@ from tests.support.fixtures.alarms import HOT, set_alarm
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import opened, small
 from tests.support.servers.mosquitto import Mosquitto
-
-until = partial(waiting.until, poll_s=0.002)
+from tests.support.waiting import containing, equal_to, eventually
 
 
 @pytest.fixture
@@ -82,7 +80,7 @@ class Site:
         connector = self.input(*topics, **options)
         task = asyncio.create_task(connector.run())
         try:
-            await until(lambda: self.activity.state != "starting" or task.done())
+            await eventually(lambda: self.activity.state != "starting" or task.done())
             yield connector
         finally:
             task.cancel()
@@ -112,7 +110,7 @@ class Site:
                 events = await self.store.streams.read_all(count=10_000)
                 if any(each.stream_id == "home/end" and each.data["value"] == self.ends for each in events):
                     return [each.data["value"] for each in events if each.stream_id != "home/end"]
-                await until(lambda head=head: self.store.head > head)
+                await eventually(lambda head=head: self.store.head > head)
 
 
 @pytest.fixture
@@ -196,7 +194,7 @@ async def test_the_input_subscribes_again_after_the_broker_was_killed(site):
         await site.publish("a", "1", "1")
         await site.values()
         await asyncio.to_thread(site.broker.start)
-        await until(lambda: site.activity.error and site.activity.state == "running")
+        await eventually(lambda: site.activity.error and site.activity.state == "running")
         await site.publish("a", "1", "1")
         assert await site.values() == [1, 1, 1, 1]
 
@@ -208,7 +206,7 @@ async def test_a_half_open_connection_is_replaced(site, monkeypatch):
         with monkeypatch.context() as patch:
             patch.setattr(link, "SILENCE_S", 0.01)
             await site.publish("a", "1")
-            await until(lambda: "did not respond" in (site.activity.error or ""))
+            await eventually(lambda: site.activity.error or "", containing("did not respond"))
         site.cut = False
         assert await site.values() == [1]
 
@@ -230,7 +228,7 @@ async def test_nothing_is_acknowledged_and_little_is_read_while_the_disk_is_full
         monkeypatch.setattr(inbox, "BATCH_BYTES", 1)
         monkeypatch.setattr(site.store.documents, "save", full)
         await site.publish("a", *["x" * 20_000] * 20)
-        await until(lambda: "disk is full" in (site.activity.error or ""))
+        await eventually(lambda: site.activity.error or "", containing("disk is full"))
         assert len(read) <= 8
     monkeypatch.undo()
     async with site.running("a"):
@@ -361,7 +359,7 @@ async def test_a_link_that_nobody_reads_is_not_watched(monkeypatch, end):
             assert descriptor not in watched, "the next socket with this descriptor would get no data"
         else:
             connection.ping()
-            await until(lambda: descriptor not in watched)
+            await eventually(lambda: descriptor not in watched)
             await connection.receive("")
             connection.ping()
             await connection.receive("")
@@ -383,7 +381,7 @@ async def test_tls_trusts_a_private_authority(site, monkeypatch):
     async with site.running("a"):
         assert "not trusted" in site.activity.error
         monkeypatch.setenv("SSL_CERT_FILE", str(folder / "ca.pem"))
-        await until(lambda: site.activity.state == "running")
+        await eventually(lambda: site.activity.state, equal_to("running"))
         await site.publish("a", "x" * 100_000)
         assert await site.values() == ["x" * 100_000]
 
@@ -407,7 +405,7 @@ async def test_an_output_publishes_events_which_only_other_stores_take_in(site):
     async with site.running("out/#") as connector:
         with site.broker.listening("out/#") as received:
             events, refused = await send(site, f"{site.url}/out/{{stream_id}}", streams)
-            await until(lambda: len(received) == 51)
+            await eventually(lambda: len(received), equal_to(51))
         assert [*refused] == [events.pop(1).position]
         assert received[0][0] == "out/a%2Bb%23%0A"
         assert [json.loads(payload)["event_id"] for _, payload in received] == [
@@ -416,7 +414,7 @@ async def test_an_output_publishes_events_which_only_other_stores_take_in(site):
         assert len(await site.values()) == len(streams)
         assert (await connector.status()).skipped == 51
         await send(site, f"{site.url}/out", {"z": 1}, history="other")
-        await until(lambda: site.store.head == len(streams) + 3)
+        await eventually(lambda: site.store.head == len(streams) + 3)
 
 
 @pytest.mark.slow
@@ -448,9 +446,7 @@ async def test_a_store_skips_the_notifications_of_its_own_alarms(tmp_path, broke
             return (await client.call("GET", "/v1/inputs")).json["inputs"][0]["status"]
 
         async def reaches(client, field, value):
-            async with asyncio.timeout(waiting.TIMEOUT_S):
-                while (await status(client))[field] != value:  # noqa: ASYNC110
-                    await asyncio.sleep(0.01)
+            await eventually(lambda: status(client), lambda found: found[field] == value)
 
         for client in (node, other):
             await client.call("PUT", "/v1/inputs/home", {"url": broker.url, "topics": ["#"]})

@@ -17,8 +17,9 @@ from shoal.features.connectors.mqtt import discoverer, receiver
 from shoal.features.connectors.mqtt.bridges import MAX_BRIDGES
 from shoal.features.connectors.store_connectors import StoreConnectors
 from shoal.testing.clock import FakeClock
-from tests.integration.connectors.test_mqtt import both_versions, broker, site, until  # noqa: F401 - fixtures
-from tests.integration.connectors.test_mqtt_discovery import eventually, send
+from tests.integration.connectors.test_mqtt import both_versions, broker, site  # noqa: F401 - fixtures
+from tests.integration.connectors.test_mqtt_discovery import send
+from tests.support.waiting import equal_to, eventually
 from tools.simulated_home.zigbee import last_will
 
 # ruff: noqa: F811 - the imported fixtures are arguments of the tests
@@ -54,7 +55,7 @@ class Leader:
         await self.becomes("running", name)
 
     async def becomes(self, state, name="home"):
-        await until(lambda: self.connectors.get("input", name).activity.state == state)
+        await eventually(lambda: self.connectors.get("input", name).activity.state, equal_to(state))
 
     async def hear(self, *messages, **options):
         """Publish messages, and wait until the input has read them."""

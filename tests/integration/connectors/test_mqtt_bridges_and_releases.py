@@ -8,10 +8,10 @@ from contextlib import closing
 import pytest
 
 from shoal.features.connectors.mqtt import bridges
-from tests.integration.connectors.test_mqtt_discovery import eventually
 from tests.released.test_alarms_of_releases import built, released_node
 from tests.support.fixtures.http_node import running_node
 from tests.support.servers.mosquitto import Mosquitto
+from tests.support.waiting import eventually
 from tools.simulated_home.zigbee import last_will
 
 

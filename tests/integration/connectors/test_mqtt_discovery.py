@@ -15,8 +15,8 @@ import pytest
 
 from shoal.features.connectors.mqtt import discoverer, receiver
 from shoal.features.connectors.mqtt.link import open_link
-from tests.integration.connectors.test_mqtt import both_versions, broker, site, until  # noqa: F401 - fixtures
-from tests.support import waiting
+from tests.integration.connectors.test_mqtt import both_versions, broker, site  # noqa: F401 - fixtures
+from tests.support.waiting import eventually
 from tools.simulated_home.house import Home
 
 # ruff: noqa: F811 - the imported fixtures are arguments of the tests
@@ -41,12 +41,6 @@ def described(name, topic=None, **more):
 
 async def send(site, *messages, **options):
     await asyncio.to_thread(site.broker.publish_all, messages, **options)
-
-
-async def eventually(check):
-    async with asyncio.timeout(waiting.TIMEOUT_S):
-        while not await check():  # noqa: ASYNC110 - nothing signals these changes
-            await asyncio.sleep(0.02)
 
 
 @asynccontextmanager

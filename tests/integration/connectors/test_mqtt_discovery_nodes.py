@@ -10,12 +10,13 @@ import pytest
 
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from tests.integration.connectors.test_mqtt import broker  # noqa: F401 - a fixture
-from tests.integration.connectors.test_mqtt_discovery import described, eventually, short_waits, source  # noqa: F401
+from tests.integration.connectors.test_mqtt_discovery import described, short_waits, source  # noqa: F401
 from tests.released.test_alarms_of_releases import released_node
 from tests.released.test_connectors_of_releases import OLD_LISTING
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import running_node
 from tests.support.released.build import NoHistory, build, environ_of
+from tests.support.waiting import eventually
 
 # ruff: noqa: F811 - the imported fixtures are arguments of the tests
 

@@ -17,10 +17,11 @@ from shoal.errors import NoLeader
 from shoal.features.connectors.definitions import MAX_GATHER_MS, InputDefinition
 from shoal.features.connectors.mqtt.inbox import USUAL_WINDOW, Inbox
 from shoal.features.connectors.mqtt.packets import Message
-from tests.integration.connectors.test_mqtt import both_versions, broker, site, until  # noqa: F401 - fixtures
+from tests.integration.connectors.test_mqtt import both_versions, broker, site  # noqa: F401 - fixtures
 from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import equal_to, eventually
 
 # ruff: noqa: F811 - the imported fixtures are arguments of the tests
 
@@ -44,8 +45,7 @@ async def stored(store):
 
 async def connected(store, definition):
     await store.inputs.set("home", definition)
-    while (await store.inputs.list()).inputs[0].status.state != "running":  # noqa: ASYNC110 - only HTTP shows it
-        await asyncio.sleep(0.02)
+    await eventually(store.inputs.list, lambda found: found.inputs[0].status.state == "running")
 
 
 @pytest.mark.slow
@@ -56,10 +56,10 @@ async def test_messages_of_several_topics_wait_and_keep_their_order_and_times(si
         began_us = clock.wall().epoch_us
         for count, topic in enumerate("abab", 1):
             await site.publish(f"t/{topic}", str(count), qos=count % 2)
-            await until(lambda count=count: len(received) == count)
+            await eventually(lambda count=count: len(received) == count)
             clock.advance(200)
         await site.publish("t/a", '{"at": "2026-12-01T00:00:00Z"}')
-        await until(lambda: len(received) == 5)
+        await eventually(lambda: len(received), equal_to(5))
         assert site.store.head == 0
     *events, dated = await site.store.streams.read_all()
     assert [(each.data["value"], each.clock_us - began_us) for each in events] == [
@@ -73,7 +73,7 @@ async def test_a_clock_of_unknown_quality_leaves_the_times_open_to_corrections(s
     async with site.running("a", gather_ms=MAX_GATHER_MS) as connector:
         connector._context.clock.set_wall(10**15, "unknown")
         await site.publish("a", "1")
-        await until(lambda: received)
+        await eventually(lambda: received)
     [event] = await site.store.streams.read_all()
     assert event.clock_us != 10**15
 
@@ -92,7 +92,7 @@ async def test_the_time_counts_from_the_first_message_and_a_batch_is_one_write(s
             await site.publish(f"t/{n}", "1", qos=0)
             await asyncio.sleep(0.15)
         assert batches
-        await until(lambda: sum(batches) == USUAL_WINDOW - 1)
+        await eventually(lambda: sum(batches) == USUAL_WINDOW - 1)
     assert max(batches) > 1
 
 
@@ -101,7 +101,7 @@ async def test_the_time_counts_from_the_first_message_and_a_batch_is_one_write(s
 async def test_a_full_window_is_stored_at_once(site):
     async with site.running("a", gather_ms=MAX_GATHER_MS):
         await site.publish("a", *map(str, range(300)))
-        await until(lambda: site.store.head > 300 - USUAL_WINDOW)
+        await eventually(lambda: site.store.head > 300 - USUAL_WINDOW)
     async with site.running("a"):
         assert await site.values() == [*range(300)]
 
@@ -132,8 +132,7 @@ async def test_a_small_window_does_not_limit_the_rate(site, window):
         site.url = f"mqtt://127.0.0.1:{port}"
         async with site.running("a", gather_ms=2_000):
             await site.publish("a", *map(str, range(100 * window)))
-            async with asyncio.timeout(20):
-                await until(lambda: site.store.head == 100 * window)
+            await eventually(lambda: site.store.head == 100 * window)
     assert await stored(site.store) == [*range(100 * window)]
 
 
@@ -147,7 +146,7 @@ async def test_an_input_that_cannot_store_acknowledges_nothing_and_reports_what_
     async with site.running("a", gather_ms=MAX_GATHER_MS):
         await site.publish("a", "1", "2")
         await site.publish("a", "3", qos=0)
-        await until(lambda: len(received) == 3)
+        await eventually(lambda: len(received), equal_to(3))
         monkeypatch.setattr(site.store.documents, "save", refused)
     assert "1 messages of QoS 0 waited" in caplog.text
     monkeypatch.undo()
@@ -178,16 +177,16 @@ async def test_only_retained_messages_change_the_record_of_topics(site):
 async def test_a_lost_connection_stores_what_waits(site, received):
     async with site.running("a", gather_ms=MAX_GATHER_MS):
         await site.publish("a", "1", qos=0)
-        await until(lambda: received)
+        await eventually(lambda: received)
         await asyncio.to_thread(site.broker.kill)
-        await until(lambda: site.store.head == 1)
+        await eventually(lambda: site.store.head, equal_to(1))
 
 
 @pytest.mark.slow
 async def test_a_change_a_shutdown_and_a_removal_store_what_waits(tmp_path, broker, received):
     async def let_wait(number):
         await asyncio.to_thread(broker.publish, "a", str(number), 0)
-        await until(lambda: len(received) == number)
+        await eventually(lambda: len(received), equal_to(number))
 
     changed = InputDefinition(broker.url, ("a",), gather_ms=50_000)
     async with running_node(tmp_path) as node, shoal.connect(node.url) as store:
@@ -218,10 +217,10 @@ async def test_a_change_of_the_leader_stores_what_waits_once(
             await connected(store, InputDefinition(broker.url, ("a",), gather_ms=MAX_GATHER_MS))
             await asyncio.to_thread(broker.publish, "a", "1")
             await asyncio.to_thread(broker.publish, "a", "2", 0)
-            await until(lambda: len(received) == 2)
+            await eventually(lambda: len(received), equal_to(2))
             assert await stored(store) == []
             await (leader.change("transfer-leader") if planned else leader.node.members.transfer(None))
-            await until(lambda: cluster.up["n2"].node.node.leads)
+            await eventually(lambda: cluster.up["n2"].node.node.leads)
             await connected(store, InputDefinition(broker.url, ("a",), gather_ms=MAX_GATHER_MS))
             values = await stored(store)
     assert (values if planned else sorted(values)) == [1, 2]

@@ -15,8 +15,9 @@ from shoal.features.connectors.mqtt.recorder import Recorder
 from shoal.types import ANY_VERSION, NewEvent, timestamp
 from shoal_host.local.cluster_layout import free_ports
 from tests.integration.connectors.test_board_broker import poll
-from tests.integration.connectors.test_mqtt import both_versions, broker, site, until  # noqa: F401 - fixtures
+from tests.integration.connectors.test_mqtt import both_versions, broker, site  # noqa: F401 - fixtures
 from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import at_least, eventually
 
 # ruff: noqa: F811 - the fixtures
 
@@ -71,7 +72,7 @@ async def test_many_retained_messages_stay_out_of_the_queue_and_follow_the_backl
     retained = [(f"r/{n}", "idle") for n in range(2_500)]
     await asyncio.to_thread(site.broker.publish_all, retained, retain=True)
     async with site.running("r/#"):
-        await until(lambda: site.store.head >= 2_499)
+        await eventually(lambda: site.store.head, at_least(2_499))
         await site.values()
     await site.publish("r/7", *map(str, range(100)))
     await asyncio.to_thread(site.broker.publish, "r/7", "changed", 0, retain=True)
@@ -83,7 +84,7 @@ async def test_many_retained_messages_stay_out_of_the_queue_and_follow_the_backl
 
     monkeypatch.setattr(Recorder, "record", watched)
     async with site.running("r/#") as connector:
-        await until(lambda: connector._recorder.problems.skipped >= 2_499)
+        await eventually(lambda: connector._recorder.problems.skipped, at_least(2_499))
         assert (await site.values())[2_500:] == [*range(100), "changed"]
     assert not queued
 
@@ -138,7 +139,7 @@ async def test_the_session_of_a_release_continues(site, monkeypatch):
     await site.publish("s/meter", "1")
     await asyncio.to_thread(site.broker.publish, "s/leak", "ON", 0, retain=True)
     async with site.running("s/#", **options) as connector:
-        await until(lambda: connector._recorder.problems.skipped)
+        await eventually(lambda: connector._recorder.problems.skipped)
         assert [each for each in await site.values() if each] == ["shut", "ON", "OFF", 1, "ON"]
         assert not await problems(connector)
 
@@ -147,7 +148,7 @@ async def test_no_second_connection_is_tried_again_if_it_ends_the_session(site):
     await asyncio.to_thread(site.broker.start, "use_username_as_clientid true")
     site.url = site.broker.url.replace("//", "//shoal:secret@")
     async with site.running("#") as connector:
-        await until(lambda: connector._one_connection and site.activity.state == "running")
+        await eventually(lambda: connector._one_connection and site.activity.state == "running")
     async with site.running("#") as connector:
         assert site.activity.error is None
 
@@ -162,7 +163,7 @@ async def test_retained_messages_arrive_with_a_warning_if_a_second_connection_fa
     await asyncio.to_thread(site.broker.publish_all, [(f"r/{n}", "1") for n in range(60)], retain=True)
     async with site.running("r/#") as connector:
         assert await site.values() == [1] * 60
-        await until(lambda: connector._crowded)
+        await eventually(lambda: connector._crowded)
         assert "second connection" in (await problems(connector))["retained messages"]
 
 

@@ -13,7 +13,7 @@ from shoal.features.connectors.outputs.target import Outage, Suspect, WrongSetup
 from shoal.store.local import LocalStore
 from tests.support.fakes.output_target import FakeTarget, set_output, until_status
 from tests.support.fixtures.alarms import set_alarm, shown
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -71,7 +71,7 @@ async def test_a_long_failure_parks_nothing_and_is_logged_once(server, target, f
     target.failure = failure
     await server.append("a", *range(100))
     await set_output(server)
-    await until(lambda: len(target.batches) > 30, poll_s=0.005)
+    await eventually(lambda: len(target.batches) > 30)
     await until_status(server, state="failing", lag=100, parked=0, last_success_at=None)
     target.failure = None
     await until_status(server, state="running", lag=0, parked=0)
@@ -87,7 +87,7 @@ async def test_a_rule_that_refuses_everything_parks_nothing_and_keeps_the_order(
     target.failure = Suspect("a rule")
     await server.append("a", *range(12))
     await set_output(server)
-    await until(lambda: len(target.batches) > 40, poll_s=0.005)
+    await eventually(lambda: len(target.batches) > 40)
     assert target.batches.count(4) == 3, "each event is offered once, and then only the first"
     await until_status(server, state="failing", lag=12, parked=0)
     target.failure = None

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import shutil
+from functools import partial
 from random import Random
 
 import pytest
@@ -14,6 +15,7 @@ from tests.support.fakes.output_target import set_output, until_status
 from tests.support.fixtures import tokens
 from tests.support.fixtures.http_node import running_node
 from tests.support.sites import Board, command, hurry_and_forget, keep, readings
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -45,9 +47,9 @@ async def backed_up_at_4_of_6(site, centre, **fields):
 async def add_token(centre, *grants):
     """Create a token, and wait until the node has read it."""
     token = await tokens.add(centre.data_dir, *grants)
-    for headers, is_refused in (({}, True), (tokens.bearer(token), False)):
-        while ((await centre.http.call("GET", "/v1/events", headers=headers)).status == 401) != is_refused:  # noqa: ASYNC110 - polls a server
-            await asyncio.sleep(0.02)
+    read = partial(centre.http.call, "GET", "/v1/events")
+    await eventually(read, lambda reply: reply.status == 401)
+    await eventually(partial(read, headers=tokens.bearer(token)), lambda reply: reply.status != 401)
     return token
 
 

@@ -15,10 +15,11 @@ from shoal.server.shoald import Shoald
 from shoal.types import ANY_VERSION
 from tests.support.fakes.device_sender import KEY, Sender, batch, mac, payload
 from tests.support.fixtures.backups import back_up, restored
-from tests.support.fixtures.cluster import in_process_cluster, until, voters
+from tests.support.fixtures.cluster import in_process_cluster, voters
 from tests.support.fixtures.http_node import HttpNode, configured, running_node
 from tests.support.fixtures.nodes import commit, image, settle
 from tests.support.released.data import unpack
+from tests.support.waiting import equal_to, eventually
 
 GROUP = "239.255.77.77"
 
@@ -69,7 +70,7 @@ async def discovered(address, count=1):
             urls.add(response[4:-32].decode())
             return len(urls) == count
 
-        await until(enough)
+        await eventually(enough)
     return urls
 
 
@@ -145,7 +146,7 @@ async def test_a_node_responds_to_probes_while_it_has_devices(tmp_path, port):
         assert await discovered(("127.0.0.1", port)) == {"http://localhost:80"}
         assert is_bound(port)
         await Sender(node).admin("DELETE")
-        await until(lambda: not is_bound(port))
+        await eventually(lambda: not is_bound(port))
 
 
 @pytest.mark.slow
@@ -176,10 +177,10 @@ async def test_a_member_that_catches_up_by_copy_has_keys_and_marks(tmp_path, mon
             await first.http.append("filler", "x" * 100_000)
         second = await cluster.start("n2")
         await first.change("join", address=cluster.peer_address("n2"))
-        await until(second.shoald.must_reopen.is_set)
+        await eventually(second.shoald.must_reopen.is_set)
         await cluster.stop("n2")
         pump.http = (await cluster.start("n2")).http
-        await until(lambda: voters(first) == 2)
+        await eventually(lambda: voters(first), equal_to(2))
         await cluster.restore_leader("n2")
         assert (await pump.ask()).hwm == 1
         assert await pump.send(1, 2) == (200, 2)

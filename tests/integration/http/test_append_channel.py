@@ -27,7 +27,7 @@ from shoal.security.tokens import TokenFile
 from shoal.server.shoald import Shoald
 from shoal.store.streams.streams import LocalStreams
 from tests.support.fixtures.http_node import HttpNode, configured, node_and_budget, running_node
-from tests.support.waiting import until
+from tests.support.waiting import equal_to, eventually
 
 NUMBERS = count()
 PATIENT = {"attempt_ms": 60_000, "timeout_ms": 60_000}
@@ -220,7 +220,7 @@ async def test_a_client_that_ignores_the_window_is_sent_away(tmp_path, held):
         held.count = 0
         for _ in range(2 * frames.FRAMES_IN_FLIGHT):
             await socket.send_bytes(frame(event()))
-        await until(lambda: held.count >= frames.FRAMES_IN_FLIGHT)
+        await eventually(lambda: held.count >= frames.FRAMES_IN_FLIGHT)
         held.set()
         responses = [message async for message in socket]
         assert (len(responses), socket.close_code) == (held.count, ALL_ANSWERED)
@@ -242,7 +242,7 @@ async def test_large_frames_are_charged_to_the_budget_and_small_ones_never_wait(
         others[2].keep(0)
         held.clear()
         await socket.send_bytes(frame(event(large)))
-        await until(lambda: budget.used > 120_000)
+        await eventually(lambda: budget.used > 120_000)
         held.set()
         assert (await outcomes(socket), budget.used) == ([Stored(1, 1, 2, False, 0)], 0)
 
@@ -310,7 +310,7 @@ async def test_a_shutdown_responds_to_the_appends_in_flight(tmp_path, held):
     ):
         held.count = 0
         calls = asyncio.gather(*(store.streams.append(name, NO_STREAM, [NewEvent("t", 1)]) for name in "abc"))
-        await until(lambda: held.count == 3)
+        await eventually(lambda: held.count, equal_to(3))
         stop()
         assert await close_code(idle) == ALL_ANSWERED
         held.set()
@@ -327,9 +327,9 @@ async def test_each_append_is_traced_even_if_its_client_leaves(tmp_path, held):
                 socket = await channel(HttpNode(node.url, session))
                 await socket.send_bytes(frame(event()))
                 await socket.send_bytes(frame(event()))
-                await until(lambda: held.count == 2)
+                await eventually(lambda: held.count, equal_to(2))
             held.set()
-            await until(lambda: len(seen) == 4)
+            await eventually(lambda: len(seen), equal_to(4))
         finally:
             telemetry.detach("channel")
     assert seen == [telemetry.STREAM_WRITE_START] * 2 + [telemetry.STREAM_WRITE_STOP] * 2

@@ -15,7 +15,7 @@ from shoal.errors import Forbidden, InvalidRequest
 from shoal.http.protocol.bodies import LARGE_BYTES
 from shoal.security.tokens import TokenFile
 from tests.support.fixtures.http_node import HttpNode, running_node
-from tests.support.waiting import until
+from tests.support.waiting import equal_to, eventually
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -148,7 +148,7 @@ async def test_a_cancelled_request_reports_the_end_of_each_append(server: HttpNo
     try:
         with pytest.raises(aiohttp.ClientError):
             await server.call("POST", "/v1/appends", {"appends": [to("a"), to("$"), to("b"), to("c")]})
-        await until(lambda: len(ended) == 3)
+        await eventually(lambda: len(ended), equal_to(3))
     finally:
         telemetry.detach("cancelling")
     assert sorted(ended) == ["a", "b", "c"]

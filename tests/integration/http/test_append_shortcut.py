@@ -22,6 +22,7 @@ from shoal.server.shoald import Shoald
 from tests.support.fixtures import tokens
 from tests.support.fixtures.http_node import HttpNode, configured, running_node
 from tests.support.shortcut import disable_shortcut
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -286,6 +287,5 @@ async def test_a_client_that_does_not_read_gets_no_further_responses() -> None:
 
     async with serving(large) as (server, client):
         client.writer.write(post("s") * 3)
-        while not responses or server.open:  # noqa: ASYNC110 - there is no asyncio.Event to wait on
-            await asyncio.sleep(0.01)
+        await eventually(lambda: responses and (not server.open))
         assert responses == 1

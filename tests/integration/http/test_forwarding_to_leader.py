@@ -23,9 +23,10 @@ from shoal.http.protocol.pacing import LARGE_BYTES
 from shoal.raft.membership import is_retired
 from shoal.security.identity import TlsIdentity, issue, load_identity
 from shoal_host.local.cluster_layout import free_ports
-from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster, until
+from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_cluster
 from tests.support.fixtures.http_node import Reply
 from tests.support.fixtures.tokens import add, bearer, revoke
+from tests.support.waiting import equal_to, eventually
 
 ONE = "/v1/subscriptions/s"
 ALL = {"type": "all"}
@@ -126,7 +127,7 @@ async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: InProcessClus
         # Start 20 pulls at a time. Both nodes share this event loop, and a larger burst could delay their heartbeats.
         for begun in range(20, count + 1, 20):
             waits += [asyncio.create_task(wait(str(begun - number))) for number in range(20)]
-            await until(lambda begun=begun: forwarded_to(leader) >= begun)  # type: ignore[misc] # bind the loop variable
+            await eventually(lambda begun=begun: forwarded_to(leader) >= begun)  # type: ignore[misc] # bind the loop variable
         acked = await asyncio.wait_for(
             node.call("POST", f"{ONE}/ack", {"leases": leases(pulled)}), timeout=10
         )
@@ -136,7 +137,7 @@ async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: InProcessClus
             waiting.cancel()
         await asyncio.wait(waits)
     # When a client disconnects, its forwarded request ends too.
-    await until(lambda: forwarded_to(leader) == 0)
+    await eventually(lambda: forwarded_to(leader), equal_to(0))
 
 
 @pytest.mark.slow
@@ -162,7 +163,7 @@ async def test_a_push_through_a_follower_ends_when_its_token_is_revoked(
         await revoke(cluster.directory / "n2", token)
         with pytest.raises(aiohttp.ClientError):  # the chunked response is truncated
             await asyncio.wait_for(response.content.read(), 10)
-    await until(lambda: forwarded_to(leader) == 0)
+    await eventually(lambda: forwarded_to(leader), equal_to(0))
 
 
 @pytest.mark.slow
@@ -231,12 +232,12 @@ async def test_a_leadership_transfer_ends_a_forwarded_pull_as_not_applied(cluste
     leader, follower = await two(cluster)
     await follower.http.call("PUT", ONE, ALL)
     pull = asyncio.create_task(follower.http.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
-    await until(lambda: forwarded_to(leader) == 1)
+    await eventually(lambda: forwarded_to(leader), equal_to(1))
     handed = await follower.change("transfer-leader", node_id="n2")
     assert handed["leader"] == "n2"
     response = await asyncio.wait_for(pull, 10)
     assert (response.code, response.json["outcome"]) == ("no-leader", "not-applied")
-    await until(lambda: follower.node._driver.serves)
+    await eventually(lambda: follower.node._driver.serves)
     assert (await follower.http.call("POST", f"{ONE}/pull", {"wait_ms": 0})).status == 200
 
 
@@ -253,12 +254,12 @@ async def test_a_leader_change_ends_requests_to_an_unresponsive_former_leader(
     leader, follower = await two(cluster)
     await follower.http.call("PUT", ONE, ALL)
     pull = asyncio.create_task(follower.http.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
-    await until(lambda: forwarded_to(leader) == 1)
+    await eventually(lambda: forwarded_to(leader), equal_to(1))
     monkeypatch.setattr(follower.node, "where", lambda: ("n9", "127.0.0.1:1"))
     follower.node._on_moved()
     response = await asyncio.wait_for(pull, 10)
     assert (response.status, response.code) == (503, "outcome-unknown")
-    await until(lambda: forwarded_to(leader) == 0)
+    await eventually(lambda: forwarded_to(leader), equal_to(0))
 
 
 @pytest.mark.slow
@@ -268,11 +269,11 @@ async def test_a_closing_follower_responds_to_the_requests_that_it_forwarded(
     leader, follower = await two(cluster)
     await follower.http.call("PUT", ONE, ALL)
     pull = asyncio.create_task(follower.http.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
-    await until(lambda: forwarded_to(leader) == 1)
+    await eventually(lambda: forwarded_to(leader), equal_to(1))
     await asyncio.wait_for(cluster.stop("n2"), 10)
     response = await asyncio.wait_for(pull, 5)
     assert (response.status, response.code, response.json["outcome"]) == (503, "shutting-down", "unknown")
-    await until(lambda: forwarded_to(leader) == 0)
+    await eventually(lambda: forwarded_to(leader), equal_to(0))
 
 
 @pytest.mark.slow
@@ -295,9 +296,11 @@ async def renew_key(cluster: InProcessCluster, leader: Member, follower: Member)
     # Wait until the follower knows that the key change is committed. Only then does it close the connections that use
     # the leader's old key.
     log, transport = follower.node.node.driver.core.log, follower.node.transport
-    await until(lambda: is_retired(log.committed_configuration, former.key_hash))
-    await until(lambda: all(link.peer.key_hash != former.key_hash for link in transport._links if link.peer))
-    await until(
+    await eventually(lambda: is_retired(log.committed_configuration, former.key_hash))
+    await eventually(
+        lambda: all(link.peer.key_hash != former.key_hash for link in transport._links if link.peer)
+    )
+    await eventually(
         lambda: (
             transport.is_connected_from("n1")
             and leader.node.members.alive("n2")
@@ -332,7 +335,7 @@ async def test_nothing_is_forwarded_to_a_server_that_is_not_the_leader(
         assert "which is expected at that address" in refused.json["detail"]
         server.close()
         await server.wait_closed()
-    await until(lambda: received == [b"", b""])
+    await eventually(lambda: received, equal_to([b"", b""]))
 
 
 @pytest.mark.slow

@@ -22,7 +22,7 @@ from shoal_host.local.cluster_layout import free_port
 from tests.support.servers.nats import nats_servers, shared_nats
 from tests.support.servers.nats_connection import connected
 from tests.support.servers.nats_credentials import Accounts, make_tls
-from tests.support.waiting import until
+from tests.support.waiting import containing, equal_to, eventually
 
 
 @pytest.fixture(scope="module")
@@ -103,20 +103,20 @@ async def test_a_denied_message_is_a_warning_and_a_denied_subscription_is_a_prob
     file = secure.accounts.user(pub={"deny": ["shoal-beat.>"]}, sub={"deny": ["shoal-beat.>"]})
     async with connected(secure.urls, ca_file=secure.ca, credentials_file=file) as connection:
         await connection.client.publish(connection.names.beat)
-        await until(lambda: connection.names.beat in str(ServerChecks(connection).warnings), poll_s=0.01)
+        await eventually(lambda: connection.names.beat in str(ServerChecks(connection).warnings))
         assert connection.problem is None
         await connection.client.subscribe(connection.names.beat)
-        await until(lambda: connection.names.beat in (connection.problem or ""), poll_s=0.01)
+        await eventually(lambda: connection.names.beat in (connection.problem or ""))
 
 
 async def test_a_denied_subscription_works_once_the_permission_is_given(secure: SimpleNamespace) -> None:
     file = secure.accounts.user(sub={"deny": ["shoal-beat.>"]})
     async with connected(secure.urls, ca_file=secure.ca, credentials_file=file) as connection:
         subscription = await connection.client.subscribe(connection.names.beat)
-        await until(lambda: connection.problem, poll_s=0.01)
+        await eventually(lambda: connection.problem)
         assert secure.accounts.user() == file
         running = asyncio.create_task(ServerChecks(connection).run(0.01))
-        await until(lambda: not connection.problem, poll_s=0.01)
+        await eventually(lambda: not connection.problem)
         running.cancel()
         await asyncio.wait([running])
         await connection.client.publish(connection.names.beat, b"heard")
@@ -151,7 +151,7 @@ async def test_a_password_or_token_in_the_url_logs_in_and_is_never_shown(
         async with connected([url]) as connection:
             await ensure_streams(connection)
             nats.kill()
-            await until(lambda: connection.problem, poll_s=0.01)
+            await eventually(lambda: connection.problem)
             shown += [connection.problem, caplog.text]
     assert all(f"127.0.0.1:{nats.servers[0].port}" in text and "hunter2" not in text for text in shown), shown
 
@@ -232,9 +232,9 @@ async def test_a_node_that_the_server_turns_away_returns_with_renewed_credential
             settings = nats.servers[0].directory / "server.conf"
             settings.write_text(settings.read_text().replace(old, new))
             nats.servers[0].process.send_signal(signal.SIGHUP)
-            await until(lambda: "does not accept" in (connection.problem or ""), poll_s=0.01)
+            await eventually(lambda: connection.problem or "", containing("does not accept"))
             file.write_text(seeds[1])
-            await until(returned.is_set, poll_s=0.01)
+            await eventually(returned.is_set)
             assert (await ensure_streams(connection)).replicas == 1
 
 
@@ -243,7 +243,7 @@ async def test_a_node_reconnects_after_any_error_from_the_server(caplog: pytest.
         returned = asyncio.Event()
         connection.on_reconnected.append(returned.set)
         await connection.client._ps.parse(b"-ERR 'User Authentication Expired'\r\n")
-        await until(lambda: returned.is_set() or connection.client.is_closed, poll_s=0.01)
+        await eventually(lambda: returned.is_set() or connection.client.is_closed)
         assert connection.problem is None
         assert "authentication expired" in caplog.text
 
@@ -266,11 +266,11 @@ async def test_a_node_leaves_a_frozen_server_although_data_waits_to_be_sent(
         # Connect to the first server only. The client discovers the other two through it.
         url = nats.urls[0].replace("//", "//hunter2@")
         async with connected([url], ca_file=tls.ca_file if encrypted else None) as connection:
-            await until(lambda: len(connection.client.servers) == 3, poll_s=0.01)
+            await eventually(lambda: len(connection.client.servers), equal_to(3))
             nats.servers[0].pause()
             for _ in range(30):
                 await connection.client.publish("large", bytes(1_000_000))
-            await until(lambda: connection.client.stats["reconnects"], poll_s=0.01)
+            await eventually(lambda: connection.client.stats["reconnects"])
             await connection.client.flush()
             for server in nats.servers:
                 server.pause()
@@ -285,7 +285,7 @@ async def test_a_cancellation_that_arrives_with_the_response_is_not_lost() -> No
         client = connection.client
         await client.subscribe("nobody.responds")
         request = asyncio.ensure_future(client.request("nobody.responds", timeout=20))
-        await until(lambda: client._resp_map)
+        await eventually(lambda: client._resp_map)
         next(iter(client._resp_map.values())).set_result(SimpleNamespace(headers=None))
         request.cancel()
         await asyncio.wait([request])

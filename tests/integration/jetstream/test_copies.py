@@ -18,6 +18,7 @@ import apsw
 import pytest
 
 from tests.support.servers.nats import nats_servers, shared_nats
+from tests.support.waiting import eventually
 
 pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
 
@@ -33,7 +34,6 @@ from shoal.types import ANY_VERSION
 from tests.support.fixtures.backups import fill
 from tests.support.fixtures.nodes import FailingFiles, events, everything
 from tests.support.jetstream_copies import Log, new_log
-from tests.support.waiting import until
 
 MIB = 1024 * 1024
 
@@ -68,7 +68,7 @@ async def install(log: Log, name: str, dependencies: Dependencies | None = None)
 async def assert_starts_like(log: Log, name: str, leader: Node) -> None:
     async with log.node(name, leads=False) as node:
         await node.sequencer.wait_applied(leader.consensus.commit_index, 20_000)
-        await until(lambda: node.stores.keys() == leader.stores.keys())
+        await eventually(lambda: node.stores.keys() == leader.stores.keys())
         await node.hold()
         await leader.hold()
         assert await everything(node) == await everything(leader)
@@ -175,7 +175,7 @@ async def test_a_former_leader_that_continues_its_copy_harms_none_of_its_success
             late = asyncio.ensure_future(log.copies(former).make())
             await written.wait()
         await former.consensus.resign(20, "b")
-        await until(lambda: successor.leads, poll_s=0.002)
+        await eventually(lambda: successor.leads)
 
         async def record_after_the_former_leader(payload: bytes) -> None:
             resumed.set()
@@ -222,7 +222,7 @@ async def test_a_damaged_cache_is_reported_and_never_replaces_the_log(
         monkeypatch.setattr(copies_module, "POLL_S", 0)
         copies = log.copies(leader)
         running = asyncio.ensure_future(copies.run())
-        await until(lambda: copies.findings, poll_s=0.002)
+        await eventually(lambda: copies.findings)
         running.cancel()
         await asyncio.wait({running})
         assert "the log keeps growing" in copies.findings[0].what

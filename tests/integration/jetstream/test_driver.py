@@ -36,8 +36,7 @@ from shoal_host.local.nats_servers import NatsServers
 from tests.support import waiting
 from tests.support.servers.nats import nats_servers, shared_nats
 from tests.support.simulation.seeds import FIRST_SEED
-
-until = partial(waiting.until, poll_s=0.005)
+from tests.support.waiting import containing, eventually
 
 
 class Replica:
@@ -121,13 +120,13 @@ class Lab:
         await replica.start()
         self.stack.callback(lambda: replica.driver.stop())  # noqa: PLW0108 - a restart replaces the driver
         self.replicas.append(replica)
-        await until(lambda: replica.driver.leader)
+        await eventually(lambda: replica.driver.leader)
         return replica
 
     async def append(self, payload: bytes) -> Proposed:
         """Append through the current leader. Retry if the leader changes, which can happen on a slow test machine."""
         while True:
-            await until(lambda: any(r.driver.serves for r in self.replicas))
+            await eventually(lambda: any(r.driver.serves for r in self.replicas))
             leader = max((r for r in self.replicas if r.driver.serves), key=lambda r: r.driver.term)
             outcome = await leader.propose(payload)
             if not isinstance(outcome, Superseded):
@@ -135,7 +134,7 @@ class Lab:
                 return outcome
 
     async def agree(self, index: int) -> None:
-        await until(lambda: all(len(r.entries) >= index for r in self.replicas))
+        await eventually(lambda: all(len(r.entries) >= index for r in self.replicas))
         for replica in self.replicas:
             assert (replica.errors, replica.driver.lost) == ([], "")
             assert replica.entries[:index] == self.replicas[0].entries[:index]
@@ -176,7 +175,7 @@ async def test_a_follower_with_a_full_disk_fetches_the_entries_later(lab: Lab) -
     follower = await lab.replica("b")
     follower.driver.accepts = lambda _: False
     outcome = await lab.append(b"x")
-    await until(lambda: follower.driver.known_index >= outcome.index)
+    await eventually(lambda: follower.driver.known_index >= outcome.index)
     assert follower.payloads == []
     follower.driver.accepts = lambda _: True
     await lab.agree(outcome.index)
@@ -192,7 +191,7 @@ async def test_reads_of_one_iteration_share_a_barrier(lab: Lab) -> None:
 async def test_every_node_skips_late_entries_of_an_old_term_and_messages_of_other_programs(lab: Lab) -> None:
     old, new = await lab.replica("a"), await lab.replica("b")
     await old.driver.resign(10, "b")
-    await until(lambda: new.driver.serves)
+    await eventually(lambda: new.driver.serves)
     client, names, claimed = old.connection.client, old.connection.names, len(new.entries)
     # NATS rejects the first publish, whose expected sequence number is stale, and stores the second.
     for expected in (claimed - 1, claimed):
@@ -209,7 +208,7 @@ async def test_a_message_of_a_later_release_stops_the_node(lab: Lab) -> None:
     body = bytearray(encode(Record(RecordKind.ENTRY, 1, 7)))
     body[6] += 1
     await only.connection.client.publish(f"{only.connection.names.log}.entry", bytes(body))
-    await until(lambda: only.errors)
+    await eventually(lambda: only.errors)
     assert isinstance(only.errors[0], StorageError)
     assert "install the release that wrote it" in str(only.errors[0])
     with pytest.raises(NoLeader):
@@ -224,7 +223,7 @@ async def test_a_full_stream_refuses_an_entry_and_continues_when_it_has_space(la
     refusal = await only.propose(bytes(2_000_000))  # needs several NATS messages, and only the first fits
     assert isinstance(refusal, DiskFull)
     assert "maximum bytes" in str(refusal)
-    await until(lambda: only.driver.why_unavailable() is None)
+    await eventually(lambda: only.driver.why_unavailable() is None)
     await lab.append(b"small")
     assert (only.payloads, only.driver.why_unavailable()) == ([b"small"], None)
 
@@ -245,7 +244,7 @@ async def test_a_node_whose_next_entry_was_purged_asks_for_a_copy(lab: Lab) -> N
         f"STREAM.PURGE.{follower.connection.names.stream}", {"seq": outcomes[-1].index}
     )
     await follower.start()
-    await until(lambda: follower.behind)
+    await eventually(lambda: follower.behind)
     assert (follower.payloads, follower.errors) == ([], [])
 
 
@@ -260,7 +259,7 @@ async def test_a_node_reports_an_entry_that_is_missing_in_the_middle(
     names = leader.connection.names
     await leader.connection.api(f"STREAM.PURGE.{names.stream}", {"filter": f"{names.log}.copy"})
     late = await lab.replica("b")
-    await until(lambda: "NATS has lost entry 3" in str(late.driver.why_unavailable()))
+    await eventually(lambda: str(late.driver.why_unavailable()), containing("NATS has lost entry 3"))
     assert late.payloads == [b"x"]
 
 
@@ -324,7 +323,7 @@ async def test_a_node_leaves_a_recreated_stream_and_keeps_its_events(
         await next(iter(node.stores.values())).streams.append("s", ANY_VERSION, [NewEvent("kept", 1)])
         await node.hold()
         await recreate(connection)
-        await until(lambda: "recreated" in node.consensus.lost)
+        await eventually(lambda: node.consensus.lost, containing("recreated"))
     await lab.replica("b")
     for _ in range(10):
         await lab.append(b"x")
@@ -349,9 +348,9 @@ async def test_a_leader_that_was_disconnected_appends_nothing_to_a_recreated_str
     await recreate(admin)
     await admin.client.request(f"{names.log}.claim", encode(Record(RecordKind.CLAIM, 1, 7, data=b"b")), 30)
     client._socket.close()
-    await until(lambda: client.stats["reconnects"] and client.is_connected)
+    await eventually(lambda: client.stats["reconnects"] and client.is_connected)
     proposed = old.propose(b"x")
-    await until(lambda: old.driver.lost or proposed.done())
+    await eventually(lambda: old.driver.lost or proposed.done())
     assert "differs" in old.driver.lost
     assert (await stream_state(admin)).last_seq == 1
 
@@ -361,10 +360,10 @@ async def test_a_full_cluster_is_named_although_the_stream_then_loses_its_leader
     only = await lab.replica("a", lab.servers(3, jetstream="sync_interval: always, max_file_store: 1MB").urls)
     for _ in range(8):
         only.propose(bytes(300_000))
-    await until(lambda: only.driver._server_full)
+    await eventually(lambda: only.driver._server_full)
     assert only.driver.is_server_full
     assert not only.driver.serves  # the node has stepped down, so appends fail at once instead of timing out
-    await until(lambda: "no leader" in str(only.driver._log.refusal))
+    await eventually(lambda: str(only.driver._log.refusal), containing("no leader"))
     assert "give JetStream more storage" in str(only.driver.why_unavailable())
 
 
@@ -387,7 +386,7 @@ async def test_an_entry_and_a_read_that_a_paused_server_holds_lose_to_a_claim(la
     await lab.append(b"before")
     nats.servers[0].pause()
     held = old.propose(b"held")
-    await until(lambda: new.driver.serves)
+    await eventually(lambda: new.driver.serves)
     outcome = await new.propose(b"after")
     assert not old.driver.has_lease
     reads = [asyncio.ensure_future(old.driver.read_index(confirmed=each)) for each in (True, False)]
@@ -458,7 +457,7 @@ async def test_no_acknowledged_entry_is_lost_and_no_refused_one_stored_under_ser
     writers = asyncio.gather(*map(write, replicas))
     for fault in ("kill", "pause", "all", "pause", "kill"):
         count = len(stored)
-        await until(lambda count=count: len(stored) > count + 30)
+        await eventually(lambda count=count: len(stored) > count + 30)
         await max(replicas, key=lambda r: r.driver.serves).driver.resign(0.01)
         leader = await asyncio.to_thread(nats.stream_leader, replicas[0].connection.names.stream)
         victims = nats.servers if fault == "all" else [leader or random.choice(nats.servers)]

@@ -17,7 +17,7 @@ from tests.support.released.build import NoHistory, build, environ_of
 from tests.support.servers.jetstream_cluster import jetstream_cluster
 from tests.support.servers.nats import nats_servers
 from tests.support.servers.nats_connection import connected
-from tests.support.waiting import until
+from tests.support.waiting import containing, eventually
 
 
 @pytest.fixture
@@ -59,7 +59,7 @@ async def test_nodes_of_both_releases_use_each_others_entries_caches_and_copies(
         nats = stack.enter_context(nats_servers(tmp_path / "nats"))
         old = await start("a", release, NATS_COPY_AFTER_BYTES="1")
         await append_and_read(old)
-        await until(lambda: "stored a copy" in old.log, poll_s=0.05)
+        await eventually(lambda: old.log, containing("stored a copy"))
         new = await start("b", None)
         assert "downloading the databases" in new.log
         await append_and_read(new, old)
@@ -72,7 +72,7 @@ async def test_nodes_of_both_releases_use_each_others_entries_caches_and_copies(
             await append_and_read(upgraded)
             await upgraded.stop()
             await connection.api("STREAM.PURGE.shoal-default", {"filter": "shoal.default.entry"})
-        await until(lambda: "stored a copy" in new.log, poll_s=0.05)
+        await eventually(lambda: new.log, containing("stored a copy"))
         await append_and_read(await start("c", release), new)
         async with aiohttp.ClientSession() as session, session.get(f"{new.url}/v1/health") as response:
             assert (await response.json())["problems"] == []
@@ -98,6 +98,6 @@ async def test_a_new_node_keeps_waiting_after_an_old_one_with_more_entries_has_e
             new = await cluster.start("new", ready=False, cluster_id="default")
             os.kill(old.pid, signal.SIGCONT)
             assert await old.ended() == 1
-            await until(lambda: new.node._has_called_roll, poll_s=0.01)
+            await eventually(lambda: new.node._has_called_roll)
             refusal = await new.http.append("s", 0)
             assert (refusal.status, "restart this node" in refusal.json["detail"]) == (503, True)

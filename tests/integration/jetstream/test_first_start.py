@@ -6,6 +6,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from tests.support.waiting import eventually
+
 pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
 
 
@@ -21,7 +23,6 @@ from tests.support.fixtures.nodes import opened, small
 from tests.support.servers.jetstream_cluster import jetstream_cluster
 from tests.support.servers.nats import shared_nats
 from tests.support.servers.nats_connection import connected
-from tests.support.waiting import until
 
 
 @pytest.mark.slow
@@ -38,7 +39,7 @@ async def test_nodes_share_their_tokens_after_the_restore_of_a_backup_at_level_1
         second = await cluster.start("n2")
         assert second.node.node.info()["feature_level"] > 1
         await tokens.add(tmp_path / "n1", "admin")
-        await until(lambda: second.node.node.shared_tokens.tokens, poll_s=0.01)
+        await eventually(lambda: second.node.node.shared_tokens.tokens)
 
 
 async def test_a_server_without_jetstream_is_refused_at_once():

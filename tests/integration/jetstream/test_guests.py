@@ -25,7 +25,7 @@ from tests.support.servers.jetstream_cluster import Replica, jetstream_cluster
 from tests.support.servers.nats import nats_servers
 from tests.support.servers.nats_connection import connected
 from tests.support.servers.nats_credentials import Accounts, write_seed
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("hurried")]
 
@@ -85,8 +85,8 @@ async def test_a_new_log_is_in_the_account_of_the_credentials(site: Site, tmp_pa
         node = await cluster.start("a", **login)
         await node.append(1)
         await site.restart(site.nats.servers[0].settings)
-        await until(lambda: node.node._connection.client.stats["reconnects"], poll_s=0.01)
-        await until(lambda: node.node.why_unavailable() is None, poll_s=0.01)
+        await eventually(lambda: node.node._connection.client.stats["reconnects"])
+        await eventually(lambda: node.node.why_unavailable() is None)
         assert (await node.data(), about_guests(node)) == ([1], "")
     assert await site.accounts_with_streams() == {"OWN"}
 
@@ -112,10 +112,8 @@ async def test_a_log_of_guests_is_kept_until_the_advice_is_followed(
             stats = [each.node._connection.client.stats for each in nodes]
             before = [each["reconnects"] for each in stats]
             await site.restart(settings)
-            await until(
-                lambda: all(s["reconnects"] > n for s, n in zip(stats, before, strict=True)), poll_s=0.01
-            )
-            await until(lambda: not any(each.node.why_unavailable() for each in nodes), poll_s=0.01)
+            await eventually(lambda: all(s["reconnects"] > n for s, n in zip(stats, before, strict=True)))
+            await eventually(lambda: not any(each.node.why_unavailable() for each in nodes))
 
         await restart(accounts(users[own]))
         for node in nodes:
@@ -127,7 +125,7 @@ async def test_a_log_of_guests_is_kept_until_the_advice_is_followed(
             accounts(users[own])
         )  # In a NATS cluster, another server may not have been changed yet.
         await restart(advised)
-        await until(lambda: not any(map(about_guests, nodes)), poll_s=0.01)
+        await eventually(lambda: not any(map(about_guests, nodes)))
         later = await cluster.start("later", **site.key)
         assert (await later.data("local"), about_guests(later)) == ([1], "")
     assert await site.accounts_with_streams() == {"GUESTS"}
@@ -274,7 +272,7 @@ async def test_a_node_waits_for_the_link_of_the_guests_before_it_begins_a_log(
         await restart_hub("")
         monkeypatch.setattr(CheckingClient, "request", counted)
         starting = asyncio.create_task(connects_as_guest(credentials_file=site.file))
-        await until(lambda: starting.done() or len(asked_as_guest) > 1, poll_s=0.01)
+        await eventually(lambda: starting.done() or len(asked_as_guest) > 1)
         await restart_hub(GUEST)
         assert await starting
     finally:

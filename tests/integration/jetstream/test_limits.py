@@ -14,7 +14,7 @@ from tests.support.fixtures.cli import run
 from tests.support.servers.jetstream_cluster import jetstream_cluster
 from tests.support.servers.nats import nats_servers, reload
 from tests.support.servers.nats_connection import edit_stream
-from tests.support.waiting import until
+from tests.support.waiting import equal_to, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("hurried")]
 ACCOUNT = (
@@ -39,7 +39,7 @@ async def test_large_appends_are_stored_once_while_the_payload_limit_changes(tmp
             assert "payload" not in server.log.read_text().lower()
             for count, limits in enumerate([("65536", "8192"), ("8192", "32768")], 1):
                 reload(server, *limits)
-                await until(lambda n=count: server.log.read_text().count("Reloaded server") == n, poll_s=0.01)
+                await eventually(lambda n=count: server.log.read_text().count("Reloaded server") == n)
                 await (leader if count == 1 else follower).append(LARGE)
             await leader.node._copies.make()
             assert await (await cluster.start("new")).data() == [LARGE] * 3
@@ -62,10 +62,10 @@ async def test_a_log_with_a_size_limit_takes_many_times_that_size(cluster, monke
     only = await cluster.start("n1", timeout_ms=20_000)
     connection = only.node._connection
     await edit_stream(connection, connection.names.stream, max_bytes=2**20)
-    await until(lambda: not only.node._driver._room.could_fit(2**20), poll_s=0.01)
+    await eventually(lambda: not only.node._driver._room.could_fit(2**20))
     await only.append(*[LARGE] * 2)
-    while poll_s < 1 and not await recorded_copies(connection):  # noqa: ASYNC110 - NATS can only be polled
-        await asyncio.sleep(0.02)
+    if poll_s < 1:
+        await eventually(lambda: recorded_copies(connection))
     await only.append(*[LARGE] * 13)
     await cluster.stop("n1")
     assert await (await cluster.start("new")).data() == [LARGE] * 15
@@ -90,7 +90,7 @@ async def test_a_setting_that_the_stream_lacks_is_reported_with_a_command_that_a
         *_, name, option, value = problem.split("`")[1].split()
         assert option == "--max-bytes"
         await edit_stream(only.node._connection, name, max_bytes=int(value))
-    await until(lambda: not only.node.findings(), poll_s=0.01)
+    await eventually(lambda: not only.node.findings())
 
 
 @pytest.mark.parametrize("with_leader", [False, True])
@@ -104,10 +104,10 @@ async def test_a_full_log_serves_local_reads_and_backups_and_no_revoked_token(
     leader, stale = await cluster.grow(2)
     await leader.append(0)
     kept, revoked = [await tokens.add(cluster.directory / "n1", "admin") for _ in range(2)]
-    await until(lambda: len(stale.node._tokens._record.seen) == 2, poll_s=0.01)
+    await eventually(lambda: len(stale.node._tokens._record.seen), equal_to(2))
     await cluster.stop("n2")
     await tokens.revoke(cluster.directory / "n1", revoked)
-    await until(lambda: leader.node.node.shared_tokens.revoked, poll_s=0.01)
+    await eventually(lambda: leader.node.node.shared_tokens.revoked)
     await leader.node._tokens._catch_up()
     connection, admin = leader.node._connection, {"headers": tokens.bearer(kept)}
     limit = (await stream_state(connection)).size_bytes + 100
@@ -120,9 +120,9 @@ async def test_a_full_log_serves_local_reads_and_backups_and_no_revoked_token(
         patch.setattr("shoal.jetstream.log.JetStreamLog.received", lambda *_: None)  # the log is read slowly
         patch.setattr("shoal.cluster.token_sync.RESPONSE_TIMEOUT_S", 0.3)
         stale = await cluster.start("n2", ready=False)
-        await until(lambda: stale.node._tokens._last_error or stale.node._tokens.is_current, poll_s=0.01)
+        await eventually(lambda: stale.node._tokens._last_error or stale.node._tokens.is_current)
         assert (await stale.http.call("GET", "/v1/backup", headers=tokens.bearer(revoked))).status == 503
-    await until(lambda: stale.node._tokens.is_current, poll_s=0.001)
+    await eventually(lambda: stale.node._tokens.is_current)
     assert (await stale.http.call("GET", "/v1/backup", headers=tokens.bearer(revoked))).status == 401
     assert await stale.data("local", **admin) == [0]
     assert (await stale.http.call("GET", "/v1/backup", **admin)).status == 200
@@ -132,7 +132,7 @@ async def test_a_full_log_serves_local_reads_and_backups_and_no_revoked_token(
 
     connection = stale.node._connection
     await edit_stream(connection, connection.names.stream, max_bytes=-1)
-    await until(lambda: not stale.node.why_unavailable() and not stale.node.findings(), poll_s=0.01)
+    await eventually(lambda: not stale.node.why_unavailable() and not stale.node.findings())
     await stale.append(1, **admin)
 
 
@@ -143,7 +143,7 @@ async def test_health_and_status_show_how_many_nats_servers_may_fail(tmp_path):
     with nats_servers(tmp_path / "nats", 3) as nats:
         async with jetstream_cluster(tmp_path, nats.urls) as cluster:
             only = await cluster.start("n1")
-            await until(lambda: not only.node.findings(), poll_s=0.01)
+            await eventually(lambda: not only.node.findings())
             assert "NATS servers: 3, 1 may fail" in await status()
             names = only.node._connection.names
             leaders = [
@@ -159,4 +159,4 @@ async def test_health_and_status_show_how_many_nats_servers_may_fail(tmp_path):
             assert f"warning: the NATS server {lost.name} is down" in shown
             await asyncio.to_thread(shutil.rmtree, lost.directory / "store")
             lost.start()
-            await until(lambda: not only.node.findings(), poll_s=0.01)
+            await eventually(lambda: not only.node.findings())

@@ -14,7 +14,7 @@ from tests.support.fixtures import tokens
 from tests.support.fixtures.cli import run
 from tests.support.servers.jetstream_cluster import jetstream_cluster
 from tests.support.servers.nats import nats_servers
-from tests.support.waiting import until
+from tests.support.waiting import equal_to, eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("hurried")]
 LOST = "NATS has lost entries that the node n1 has"
@@ -53,7 +53,7 @@ async def outgrown(cluster, nats):
     first = await cluster.start("n1")
     await first.append(0)
     await swap_store(nats, save="older", load="older")
-    await until(lambda: first.node._connection.problem is None, poll_s=0.01)
+    await eventually(lambda: first.node._connection.problem is None)
     await first.append(1)
     return first
 
@@ -93,7 +93,7 @@ async def test_a_new_node_waits_and_its_advice_brings_all_events_back(cluster, n
         await cluster.start("n1", ready=False)
     new = await cluster.start("n2", ready=False)
     advice = await new.until_reported(LOST)
-    await until(lambda: new.node._has_called_roll and cluster.up["n1"].node._tokens.is_current, poll_s=0.01)
+    await eventually(lambda: new.node._has_called_roll and cluster.up["n1"].node._tokens.is_current)
     refusal = await new.http.append("s", "forked")
     assert (refusal.status, advice in refusal.json["detail"]) == (503, True)
     assert (await cluster.up["n1"].http.call("GET", "/v1/health")).json["problems"][0] == advice
@@ -110,9 +110,7 @@ async def test_a_new_node_waits_before_the_other_has_noticed_the_loss(cluster, n
     await swap_store(nats, save="newer", load="older")
     new = await cluster.start("n2", ready=False)
     advice = await new.until_reported("If this lasts")
-    await until(
-        lambda: new.node.node.clock.monotonic_ms() > new.node._driver._log._claim_ms + 900, poll_s=0.01
-    )
+    await eventually(lambda: new.node.node.clock.monotonic_ms() > new.node._driver._log._claim_ms + 900)
     assert new.node.node.consensus.term == 1
     await follow(advice, cluster, nats)
     assert await (await cluster.start("n3")).data() == [0, 1]
@@ -126,7 +124,7 @@ async def test_all_nodes_continue_when_nats_gets_its_data_back(cluster, nats):
     await new.until_reported(LOST)
     await swap_store(nats, save="empty", load="right")
     await cluster.reopen("n1")
-    await until(lambda: new.node.why_unavailable() is None, poll_s=0.01)
+    await eventually(lambda: new.node.why_unavailable() is None)
     await new.append(1)
     assert await new.data() == [0, 1]
 
@@ -145,26 +143,26 @@ async def test_a_node_that_returns_to_a_forked_log_keeps_its_events_and_halts_th
     returned = await cluster.start("n1", ready=False)
     await fork.until_reported(LOST)
     assert (await fork.http.append("s", "g")).status == 503
-    await until(lambda: returned.node._tokens.is_current, poll_s=0.01)
+    await eventually(lambda: returned.node._tokens.is_current)
     assert await returned.data("local") == [0, 1]
 
     await cluster.stop("n1")
     assert LOST in fork.node.findings()[0].what  # the node may only be restarting
     monkeypatch.setattr(peers, "LISTED_MS", 500)
-    await until(lambda: fork.node.why_unavailable() is None, poll_s=0.01)
+    await eventually(lambda: fork.node.why_unavailable() is None)
     assert await fork.data() == [0, *"abcdef"]
 
 
 async def test_a_node_without_its_log_lets_in_only_the_tokens_that_it_knew(cluster, nats):
     first = await cluster.start("n1")
     kept, revoked = [await tokens.add(cluster.directory / "n1", "admin") for _ in range(2)]
-    await until(lambda: len(first.node.node.shared_tokens.tokens) == 2, poll_s=0.01)
+    await eventually(lambda: len(first.node.node.shared_tokens.tokens), equal_to(2))
     await tokens.revoke(cluster.directory / "n1", revoked)
-    await until(lambda: first.node.node.shared_tokens.revoked, poll_s=0.01)
+    await eventually(lambda: first.node.node.shared_tokens.revoked)
     await cluster.stop("n1")
     await swap_store(nats, save="gone")
     first = await cluster.start("n1", ready=False)
-    await until(lambda: first.node._tokens.is_current, poll_s=0.01)
+    await eventually(lambda: first.node._tokens.is_current)
     headers = ({}, tokens.bearer(revoked), tokens.bearer(kept))
     assert [(await first.http.call("GET", "/v1/backup", headers=each)).status for each in headers] == [
         401,

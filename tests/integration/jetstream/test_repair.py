@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 from shoal.errors import DiskFull
@@ -11,7 +9,7 @@ from shoal.jetstream.copies import Copies, recorded_copies
 from shoal.jetstream.streams import stream_state
 from tests.support.servers.jetstream_cluster import jetstream_cluster
 from tests.support.servers.nats_connection import edit_stream
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("hurried")]
 DANGER = "NATS alone cannot rebuild a node"
@@ -37,8 +35,7 @@ async def remove(what, connection):
         case "max_age" | "max_msgs":
             limit = {what: 10**8 if what == "max_age" else 1}
             await edit_stream(connection, names.stream, **limit, discard="old", duplicate_window=0)
-            while (await stream_state(connection)).messages > 1:  # noqa: ASYNC110 - NATS can only be polled
-                await asyncio.sleep(0.02)
+            await eventually(lambda: stream_state(connection), lambda found: found.messages <= 1)
             await edit_stream(connection, names.stream, max_age=0, max_msgs=-1, discard="new")
         case "bucket":
             await api(f"STREAM.DELETE.{names.bucket_stream}")
@@ -74,7 +71,7 @@ async def test_a_removal_is_reported_until_a_new_copy_repairs_it(cluster, monkey
         await remove(what, leader.node._connection)
         await leader.until_reported("no space for the temporary copy")
         assert DANGER in str((await leader.http.call("GET", "/v1/health")).json["problems"])
-    await until(lambda: not leader.node.findings(), poll_s=0.01)
+    await eventually(lambda: not leader.node.findings())
     await cluster.stop("n1")
     assert await (await cluster.start("new")).data() == values
 
@@ -90,7 +87,7 @@ async def test_a_node_behind_a_purge_waits_with_its_data_until_a_better_one_stor
 
     behind = await cluster.start("n2", ready=False)
     await behind.until_reported("Start a node that has that entry")
-    await until(lambda: behind.node.why_tokens_unavailable() is None, poll_s=0.01)
+    await eventually(lambda: behind.node.why_tokens_unavailable() is None)
     assert (await behind.http.call("GET", "/v1/backup")).status == 200
     assert await behind.data("local") == [0]
     await cluster.start("n1")

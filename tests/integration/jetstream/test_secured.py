@@ -24,7 +24,7 @@ from tests.support.servers.jetstream_cluster import jetstream_cluster
 from tests.support.servers.nats import nats_servers, shared_nats
 from tests.support.servers.nats_connection import connected, edit_stream
 from tests.support.servers.nats_credentials import Accounts, make_tls, write_seed
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 DAY_S = 86_400
 
@@ -88,7 +88,7 @@ async def test_the_finding_ends_when_the_file_is_renewed(tmp_path: Path) -> None
             node = await cluster.start("a", **{"nats.credentials_file": file})
             await node.until_reported("expires at")
             accounts.user("new", times=days(iat=0, exp=100)).replace(file)
-            await until(lambda: not node.node.findings(), poll_s=0.01)
+            await eventually(lambda: not node.node.findings())
 
 
 @pytest.mark.slow
@@ -107,7 +107,7 @@ async def test_a_server_with_a_bad_certificate_is_passed_over(
             await check_servers(connection)
             assert f"{bad.servers[0].port} is not trusted" in caplog.text
             await connection.client.force_reconnect()
-            await until(lambda: connection.client.stats["reconnects"], poll_s=0.01)
+            await eventually(lambda: connection.client.stats["reconnects"])
             await ensure_streams(connection)
         with pytest.raises(ConfigError, match=r"nats\.ca_file: .* is not trusted"):
             async with connected(urls, ca_file=make_tls(tmp_path / "third").ca_file):

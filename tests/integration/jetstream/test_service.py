@@ -6,12 +6,15 @@ import asyncio
 import shutil
 import sys
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from random import Random
 from subprocess import run
 
 import pytest
 import pytest_asyncio
+
+from tests.support.waiting import equal_to, eventually
 
 pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
 
@@ -32,7 +35,7 @@ from tests.support.fixtures.http_node import configured, running_node
 from tests.support.servers.jetstream_cluster import jetstream_cluster
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.nats import nats_servers
-from tests.support.waiting import TIMEOUT_S, until
+from tests.support.waiting import TIMEOUT_S
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -61,14 +64,6 @@ def follower(three):
 async def cluster(tmp_path):
     async with jetstream_cluster(tmp_path) as made:
         yield made
-
-
-async def eventually(node, path, holds, **settings):
-    """Repeat a GET request until its reply satisfies `holds`."""
-    async with asyncio.timeout(TIMEOUT_S):
-        while not holds(reply := await node.call("GET", path, **settings)):  # noqa: ASYNC110
-            await asyncio.sleep(0.01)
-    return reply
 
 
 def has_events(reply):
@@ -107,7 +102,7 @@ async def test_a_pushed_subscription_is_forwarded_and_ends_at_the_leader_with_it
         await node.append("live", "hello")
         await response.content.readuntil(b"hello")
         response.close()
-    await until(lambda: leader.peer_http._in_flight == 0, poll_s=0.01)
+    await eventually(lambda: leader.peer_http._in_flight, equal_to(0))
 
 
 async def test_alarms_see_events_and_every_node(follower):
@@ -133,7 +128,9 @@ async def test_an_output_sends_events_to_a_board(follower, tmp_path):
     async with running_node(tmp_path) as board:
         await set_output(node, f"shoal+{board.url}")
         await node.append("readings", 7)
-        assert (await eventually(board, "/v1/events", has_events)).json["events"][0]["data"] == 7
+        assert (await eventually(partial(board.call, "GET", "/v1/events"), has_events)).json["events"][0][
+            "data"
+        ] == 7
         await node.call("DELETE", "/v1/outputs/out")
 
 
@@ -146,7 +143,7 @@ async def test_an_input_stores_mqtt_messages(follower):
         broker.start()
         await asyncio.to_thread(single, "a", "7", 1, retain=True, hostname="127.0.0.1", port=broker.port)
         assert (await node.call("PUT", "/v1/inputs/home", {"url": broker.url, "topics": ["a"]})).status == 200
-        await eventually(node, "/v1/events", has_events)
+        await eventually(partial(node.call, "GET", "/v1/events"), has_events)
         await node.call("DELETE", "/v1/inputs/home")
 
 
@@ -167,7 +164,10 @@ async def test_the_status_shows_the_running_nodes_their_time_and_the_level(three
         name: each.http.url for name, each in three.up.items()
     }
     assert (view["role"], view["status"], view["quorum"]["margin"]) == ("leader", "", 2)
-    await eventually(follower, "/v1/cluster/time", lambda reply: all(b["time"] for b in reply.json["boards"]))
+    await eventually(
+        partial(follower.call, "GET", "/v1/cluster/time"),
+        lambda reply: all(b["time"] for b in reply.json["boards"]),
+    )
     level = (await follower.call("GET", "/v1/cluster/level")).json
     assert level["confirmed"] == level["latest"]
     for path in ("/", "/readyz", "/metrics", "/v1/info", "/v1/health"):
@@ -199,7 +199,7 @@ async def test_foreign_messages_on_the_subjects_of_nodes_are_ignored_with_one_wa
     connection, random = three.up["n1"].node._connection, Random(3)
     for size in range(100):
         await connection.client.publish(f"{connection.names.forward}.all", random.randbytes(size))
-    await until(lambda: caplog.text.count("no node has sent") == len(three.up), poll_s=0.01)
+    await eventually(lambda: caplog.text.count("no node has sent") == len(three.up))
     assert (await follower.call("GET", "/v1/cluster/progress")).status == 200
 
 
@@ -220,7 +220,7 @@ async def test_leadership_is_transferred_to_the_named_node(three, follower):
     assert (await follower.call("POST", "/v1/cluster/transfer-leader", {"node_id": name})).json[
         "leader"
     ] == name
-    await until(lambda: three.up[name].node.node.leads, poll_s=0.01)
+    await eventually(lambda: three.up[name].node.node.leads)
     assert (await follower.append("after", 1)).status == 201
 
 
@@ -228,11 +228,11 @@ async def test_leadership_is_transferred_to_the_named_node(three, follower):
 async def test_a_node_lets_nobody_in_before_it_has_the_tokens_of_the_log(cluster, monkeypatch):
     first = await cluster.start("n1")
     kept, revoked = [await tokens.add(cluster.directory / "n1", "admin") for _ in range(2)]
-    await until(lambda: len(first.node.node.shared_tokens.tokens) == 2, poll_s=0.01)
+    await eventually(lambda: len(first.node.node.shared_tokens.tokens), equal_to(2))
     (cluster.directory / "stale").mkdir()
     shutil.copy(cluster.directory / "n1/tokens.json", cluster.directory / "stale")
     await tokens.revoke(cluster.directory / "n1", revoked)
-    await until(lambda: first.node.node.shared_tokens.revoked, poll_s=0.01)
+    await eventually(lambda: first.node.node.shared_tokens.revoked)
 
     allowed, catch_up = asyncio.Event(), token_sync.TokenSync._catch_up
 
@@ -249,15 +249,15 @@ async def test_a_node_lets_nobody_in_before_it_has_the_tokens_of_the_log(cluster
         headers = ({}, tokens.bearer(revoked), tokens.bearer(kept))
         return [(await node.call("GET", "/v1/info", headers=each)).status for each in headers]
 
-    await until(lambda: first.node._tokens._record.waits_for == ("empty", "stale"), poll_s=0.01)
+    await eventually(lambda: first.node._tokens._record.waits_for, equal_to(("empty", "stale")))
     for node in nodes:
         assert await statuses(node) == [503, 503, 503]
         assert [(await node.call("GET", path)).status for path in ("/livez", "/readyz")] == [200, 503]
     allowed.set()
     for node in nodes:
-        await eventually(node, "/readyz", lambda reply: reply.status == 200)
+        await eventually(partial(node.call, "GET", "/readyz"), lambda reply: reply.status == 200)
         assert await statuses(node) == [401, 401, 200]
-    await until(lambda: not first.node._tokens._record.waits_for, poll_s=0.01)
+    await eventually(lambda: not first.node._tokens._record.waits_for)
 
 
 @pytest.mark.slow
@@ -271,16 +271,20 @@ async def test_a_node_that_stays_cut_off_refuses_tokens_until_it_has_read_the_lo
         async with jetstream_cluster(tmp_path, nats.urls) as cluster:
             only = await cluster.start("n1")
             headers = tokens.bearer(await tokens.add(tmp_path / "n1", "admin"))
-            await until(lambda: only.node.node.shared_tokens.tokens, poll_s=0.01)
+            await eventually(lambda: only.node.node.shared_tokens.tokens)
             nats.servers[0].kill()
             path = "/v1/events?consistency=local"
-            await until(lambda: only.node.node.consensus.leader is None, poll_s=0.01)
+            await eventually(lambda: only.node.node.consensus.leader is None)
             assert (await only.http.call("GET", path, headers=headers)).status == 200
             monkeypatch.setattr(service, "TOKENS_TRUSTED_MS", 200)
-            refused = await eventually(only.http, path, lambda reply: reply.status == 503, headers=headers)
+            refused = await eventually(
+                partial(only.http.call, "GET", path, headers=headers), lambda reply: reply.status == 503
+            )
             assert "no connection to NATS" in refused.json["detail"]
             await asyncio.to_thread(nats.servers[0].start)
-            await eventually(only.http, path, lambda reply: reply.status == 200, headers=headers)
+            await eventually(
+                partial(only.http.call, "GET", path, headers=headers), lambda reply: reply.status == 200
+            )
 
 
 @pytest.mark.soak
@@ -303,7 +307,7 @@ async def test_a_silent_node_leaves_the_list_but_its_alarm_keeps_firing(cluster,
     first, second = await cluster.grow(2)
     monkeypatch.setattr(second.node.peers, "_send", lambda *_: False)
     monkeypatch.setattr(peers, "LISTED_MS", 1)
-    await until(lambda: first.node.address_of("n2") is None, poll_s=0.05)
+    await eventually(lambda: first.node.address_of("n2") is None)
     assert [each["id"] for each in first.node.view()["members"]] == ["n1"]
     await set_alarm(first.http, "down", {"kind": "away"})
     assert [each["subject"] for each in await shown(first.http, "down", "firing")] == ["n2"]
@@ -314,8 +318,13 @@ async def test_a_second_node_with_the_same_id_is_reported_and_not_ready(cluster,
     first = await cluster.start("n1")
     monkeypatch.setattr(service, "START_S", 0)
     twin = await cluster.start("twin", ready=False, node_id="n1")
-    await eventually(first.http, "/v1/health", lambda reply: "two running nodes" in reply.json["conflict"])
-    await eventually(twin.http, "/readyz", lambda reply: b"two running nodes" in reply.body)
+    await eventually(
+        partial(first.http.call, "GET", "/v1/health"),
+        lambda reply: "two running nodes" in reply.json["conflict"],
+    )
+    await eventually(
+        partial(twin.http.call, "GET", "/readyz"), lambda reply: b"two running nodes" in reply.body
+    )
     assert (await first.http.append("orders", 1)).status == 201
 
 
@@ -326,7 +335,7 @@ async def test_forwarding_resumes_after_nats_was_killed(tmp_path):
             nodes = [each.http for each in await cluster.grow(2)]
             await nodes[1].call("PUT", "/v1/subscriptions/s", {"type": "stream", "selector": "orders"})
             pull = asyncio.create_task(nodes[1].call("POST", "/v1/subscriptions/s/pull", {"wait_ms": 60_000}))
-            await until(lambda: cluster.up["n1"].node.peer_http._in_flight, poll_s=0.01)
+            await eventually(lambda: cluster.up["n1"].node.peer_http._in_flight)
             nats.servers[0].kill()
             assert (await asyncio.wait_for(pull, TIMEOUT_S)).status >= 500
             for node in nodes:
@@ -336,6 +345,8 @@ async def test_forwarding_resumes_after_nats_was_killed(tmp_path):
                 assert found[0].what == "the log in JetStream cannot be written"
             nats.servers[0].start()
             for node in nodes:
-                await eventually(node, "/readyz", lambda reply: reply.status == 200)
+                await eventually(partial(node.call, "GET", "/readyz"), lambda reply: reply.status == 200)
                 assert (await node.append("orders", "x" * 200_000)).status == 201
-                await eventually(node, "/v1/subscriptions/s", lambda reply: reply.status == 200)
+                await eventually(
+                    partial(node.call, "GET", "/v1/subscriptions/s"), lambda reply: reply.status == 200
+                )

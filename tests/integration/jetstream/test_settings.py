@@ -17,7 +17,7 @@ from shoal_host.group import main
 from shoal_host.local.cluster_layout import free_port
 from tests.support.servers.nats import nats_servers, shared_nats
 from tests.support.servers.nats_connection import connected
-from tests.support.waiting import until
+from tests.support.waiting import containing, eventually
 
 WRONG = [
     ({"storage": "memory"}, 'storage is "memory" and must be "file"'),
@@ -166,9 +166,9 @@ async def test_a_setting_that_is_changed_later_is_a_warning_until_it_is_correcte
         checks, settings = ServerChecks(connection), log_settings(connection.names)
         running = asyncio.create_task(checks.run(0.01))
         await connection.api(f"STREAM.UPDATE.{settings['name']}", settings | {"max_msgs": 5})
-        await until(lambda: "max_msgs is 5" in str(checks.warnings), poll_s=0.01)
+        await eventually(lambda: str(checks.warnings), containing("max_msgs is 5"))
         await connection.api(f"STREAM.UPDATE.{settings['name']}", settings)
-        await until(lambda: not checks.warnings, poll_s=0.01)
+        await eventually(lambda: not checks.warnings)
         running.cancel()
         await asyncio.wait([running])
 

@@ -4,23 +4,23 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import AsyncExitStack
+from functools import partial
 
 import pytest
+
+from tests.support.waiting import eventually
 
 pytest.importorskip("nats", reason="JETSTREAM IS NOT TESTED: install nats-py")
 
 from tests.support.servers.jetstream_cluster import jetstream_cluster
 from tests.support.sites import Board, command, hurry_and_forget, readings
-from tests.support.waiting import TIMEOUT_S
 
 
 async def retain(node, pattern, count, *streams):
     """Set a policy, and wait until it has removed the surplus."""
     await command("retention", "set", pattern, "--max-count", str(count), "--yes", "--url", node.url)
-    async with asyncio.timeout(TIMEOUT_S):
-        for stream in streams:
-            while len(await readings(node, stream)) > count:  # noqa: ASYNC110 - polls a server
-                await asyncio.sleep(0.02)
+    for stream in streams:
+        await eventually(partial(readings, node, stream), lambda found: len(found) <= count)
 
 
 @pytest.mark.slow

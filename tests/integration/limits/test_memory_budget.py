@@ -20,8 +20,8 @@ import shoal
 from shoal.http.protocol import budget as budget_module
 from shoal.http.protocol.budget import MemoryBudget, Share
 from shoal.storage.engine import readers
-from tests.support.fixtures.cluster import until
 from tests.support.fixtures.http_node import HttpNode, Reply, node_and_budget, running_node
+from tests.support.waiting import equal_to, eventually
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -98,7 +98,7 @@ async def test_a_write_that_does_not_fit_stores_nothing_and_succeeds_later(
         other.keep(0)
         for write in WRITES:
             assert (await send(node, *write)).status < 300, write[1]
-        await until(lambda: budget.used == 0)
+        await eventually(lambda: budget.used, equal_to(0))
 
 
 @pytest.mark.slow
@@ -116,12 +116,12 @@ async def test_a_large_read_waits_for_memory_and_then_arrives_whole(tmp_path: Pa
         for read in READS:
             other = await use_up(budget)
             reading = asyncio.create_task(send(node, *read))
-            await until(lambda: budget.waiting or reading.done())  # noqa: B023 - called at once
+            await eventually(lambda: budget.waiting or reading.done())  # noqa: B023 - called at once
             assert not reading.done(), read
             assert (await node.call("GET", "/v1/streams/small")).status == 200
             other.keep(0)
             assert TEXT.encode() in (await reading).body, read
-            await until(lambda: budget.used == 0)
+            await eventually(lambda: budget.used, equal_to(0))
 
 
 @pytest.mark.slow
@@ -135,10 +135,10 @@ async def test_a_live_response_waits_for_memory_before_it_loads_a_large_event(
     async with node_and_budget(tmp_path, SETTINGS) as (node, budget):
         other = await use_up(budget)
         async with node.session.get(node.url + path, headers={"Accept": "text/event-stream"}) as response:
-            await until(lambda: budget.waiting)
+            await eventually(lambda: budget.waiting)
             other.keep(0)
             assert (await response.content.readexactly(len(TEXT))).endswith(b"xxx")
-            await until(lambda: budget.used == 0)
+            await eventually(lambda: budget.used, equal_to(0))
 
 
 @pytest.mark.slow
@@ -150,7 +150,7 @@ async def test_a_stalled_client_loses_its_memory_to_a_request_that_needs_it(
     large = encoded([{"event_type": "t", "data": TEXT}] * 5)
     async with node_and_budget(tmp_path, SETTINGS) as (node, budget):
         assert (await send(node, "POST", "/v1/streams/s", large, JSON)).status == 201
-        await until(lambda: budget.used == 0)
+        await eventually(lambda: budget.used, equal_to(0))
         reader, writer = await asyncio.open_connection(*node.address, limit=1024)
         if reads:
             writer.write(b"GET /v1/streams/s HTTP/1.1\r\nHost: localhost\r\n\r\n")
@@ -159,13 +159,13 @@ async def test_a_stalled_client_loses_its_memory_to_a_request_that_needs_it(
                 b"POST /v1/streams/t HTTP/1.1\r\nHost: localhost\r\nContent-Type: application/json\r\n"
             )
             writer.write(b"Content-Length: %d\r\n\r\n%b" % (len(large), large[:-1]))
-        await until(lambda: len(large) <= budget.used < 1.1 * len(large))
+        await eventually(lambda: len(large) <= budget.used < 1.1 * len(large))
         assert (await send(node, "POST", "/v1/streams/u", large, JSON)).status == 201
         if not reads:
             assert b" 429 " in await reader.readline()
         writer.transport.abort()
         assert (await node.call("GET", "/v1/streams/t")).status == 404
-        await until(lambda: budget.used == 0)
+        await eventually(lambda: budget.used, equal_to(0))
 
 
 @pytest.mark.slow
@@ -176,7 +176,7 @@ async def test_the_response_of_a_reader_that_is_cut_off_is_freed_without_a_garba
     monkeypatch.setattr(budget_module, "GRACE_S", 0.1)
     async with node_and_budget(tmp_path, SETTINGS) as (node, budget):
         await send(node, *WRITES[0])
-        await until(lambda: budget.used == 0)
+        await eventually(lambda: budget.used, equal_to(0))
         gc.disable()
         tracemalloc.start()
         try:
@@ -185,7 +185,7 @@ async def test_the_response_of_a_reader_that_is_cut_off_is_freed_without_a_garba
             await reader.readline()
             await use_up(budget)
             writer.transport.abort()
-            await until(lambda: tracemalloc.get_traced_memory()[0] < len(TEXT))
+            await eventually(lambda: tracemalloc.get_traced_memory()[0] < len(TEXT))
         finally:
             tracemalloc.stop()
             gc.enable()
@@ -213,7 +213,7 @@ async def test_a_backup_waits_for_memory(tmp_path: Path) -> None:
     async with node_and_budget(tmp_path) as (node, budget):
         other = await use_up(budget)
         backup = asyncio.create_task(node.call("GET", "/v1/backup"))
-        await until(lambda: budget.waiting or backup.done())
+        await eventually(lambda: budget.waiting or backup.done())
         assert not backup.done()
         other.keep(0)
         assert ((await backup).status, budget.used) == (200, 0)
@@ -243,7 +243,7 @@ async def test_many_reads_that_wait_for_memory_and_for_a_reader_get_whole_pages(
     async with node_and_budget(tmp_path, SETTINGS | {"reader_pool_size": 4}) as (node, budget):
         other = await use_up(budget)
         reads = asyncio.gather(*(node.call("GET", "/v1/streams/s") for _ in range(12)))
-        await until(lambda: budget.waiting)
+        await eventually(lambda: budget.waiting)
         other.keep(0)
         replies = await reads
         assert [len(reply.json.get("events", ())) for reply in replies] == [2] * 12
@@ -257,9 +257,9 @@ async def test_a_body_holds_memory_only_while_it_is_really_sent(tmp_path: Path) 
         assert b" 100 " in await reader.readline()
         assert budget.used == 0
         writer.write(b" " * 100_000)
-        await until(lambda: budget.used == 16_000_000)
+        await eventually(lambda: budget.used, equal_to(16_000_000))
         writer.transport.abort()
-        await until(lambda: budget.used == 0)
+        await eventually(lambda: budget.used, equal_to(0))
 
 
 async def test_a_request_that_may_wait_for_minutes_cannot_have_a_large_body(server: HttpNode) -> None:
@@ -278,7 +278,7 @@ async def test_the_client_retries_an_append_that_did_not_fit(
         appending = asyncio.create_task(
             store.streams.append("s", shoal.ANY_VERSION, [shoal.NewEvent("t", TEXT)])
         )
-        await until(lambda: budget.waiting)
-        await until(lambda: not budget.waiting)
+        await eventually(lambda: budget.waiting)
+        await eventually(lambda: not budget.waiting)
         other.keep(0)
         assert await appending == 0

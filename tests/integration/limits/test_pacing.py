@@ -21,6 +21,7 @@ from shoal.http.protocol.pacing import LargeResponse
 from shoal.types import Limits
 from tests.support.fixtures.http_node import HttpNode, Reply, running_node
 from tests.support.simulation.seeds import quick_first
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -61,9 +62,9 @@ async def test_a_reader_that_disconnects_releases_its_budget(tmp_path: Path) -> 
             reader, writer = await ask(node, "/v1/streams/big?limit=2")
             await asyncio.wait_for(reader.readline(), 5)
             writer.transport.abort()
-        began = time.monotonic()
-        while (await node.call("GET", "/v1/streams/big?limit=2")).status != 200:
-            assert time.monotonic() - began < 5
+        await eventually(
+            lambda: node.call("GET", "/v1/streams/big?limit=2"), lambda reply: reply.status == 200
+        )
 
 
 async def test_a_large_response_is_written_in_parts() -> None:

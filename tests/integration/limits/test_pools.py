@@ -28,7 +28,7 @@ from shoal.types import (
     StreamWrite,
 )
 from tests.support.fixtures.nodes import commit, events, inline, opened, run, settle, small
-from tests.support.waiting import until
+from tests.support.waiting import at_least, eventually
 
 
 class Gauge:
@@ -51,7 +51,7 @@ class Gauge:
 async def most_at_once(store, count: int, expected: int) -> int:
     gauge = Gauge()
     reads = [asyncio.ensure_future(store._context.reader.run(gauge)) for _ in range(count)]
-    await until(lambda: gauge.now >= expected, poll_s=0.002)
+    await eventually(lambda: gauge.now, at_least(expected))
     await asyncio.sleep(0.02)
     gauge.resume.set()
     await asyncio.gather(*reads)

@@ -22,8 +22,9 @@ from shoal.http import leader_proxy
 from shoal.http.protocol import live_writer
 from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.live_writer import LiveWriter
-from tests.support.fixtures.cluster import in_process_cluster, until
+from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import HttpNode, node_and_budget, running_node
+from tests.support.waiting import containing, equal_to, eventually
 
 pytestmark = [pytest.mark.asyncio(loop_scope="module"), pytest.mark.slow]
 SETTINGS = {"storage.segment_bytes": 16 * 1024 * 1024, "http.heartbeat_ms": 20}
@@ -174,10 +175,10 @@ async def test_events_wait_for_a_stalled_reader_only_briefly(
     monkeypatch.setattr(live_writer, "HOLD_S", 0.3)
     async with node_and_budget(tmp_path, SETTINGS) as (node, budget):
         await fill(node, 1, 3_000_000)
-        await until(lambda: budget.used == 0)
+        await eventually(lambda: budget.used, equal_to(0))
         async with asked(node, STREAM):
-            await until(lambda: 3_000_000 < budget.used < 3_100_000)
-            await until(lambda: budget.used == 0)
+            await eventually(lambda: 3_000_000 < budget.used < 3_100_000)
+            await eventually(lambda: budget.used, equal_to(0))
 
 
 @pytest.mark.usefixtures("traced")
@@ -194,7 +195,7 @@ async def test_a_pull_whose_client_leaves_frees_its_response_without_a_garbage_c
         ) as response:
             assert (response.content_length or 0) > 8_000_000
             response.close()
-        await until(lambda: tracemalloc.get_traced_memory()[0] < 4_000_000)
+        await eventually(lambda: tracemalloc.get_traced_memory()[0] < 4_000_000)
 
 
 async def test_a_follower_limits_the_number_of_stalled_responses(
@@ -211,6 +212,6 @@ async def test_a_follower_limits_the_number_of_stalled_responses(
             await subscribe(leader.http, name)
             path = f"/v1/subscriptions/{name}/events"
             sockets.append(await stack.enter_async_context(asked(cluster.up["n2"].http, path)))
-        await until(lambda: "does not read its response" in caplog.text)
+        await eventually(lambda: caplog.text, containing("does not read its response"))
         counts = sorted([len(await events_of(sock, 8)) for sock in sockets])
         assert counts[0] < counts[1] == 8

@@ -41,7 +41,7 @@ from shoal.security.https import is_trusted, make_https_key
 from shoal.security.identity import CERTIFICATE_FILE, KEY_FILE, joining_context, load_identity, node_key
 from tests.support.fixtures.enrolment import Asker, EnrolmentServer, enrolment_server, make_token
 from tests.support.fixtures.peers import PeerNetwork
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 
 @pytest.fixture
@@ -162,7 +162,7 @@ async def test_a_node_with_a_token_gets_its_identity_and_can_connect_as_a_member
         node.admit(issuer.node)
         issuer.node.admit(node)
         node.dial(issuer.node)
-        await until(lambda: node.transport.connected("desk"))
+        await eventually(lambda: node.transport.connected("desk"))
     finally:
         await reef.close()
 
@@ -174,7 +174,7 @@ async def test_an_enrolled_node_is_not_a_member_yet(issuer: EnrolmentServer, tmp
     try:
         node.admit(issuer.node)
         node.dial(issuer.node)
-        await until(lambda: issuer.node.seen and len(node.sleeps.waiting) == 3)
+        await eventually(lambda: issuer.node.seen and len(node.sleeps.waiting) == 3)
         assert not node.transport.connected("desk")
     finally:
         await reef.close()
@@ -247,7 +247,7 @@ async def test_a_token_expires_by_uptime_if_the_clock_is_not_trusted(
 ) -> None:
     issuer.clock.set_wall(0, "unknown")
     # The server ages its tokens once as it starts, which must not meet this one.
-    await until(lambda: any(seconds == AGE_S for seconds, _ in issuer.sleeps.waiting))
+    await eventually(lambda: any(seconds == AGE_S for seconds, _ in issuer.sleeps.waiting))
     token = await token_of(issuer, lifetime_s=5 * AGE_S, created_us=0)
     for _ in range(5):
         assert (await asyncio.to_thread(JoinTokens(issuer.directory).tokens))[0].is_valid(None)
@@ -266,9 +266,9 @@ async def advance_a_minute(issuer: EnrolmentServer) -> None:
         return JoinTokens(issuer.directory).tokens()[0].left_s
 
     before = await asyncio.to_thread(left)
-    await until(lambda: any(seconds == AGE_S for seconds, _ in issuer.sleeps.waiting))
+    await eventually(lambda: any(seconds == AGE_S for seconds, _ in issuer.sleeps.waiting))
     issuer.sleeps.end(lambda seconds: seconds == AGE_S)
-    await until(lambda: any(seconds == AGE_S for seconds, _ in issuer.sleeps.waiting))
+    await eventually(lambda: any(seconds == AGE_S for seconds, _ in issuer.sleeps.waiting))
     assert await asyncio.to_thread(left) == before - AGE_S
 
 
@@ -359,7 +359,7 @@ async def test_a_bad_frame_closes_the_connection_without_a_response(
     asker.writer.write(frame)
     async with asyncio.timeout(EXCHANGE_TIMEOUT_S / 2):  # The server must close well before its timeout.
         assert await asker.rest() == b""
-    await until(lambda: not issuer.enroller._serving)
+    await eventually(lambda: not issuer.enroller._serving)
 
 
 @pytest.mark.parametrize("frame", [b"", encode(ControlMessage(pack(Join(b"x", "board", b"request"))))[:-1]])
@@ -370,7 +370,7 @@ async def test_a_client_that_disconnects_midway_leaves_no_state(
     await receive(asker.reader, Offer)
     asker.writer.write(frame)
     asker.writer.close()
-    await until(lambda: not issuer.enroller._serving)
+    await eventually(lambda: not issuer.enroller._serving)
     assert not issuer.enroller._in_flight
 
 
@@ -390,7 +390,7 @@ async def test_concurrent_enrolments_are_limited(issuer: EnrolmentServer, tmp_pa
         await enrol([issuer.address], token, tmp_path / "new", "board")
     for asker in first:
         asker.writer.transport.abort()
-    await until(lambda: not issuer.enroller._serving)
+    await eventually(lambda: not issuer.enroller._serving)
     assert (await enrol([issuer.address], token, tmp_path / "new", "board")).node_id == "board"
     assert not issuer.enroller._in_flight
 
@@ -398,16 +398,16 @@ async def test_concurrent_enrolments_are_limited(issuer: EnrolmentServer, tmp_pa
 async def test_a_client_that_fails_too_often_is_blocked_until_the_next_minute(
     issuer: EnrolmentServer, tmp_path: Path
 ) -> None:
-    await until(lambda: issuer.sleeps.waiting)  # The server has started its one-minute timer.
+    await eventually(lambda: issuer.sleeps.waiting)  # The server has started its one-minute timer.
     request = make_request("board", make_key())
     for _ in range(5):
         assert (await asked(issuer, Join(b"guess", "board", request))).reason == "unknown-token"
     token = await token_of(issuer)
-    await until(lambda: not issuer.enroller._serving)
+    await eventually(lambda: not issuer.enroller._serving)
     with pytest.raises(Unreachable):
         await enrol([issuer.address], token, tmp_path / "new", "board")
     issuer.sleeps.end(lambda seconds: seconds == AGE_S)
-    await until(lambda: not issuer.enroller._failed)
+    await eventually(lambda: not issuer.enroller._failed)
     assert (await enrol([issuer.address], token, tmp_path / "new", "board")).node_id == "board"
     assert issuer.enroller._failed.total() == 0
 
@@ -429,7 +429,7 @@ async def test_a_token_is_not_sent_to_another_authority(issuer: EnrolmentServer,
         issuer.enroller._enrol = listening  # type: ignore[method-assign]
         with pytest.raises(Unreachable, match="nothing was sent to it"):
             await enrol([issuer.address], token, tmp_path / "new", "board")
-        await until(lambda: not issuer.enroller._serving)
+        await eventually(lambda: not issuer.enroller._serving)
         assert received == []
 
 
@@ -457,7 +457,7 @@ async def test_a_node_without_the_authoritys_key_cannot_impersonate_it(
         address = f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
         with pytest.raises(Unreachable, match="has not signed this"):
             await enrol([address], token, tmp_path / "new", "board")
-        await until(lambda: joins)
+        await eventually(lambda: joins)
     assert joins == [b""]
 
 
@@ -538,7 +538,7 @@ async def test_a_node_waits_for_the_enrolment_server(issuer: EnrolmentServer, tm
     waiting = asyncio.create_task(
         enrol_at_first_start(tmp_path / "new", file, addresses, "board", stop=asyncio.Event(), retry_s=0.001)
     )
-    await until((tmp_path / "new" / KEY_FILE).exists)
+    await eventually((tmp_path / "new" / KEY_FILE).exists)
     addresses.append(issuer.address)
     await waiting
     assert (tmp_path / "new" / CERTIFICATE_FILE).exists()

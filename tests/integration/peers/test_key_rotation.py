@@ -25,7 +25,7 @@ from shoal.system.durable import write_durably
 from tests.support.fixtures.enrolment import make_authority
 from tests.support.fixtures.peers import Node, PeerNetwork, Sleeps
 from tests.support.simulation.seeds import quick_first
-from tests.support.waiting import until
+from tests.support.waiting import containing, eventually
 
 NAMES = ("one", "two", "three")
 
@@ -66,7 +66,7 @@ class Nodes:
                 if name != node.node_id:
                     assert node.transport.send(name, self.sent)
         for node in self.nodes.values():
-            await until(lambda node=node: [value for _, value in node.received].count(self.sent) == 2)
+            await eventually(lambda node=node: [value for _, value in node.received].count(self.sent) == 2)
 
     async def bring(self, now: Authorities) -> None:
         """Installs the new `ca.pem` on one node at a time, and checks each time that all nodes still communicate."""
@@ -141,7 +141,7 @@ async def test_a_node_that_missed_a_rotation_is_refused_afterwards(
     for link in list(nodes.nodes["three"].transport._links):
         link.end()
     with caplog.at_level(logging.DEBUG, "shoal.transport"):
-        await until(lambda: (nodes.nodes["three"].retry(), "no connection to one" in caplog.text)[1])
+        await eventually(lambda: (nodes.nodes["three"].retry(), "no connection to one" in caplog.text)[1])
     assert not nodes.nodes["three"].transport.connected("one")
     assert len(nodes.nodes["one"].seen) == seen
 
@@ -163,9 +163,9 @@ class Watched:
         self.task = asyncio.create_task(watch(directory, self.loaded.append, self.sleeps))
 
     async def poll(self) -> None:
-        await until(lambda: self.sleeps.waiting)
+        await eventually(lambda: self.sleeps.waiting)
         assert self.sleeps.end(lambda _: True) == [POLL_S]
-        await until(lambda: self.sleeps.waiting)
+        await eventually(lambda: self.sleeps.waiting)
 
 
 @pytest.fixture
@@ -173,7 +173,7 @@ async def watched(tmp_path: Path) -> AsyncIterator[Watched]:
     authority = await asyncio.to_thread(make_authority, tmp_path / "ca")
     await asyncio.to_thread(issue, authority, "board", tmp_path / "board")
     made = Watched(tmp_path / "board")
-    await until(lambda: made.sleeps.waiting)
+    await eventually(lambda: made.sleeps.waiting)
     yield made
     made.task.cancel()
     await asyncio.gather(made.task, return_exceptions=True)
@@ -214,11 +214,11 @@ async def test_files_of_another_node_are_not_used(tmp_path: Path, caplog: pytest
     sleeps = Sleeps()
     task = asyncio.create_task(watch(tmp_path / "board", node.transport.reload, sleeps))
     try:
-        await until(lambda: sleeps.waiting)
+        await eventually(lambda: sleeps.waiting)
         await asyncio.to_thread(issue, authority, "other", tmp_path / "board")
         with caplog.at_level(logging.WARNING, "shoal.keys"):
             sleeps.end(lambda _: True)
-            await until(lambda: "restart" in caplog.text)
+            await eventually(lambda: caplog.text, containing("restart"))
         assert node.transport.identity.node_id == "board"
     finally:
         task.cancel()

@@ -16,6 +16,7 @@ from zeroconf.asyncio import AsyncServiceInfo
 from shoal.cluster.discovery.beacon import NODES_MAX, Beacon, Peer
 from shoal.cluster.discovery.mdns import SERVICE, Mdns, peer_of, service_info
 from shoal.testing.clock import FakeClock
+from tests.support.waiting import eventually
 
 OWN = Beacon("reef", "one", ("127.0.0.1:4590",), 1, 0)
 
@@ -53,8 +54,7 @@ async def test_nodes_find_each_other_and_a_listener_finds_both() -> None:
         await one.mdns.poll()
         assert (await two.found.get()).cluster_id == "pond"
         await one.mdns.close()
-        while two.mdns.peers():  # noqa: ASYNC110 - no callback reports that a peer has left
-            await asyncio.sleep(0.01)
+        await eventually(lambda: not two.mdns.peers())
 
 
 async def test_mdns_reopens_when_networks_change_and_reports_having_none() -> None:

@@ -17,7 +17,7 @@ from shoal.peers import acceptor
 from shoal.peers.frames import encode, pack, unpack
 from shoal.peers.hello import PeerSeen, ProcessInstance
 from tests.support.fixtures.peers import Node, Note, PeerNetwork, peer_network
-from tests.support.waiting import until
+from tests.support.waiting import containing, equal_to, eventually
 
 
 @pytest.fixture
@@ -28,10 +28,10 @@ async def cluster(tmp_path: Path) -> AsyncIterator[PeerNetwork]:
 
 async def test_messages_arrive_in_order_and_unchanged(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
-    await until(lambda: one.transport.send("two", pack(Note("first", b"\x00\xff")), bulk=True))
+    await eventually(lambda: one.transport.send("two", pack(Note("first", b"\x00\xff")), bulk=True))
     for number in range(100):
         assert one.transport.send("two", pack(Note(str(number), bytes(5000))))
-    await until(lambda: len(two.received) == 101)
+    await eventually(lambda: len(two.received), equal_to(101))
     notes = [unpack(value, Note) for node_id, value in two.received if node_id == "one"]
     assert Note("first", b"\x00\xff") in notes
     assert [note.text for note in notes if note.text != "first"] == [str(number) for number in range(100)]
@@ -58,9 +58,9 @@ async def test_messages_beyond_the_queue_limit_are_dropped(cluster: PeerNetwork)
     one, two = await cluster.pair()
     sent = [one.transport.send("two", random_bytes(1024 * 1024)) for _ in range(20)]
     assert sent == [True] * 8 + [False] * 12
-    await until(lambda: len(two.received) == 8)
+    await eventually(lambda: len(two.received), equal_to(8))
     assert one.transport.send("two", "again")
-    await until(lambda: two.received[-1] == ("one", "again"))
+    await eventually(lambda: two.received[-1], equal_to(("one", "again")))
 
 
 @pytest.mark.slow
@@ -68,7 +68,7 @@ async def test_a_large_message_arrives(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     large = random_bytes(20 * 1024 * 1024)
     assert one.transport.send("two", large)
-    await until(lambda: two.received == [("one", large)])
+    await eventually(lambda: two.received == [("one", large)])
 
 
 async def test_nothing_is_sent_to_a_peer_without_a_connection(cluster: PeerNetwork) -> None:
@@ -81,9 +81,9 @@ async def test_nothing_is_sent_to_a_peer_without_a_connection(cluster: PeerNetwo
 async def test_round_trips_are_measured(cluster: PeerNetwork) -> None:
     one, _ = await cluster.pair()
     await one.tick()
-    await until(lambda: one.transport._diallers["two"]._round_trips._sent_ms is not None)
+    await eventually(lambda: one.transport._diallers["two"]._round_trips._sent_ms is not None)
     one.clock.advance(7)
-    await until(lambda: one.transport.rtt_ms("two") is not None)
+    await eventually(lambda: one.transport.rtt_ms("two") is not None)
     assert one.transport.rtt_ms("two") == 7
 
 
@@ -94,8 +94,8 @@ async def test_a_peer_that_reconnects_is_not_reported_as_lost(cluster: PeerNetwo
     assert first is not None
     for link in list(two.transport._links):
         link.end()
-    await until(lambda: not first.ready)
-    await until(lambda: one.transport.connected("two"))
+    await eventually(lambda: not first.ready)
+    await eventually(lambda: one.transport.connected("two"))
     assert one.lost == []
     # The peer is not reported as lost, but the broken connection is reported, because messages in flight may have been
     # dropped.
@@ -106,12 +106,12 @@ async def test_a_stopped_peer_is_reported_immediately(cluster: PeerNetwork) -> N
     one, two = await cluster.pair()
     await one.tick()
     await two.transport.close()
-    await until(lambda: one.lost == ["two"])
+    await eventually(lambda: one.lost, equal_to(["two"]))
     assert not one.transport.connected("two")
     for _ in range(3):
-        await until(lambda: len(one.sleeps.waiting) == 3)
+        await eventually(lambda: len(one.sleeps.waiting), equal_to(3))
         one.retry()
-    await until(lambda: len(one.sleeps.waiting) == 3)
+    await eventually(lambda: len(one.sleeps.waiting), equal_to(3))
     assert one.lost == ["two"]
 
 
@@ -120,7 +120,7 @@ async def test_retry_delays_grow_and_have_jitter(cluster: PeerNetwork) -> None:
     await two.transport.close()
     pauses = []
     for _ in range(8):
-        await until(lambda: len(one.sleeps.waiting) == 3)
+        await eventually(lambda: len(one.sleeps.waiting), equal_to(3))
         pauses.append(one.retry()[0])
     assert 0.025 <= pauses[0] <= 0.05
     assert all(1 <= pause <= 2 for pause in pauses[-2:])
@@ -133,22 +133,22 @@ async def test_a_peer_that_comes_back_and_connects_is_dialled_at_once(cluster: P
     await two.transport.close()
     again = await cluster.node("two", two.identity)
     one.dial(again)
-    await until(lambda: len(one.sleeps.waiting) == 3)  # Both connections are waiting to retry.
+    await eventually(lambda: len(one.sleeps.waiting), equal_to(3))  # Both connections are waiting to retry.
     again.admit(one)
     again.dial(one)
-    await until(lambda: one.transport.connected("two"))
+    await eventually(lambda: one.transport.connected("two"))
 
 
 async def test_a_briefly_silent_peer_counts_as_unresponsive_until_its_next_pong(cluster: PeerNetwork) -> None:
     one, _ = await cluster.pair()
-    await until(lambda: sum(link.ready for link in one.transport._links) == 2)
+    await eventually(lambda: sum(link.ready for link in one.transport._links), equal_to(2))
     one.clock.advance(1_200)
     assert one.transport.responds("two")
     one.clock.advance(100)
     assert not one.transport.responds("two")
     assert one.transport.connected("two")
     # The failed `responds` call above has already sent a ping.
-    await until(lambda: one.transport.responds("two"))
+    await eventually(lambda: one.transport.responds("two"))
 
 
 async def test_a_silent_peer_is_dropped_and_dialled_again(cluster: PeerNetwork) -> None:
@@ -159,38 +159,38 @@ async def test_a_silent_peer_is_dropped_and_dialled_again(cluster: PeerNetwork) 
         assert link._transport is not None
         link._transport.pause_reading()  # Simulate a suspended process.
     await one.tick(6)
-    await until(control.ended.done)
-    await until(lambda: one.transport.connected("two"))
+    await eventually(control.ended.done)
+    await eventually(lambda: one.transport.connected("two"))
     assert one.lost == []
 
 
 async def test_a_message_may_take_longer_than_the_silence_timeout(cluster: PeerNetwork) -> None:
     """A large event on a slow network delays the pings queued behind it, but must not make the link time out."""
     one, two = await cluster.pair()
-    await until(lambda: one.transport._diallers["two"].bulk)
+    await eventually(lambda: one.transport._diallers["two"].bulk)
     bulk = one.transport._diallers["two"].bulk
     assert bulk is not None
     assert bulk._transport is not None
     frame = encode("a large event")
     bulk._transport.write(frame[:1])
-    await until(lambda: any(link._decoder.unfinished for link in two.transport._links))
+    await eventually(lambda: any(link._decoder.unfinished for link in two.transport._links))
     (receiving,) = (link for link in two.transport._links if link._decoder.unfinished)
     for place in range(1, 10):
         bulk._transport.write(frame[place : place + 1])
-        await until(lambda: receiving.silent_ticks == 0)
+        await eventually(lambda: receiving.silent_ticks, equal_to(0))
         receiving.tick()
         bulk.tick()
-        await until(lambda: bulk.silent_ticks == 0)
+        await eventually(lambda: bulk.silent_ticks, equal_to(0))
     bulk._transport.write(frame[10:])
-    await until(lambda: two.received == [("one", "a large event")])
+    await eventually(lambda: two.received, equal_to([("one", "a large event")]))
 
 
 async def test_a_caller_that_goes_silent_is_dropped(cluster: PeerNetwork) -> None:
     _, two = await cluster.pair()
-    await until(lambda: len([link for link in two.transport._links if link.ready]) == 2)
+    await eventually(lambda: len([link for link in two.transport._links if link.ready]), equal_to(2))
     links = list(two.transport._links)
     await two.tick(6)
-    await until(lambda: all(link.ended.done() for link in links))
+    await eventually(lambda: all(link.ended.done() for link in links))
 
 
 async def test_active_connections_stay_open(cluster: PeerNetwork) -> None:
@@ -200,7 +200,7 @@ async def test_active_connections_stay_open(cluster: PeerNetwork) -> None:
     for _ in range(12):
         before = one.transport.rtt_ms("two"), len(one.transport._diallers["two"]._round_trips._samples_ms)
         await one.tick()
-        await until(
+        await eventually(
             lambda before=before: len(one.transport._diallers["two"]._round_trips._samples_ms) > before[1]
         )
         await two.tick()
@@ -210,7 +210,7 @@ async def test_active_connections_stay_open(cluster: PeerNetwork) -> None:
 async def test_a_peer_that_is_no_longer_dialled_is_disconnected(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     one.transport.dial({})
-    await until(lambda: not two.transport._links)
+    await eventually(lambda: not two.transport._links)
     assert not one.transport.connected("two")
 
 
@@ -218,7 +218,7 @@ async def test_a_node_that_moved_is_found_at_its_new_address(cluster: PeerNetwor
     one, two = await cluster.pair()
     await one.tick()
     await two.transport.close()
-    await until(lambda: one.lost == ["two"])
+    await eventually(lambda: one.lost, equal_to(["two"]))
     moved = await cluster.node("two", two.identity)
     moved.admit(one)
     one.dial(moved)
@@ -228,15 +228,15 @@ async def test_a_node_that_moved_is_found_at_its_new_address(cluster: PeerNetwor
 async def test_a_probe_identifies_the_peer_and_disconnects(cluster: PeerNetwork) -> None:
     one, two = await cluster.node("one"), await cluster.node("two")
     one.transport.probe([two.address, two.address, one.address])
-    await until(lambda: one.seen and two.seen)
+    await eventually(lambda: one.seen and two.seen)
     assert [(peer.hello.node_id, peer.address) for peer in one.seen] == [("two", two.address)]
     assert [peer.key_hash for peer in two.seen] == [one.identity.key_hash]
-    await until(lambda: not one.transport._links | two.transport._links and not one.transport._probing)
+    await eventually(lambda: not one.transport._links | two.transport._links and not one.transport._probing)
     one.transport.probe([two.address])
     assert not one.transport._probing
     one.clock.advance(1000)
     one.transport.probe([two.address])
-    await until(lambda: len(one.seen) == 2)
+    await eventually(lambda: len(one.seen), equal_to(2))
 
 
 async def test_at_most_eight_addresses_are_probed_at_a_time(cluster: PeerNetwork) -> None:
@@ -251,9 +251,9 @@ async def test_unreachable_addresses_do_not_starve_the_others(cluster: PeerNetwo
     addresses = [f"127.0.0.1:{port}" for port in range(1, 20)] + [two.address]
     for _ in range(3):
         one.transport.probe(addresses)
-        await until(lambda: not one.transport._probing or one.seen)
+        await eventually(lambda: not one.transport._probing or one.seen)
         one.clock.advance(1000)
-    await until(lambda: [peer.address for peer in one.seen] == [two.address])
+    await eventually(lambda: [peer.address for peer in one.seen] == [two.address])
 
 
 async def test_an_unexpected_node_at_an_address_is_not_connected(
@@ -264,7 +264,7 @@ async def test_an_unexpected_node_at_an_address_is_not_connected(
     two.admit(one)
     with caplog.at_level(logging.WARNING, "shoal.transport"):
         one.transport.dial({"three": (two.address,)})
-        await until(lambda: "three was expected" in caplog.text)
+        await eventually(lambda: caplog.text, containing("three was expected"))
     assert not one.transport.connected("three")
 
 
@@ -274,8 +274,8 @@ async def test_a_node_distinguishes_its_clone_from_itself(cluster: PeerNetwork) 
     clone = await cluster.node("one", one.identity)
     clone.hello_message = structs.replace(one.hello_message, process=ProcessInstance(b"of the clone"))
     one.transport.probe([one.address, clone.address])
-    await until(lambda: duplicates)
-    await until(lambda: not one.transport._probing)
+    await eventually(lambda: duplicates)
+    await eventually(lambda: not one.transport._probing)
     assert [seen.reached for seen in duplicates if seen.reached] == [clone.address]
     assert one.seen == []
 
@@ -288,11 +288,11 @@ async def test_a_new_key_is_used_for_new_connections_and_drops_no_old_ones(clust
     assert renewed.key_hash != one.identity.key_hash
     one.transport.reload(renewed)
     assert one.transport.send("two", "still the old connection")
-    await until(lambda: len(two.received) == 1)
+    await eventually(lambda: len(two.received), equal_to(1))
     assert control.ready
     two.key_hashes["one"] = {renewed.key_hash}  # Apply the configuration change.
     two.transport.recheck()
-    await until(control.ended.done)
+    await eventually(control.ended.done)
     await one.until_connected("two")
     assert two.seen[-1].key_hash == renewed.key_hash
 
@@ -318,7 +318,7 @@ async def test_http_of_a_removed_node_is_closed(cluster: PeerNetwork) -> None:
     assert await reader.read() == b""
     writer.close()
     await two.tick()
-    await until(lambda: all(not link.switched_protocol for link in two.transport._links))
+    await eventually(lambda: all(not link.switched_protocol for link in two.transport._links))
 
 
 async def test_closing_an_http_connection_twice_is_harmless(cluster: PeerNetwork) -> None:
@@ -329,12 +329,12 @@ async def test_closing_an_http_connection_twice_is_harmless(cluster: PeerNetwork
     one, two = await cluster.pair(http=Impatient)
     reader, writer = await open_http(one, two)
     writer.write(b"GET /")
-    await until(
+    await eventually(
         lambda: any(link.switched_protocol and link._transport._closed for link in two.transport._links)
     )
     two.transport.recheck()
     await two.tick()
-    await until(lambda: all(not link.switched_protocol for link in two.transport._links))
+    await eventually(lambda: all(not link.switched_protocol for link in two.transport._links))
     writer.transport.abort()
     del reader
 
@@ -392,11 +392,11 @@ async def test_a_failed_accept_is_retried(
     with monkeypatch.context() as patch, caplog.at_level(logging.WARNING, "shoal.transport"):
         patch.setattr(socket.socket, "accept", no_file)
         one.transport.probe([two.address])
-        await until(lambda: any(seconds == acceptor.PAUSE_S for seconds, _ in two.sleeps.waiting))
+        await eventually(lambda: any(seconds == acceptor.PAUSE_S for seconds, _ in two.sleeps.waiting))
     assert "Too many open files" in caplog.text
     assert two.seen == []
     two.retry()
-    await until(lambda: two.seen and one.seen)
+    await eventually(lambda: two.seen and one.seen)
 
 
 async def test_a_connection_that_completes_after_closing_is_ended(cluster: PeerNetwork) -> None:

@@ -29,7 +29,7 @@ from shoal.peers.link import HELLO_BYTES_MAX
 from shoal.security.identity import CERTIFICATE_FILE, KEY_FILE, TlsIdentity, load_identity
 from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.peers import CLUSTER, Node, PeerNetwork, incarnation, peer_network
-from tests.support.waiting import until
+from tests.support.waiting import containing, equal_to, eventually
 
 
 @pytest.fixture
@@ -96,7 +96,7 @@ async def test_messages_of_a_member_are_received_after_its_hello(cluster: PeerNe
     caller = await Caller.call(two, identity.dial)
     caller.send(hello("one"))
     caller.send("message")
-    await until(lambda: two.received == [("one", "message")])
+    await eventually(lambda: two.received, equal_to([("one", "message")]))
     caller.writer.close()
 
 
@@ -141,7 +141,7 @@ async def test_an_untrusted_peer_is_logged_once_and_backs_off(
         one.dial(two)
         pauses: list[float] = []
         while len(pauses) < 12:
-            await until(lambda: len(one.sleeps.waiting) == 3)
+            await eventually(lambda: len(one.sleeps.waiting), equal_to(3))
             pauses += one.retry()
     assert max(pauses) >= 1
     refusals = [record for record in caplog.records if "stranger" in record.getMessage()]
@@ -159,7 +159,7 @@ async def test_a_repeatedly_refused_peer_is_logged_once(
     with caplog.at_level(logging.INFO, "shoal.transport"):
         new.dial(member)
         member.dial(new)
-        await until(lambda: (new.retry(), member.retry(), min(len(new.seen), len(member.seen)) > 20)[2])
+        await eventually(lambda: (new.retry(), member.retry(), min(len(new.seen), len(member.seen)) > 20)[2])
     assert len(caplog.records) == 2  # Each side logs once.
 
 
@@ -167,9 +167,9 @@ async def test_a_removed_node_is_disconnected(cluster: PeerNetwork) -> None:
     one, two = await cluster.pair()
     two.members.clear()
     two.transport.recheck()
-    await until(lambda: not one.transport.connected("two"))
+    await eventually(lambda: not one.transport.connected("two"))
     one.transport.send("two", "message")
-    await until(lambda: len(one.sleeps.waiting) == 3)
+    await eventually(lambda: len(one.sleeps.waiting), equal_to(3))
     assert two.received == []
 
 
@@ -178,7 +178,7 @@ async def test_an_outgoing_connection_closes_when_the_peer_is_no_longer_trusted(
     one.members.clear()
     one.transport.recheck()
     assert not one.transport.connected("two")
-    await until(lambda: len(one.sleeps.waiting) == 3)
+    await eventually(lambda: len(one.sleeps.waiting), equal_to(3))
 
 
 async def test_another_cluster_cannot_connect(
@@ -189,8 +189,8 @@ async def test_another_cluster_cannot_connect(
         one = await lagoon.node("one")
         with caplog.at_level(logging.WARNING, "shoal.transport"):
             one.transport.probe([two.address])
-            await until(lambda: "another cluster" in caplog.text)
-        await until(lambda: not one.transport._probing)
+            await eventually(lambda: caplog.text, containing("another cluster"))
+        await eventually(lambda: not one.transport._probing)
         assert two.seen == one.seen == []
 
 
@@ -234,7 +234,7 @@ async def test_an_expired_certificate_is_accepted(cluster: PeerNetwork, tmp_path
     one.admit(two)
     two.admit(one)
     one.dial(two)
-    await until(lambda: one.transport.connected("two"))
+    await eventually(lambda: one.transport.connected("two"))
 
 
 async def expired(cluster: PeerNetwork, tmp_path: Path, node_id: str) -> Node:
@@ -314,7 +314,7 @@ async def test_a_bad_frame_of_a_member_ends_its_connection(cluster: PeerNetwork,
     caller = await Caller.call(two, identity.dial)
     caller.send(hello("one"))
     caller.send("before")
-    await until(lambda: two.received)
+    await eventually(lambda: two.received)
     caller.writer.write(frame)
     caller.send("behind")
     await caller.read_until_closed()
@@ -340,7 +340,7 @@ async def test_a_truncated_frame_is_not_delivered(cluster: PeerNetwork) -> None:
     caller.send(hello("one"))
     caller.writer.write(encode("message")[:-1])
     caller.writer.close()
-    await until(lambda: two.seen and not two.transport._links)
+    await eventually(lambda: two.seen and not two.transport._links)
     assert two.received == []
 
 
@@ -363,10 +363,10 @@ async def test_a_replayed_connection_delivers_no_message(cluster: PeerNetwork) -
 
     async with tcp_server(record) as listening:
         one.transport.dial({"two": (f"127.0.0.1:{listening}",)})
-        await until(lambda: one.transport.send("two", "pay 5"))
-        await until(lambda: len(two.received) == 1)
+        await eventually(lambda: one.transport.send("two", "pay 5"))
+        await eventually(lambda: len(two.received), equal_to(1))
         await one.transport.close()
-        await until(lambda: len(recorded) == 2)
+        await eventually(lambda: len(recorded), equal_to(2))
     for played in recorded:
         reader, writer = await asyncio.open_connection(host, int(port))
         writer.write(played)
@@ -376,7 +376,7 @@ async def test_a_replayed_connection_delivers_no_message(cluster: PeerNetwork) -
         except ConnectionError:
             pass
         writer.close()
-    await until(lambda: not two.transport._links and not two.transport._acceptor._unproven)
+    await eventually(lambda: not two.transport._links and not two.transport._acceptor._unproven)
     assert len(two.received) == 1
 
 
@@ -392,10 +392,10 @@ async def copy(reader: asyncio.StreamReader, writer: asyncio.StreamWriter, taken
 async def test_a_caller_that_sends_no_hello_is_dropped(cluster: PeerNetwork) -> None:
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
-    await until(lambda: two.transport._links)
+    await eventually(lambda: two.transport._links)
     await two.tick(6)
     assert {message[0] for message in await caller.read_until_closed()} <= {"hello"}
-    await until(lambda: not two.transport._links)
+    await eventually(lambda: not two.transport._links)
 
 
 async def test_a_caller_that_never_starts_tls_is_dropped(cluster: PeerNetwork) -> None:
@@ -418,7 +418,7 @@ async def test_dialling_a_node_that_never_responds_times_out(cluster: PeerNetwor
     async with tcp_server(silent) as port:
         one.transport.dial({"two": (f"127.0.0.1:{port}",)})
         # The dials for the control connection and for the bulk connection have both timed out.
-        await until(lambda: len(one.sleeps.waiting) == 3)
+        await eventually(lambda: len(one.sleeps.waiting), equal_to(3))
         gone.set()
 
 
@@ -433,7 +433,7 @@ async def test_noise_instead_of_tls_is_dropped(cluster: PeerNetwork) -> None:
     except ConnectionError:
         pass
     writer.close()
-    await until(lambda: not two.transport._acceptor._unproven)
+    await eventually(lambda: not two.transport._acceptor._unproven)
     assert two.seen == []
 
 
@@ -451,7 +451,7 @@ async def test_unauthenticated_connections_are_limited_and_a_member_connects_lat
     assert len(two.transport._acceptor._unproven) == 32
     for _, writer in crowd:
         writer.close()
-    await until(lambda: not two.transport._acceptor._unproven)
+    await eventually(lambda: not two.transport._acceptor._unproven)
     one.dial(two)
     await one.until_connected("two")
 
@@ -464,19 +464,19 @@ async def test_connections_per_host_and_second_are_limited_except_for_trusted_pe
     for _ in range(30):
         caller = await Caller.call(two, identity.dial)
         caller.send(hello("one"))
-        await until(lambda: any(link.ready for link in two.transport._links))
+        await eventually(lambda: any(link.ready for link in two.transport._links))
         caller.writer.close()
-        await until(lambda: not two.transport._links)
+        await eventually(lambda: not two.transport._links)
     host, port = two.address.split(":")
     for _ in range(acceptor.UNPROVEN_PER_SECOND_MAX):
         _, writer = await asyncio.open_connection(host, int(port))
         writer.close()
-    await until(lambda: two.transport._acceptor._recent["127.0.0.1"] == acceptor.UNPROVEN_PER_SECOND_MAX)
-    await until(lambda: not two.transport._acceptor._unproven)
+    await eventually(lambda: two.transport._acceptor._recent["127.0.0.1"] == acceptor.UNPROVEN_PER_SECOND_MAX)
+    await eventually(lambda: not two.transport._acceptor._unproven)
     with pytest.raises((ssl.SSLError, ConnectionError)):
         await Caller.call(two, identity.dial)
     await two.tick()
-    await until(lambda: not two.transport._acceptor._recent)
+    await eventually(lambda: not two.transport._acceptor._recent)
     caller = await Caller.call(two, identity.dial)
     caller.writer.close()
 
@@ -490,7 +490,7 @@ async def test_a_caller_that_keeps_its_side_open_does_not_block_shutdown(
     """
     two, identity = await member(cluster)
     caller = await Caller.call(two, identity.dial)
-    await until(lambda: two.transport._links)
+    await eventually(lambda: two.transport._links)
     caller.writer.transport.pause_reading()
     (link,) = two.transport._links
     link._transport.close()

@@ -19,6 +19,7 @@ from shoal.system.node_files import on_salvage
 from tests.support.erasure import erased
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.nodes import events, opened, small
+from tests.support.waiting import eventually
 
 
 async def broken(*_, **__):
@@ -26,9 +27,7 @@ async def broken(*_, **__):
 
 
 async def until_findings(node, kinds):
-    async with asyncio.timeout(30):
-        while [each.kind for each in await node.findings(names=True)] != kinds:  # noqa: ASYNC110 - as a client does
-            await asyncio.sleep(0.01)
+    await eventually(lambda: node.findings(names=True), lambda found: [each.kind for each in found] == kinds)
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import signal
 import ssl
 import sys
 from asyncio.subprocess import DEVNULL, PIPE, Process
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import IO
@@ -18,6 +18,7 @@ import aiohttp
 import pytest
 
 from tests.support.processes.shoald import Shoald, clean_environ, free_port
+from tests.support.waiting import containing, equal_to, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -25,20 +26,12 @@ SOON_S = 20.0
 CODE = "import sys; from shoal.__main__ import main; sys.exit(main())"
 
 
-async def until(holds: Callable[[], bool]) -> None:
-    async with asyncio.timeout(SOON_S):
-        while not holds():  # noqa: ASYNC110 - must poll, as the change is in another process
-            await asyncio.sleep(0.01)
-
-
 async def wait_until_ready(url: str) -> None:
-    async with asyncio.timeout(SOON_S), aiohttp.ClientSession() as session:
-        while True:
-            with suppress(aiohttp.ClientError):
-                async with session.get(f"{url}/readyz") as response:
-                    if response.status == 200:
-                        return
-            await asyncio.sleep(0.01)
+    async def status() -> int:
+        async with aiohttp.request("GET", f"{url}/readyz") as response:
+            return response.status
+
+    await eventually(status, equal_to(200), ignoring=aiohttp.ClientError)
 
 
 @asynccontextmanager
@@ -77,10 +70,10 @@ async def test_a_moved_log_file_is_reopened_on_sighup(tmp_path: Path) -> None:
     node = Shoald(tmp_path / "data")
     try:
         await node.start()
-        await until(lambda: "ready on" in node.log)  # HTTP responds before the line is printed
+        await eventually(lambda: node.log, containing("ready on"))  # HTTP responds before the line is printed
         moved = node.log_path.rename(tmp_path / "log.1")
         os.kill(node.pid, signal.SIGHUP)
-        await until(lambda: "SIGHUP" in node.log)
+        await eventually(lambda: node.log, containing("SIGHUP"))
         before = moved.read_text()
         assert "ready on" in before
         assert await node.stop() == 0
@@ -200,7 +193,7 @@ async def test_a_second_signal_ends_the_process_at_once(tmp_path: Path, first: b
     with (tmp_path / "log").open("wb") as output:
         async with shoald(tmp_path, output, code=code) as (process, url):
             writer = await start_blocked_shutdown(process, url)
-            await until(lambda: "shutting down" in (tmp_path / "log").read_text())
+            await eventually((tmp_path / "log").read_text, containing("shutting down"))
             process.terminate()
             assert await asyncio.wait_for(process.wait(), 5) == (128 + 15 if first else -15)
             writer.close()
@@ -222,7 +215,7 @@ async def test_in_a_container_a_second_signal_ends_it(tmp_path: Path) -> None:
             os.kill(int(inside), signal.SIGHUP)
             writer = await start_blocked_shutdown(outside, url)
             os.kill(int(inside), signal.SIGTERM)
-            await until(lambda: "shutting down" in (tmp_path / "log").read_text())
+            await eventually((tmp_path / "log").read_text, containing("shutting down"))
             os.kill(int(inside), signal.SIGTERM)
             await asyncio.wait_for(outside.wait(), 5)
             writer.close()
@@ -242,10 +235,10 @@ async def test_the_board_agent_reopens_its_log_and_survives_a_full_disk(tmp_path
     )
     process = await asyncio.create_subprocess_exec("sh", "-c", *command, cwd=tmp_path, env=clean_environ())
     try:
-        await until(lambda: log.exists() and "keeping them" in log.read_text())
+        await eventually(lambda: log.exists() and "keeping them" in log.read_text())
         log.rename(moved)
         process.send_signal(signal.SIGHUP)
-        await until(log.exists)
+        await eventually(log.exists)
         assert await terminate(process) == 0
         assert "were not stored" in log.read_text()
         assert "were not stored" not in moved.read_text()

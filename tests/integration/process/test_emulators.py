@@ -15,8 +15,8 @@ import psutil
 import pytest
 
 from tests.support.fixtures.firmware import write_empty_image
-from tests.support.processes.emulated_board import until
 from tests.support.processes.shoald import clean_environ
+from tests.support.waiting import eventually_sync
 
 pytestmark = [pytest.mark.slow, pytest.mark.skipif(sys.platform != "linux", reason="it needs Linux")]
 
@@ -63,7 +63,7 @@ def running(nodes: int) -> Iterator[subprocess.Popen[bytes]]:
 def printed(pattern: str, times: int = 1) -> list[str]:
     """Wait until the output has matched `pattern` so many times, and return the matches."""
     read = Path("output").read_text
-    return until(lambda: len(found := re.findall(pattern, read())) >= times and found, read)
+    return eventually_sync(lambda: len(found := re.findall(pattern, read())) >= times and found, details=read)
 
 
 @pytest.mark.parametrize(("nodes", "how"), [(1, signal.SIGKILL), (3, signal.SIGTERM)])

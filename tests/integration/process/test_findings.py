@@ -20,18 +20,18 @@ from tests.integration.cli.test_status import board, closed_port, node, report  
 from tests.support.fixtures import tokens
 from tests.support.fixtures.alarms import HOT, measure, set_alarm
 from tests.support.fixtures.http_node import HttpNode, running_node
+from tests.support.waiting import eventually
 
 # ruff: noqa: F811 - the arguments are the imported fixtures
 
 
 async def findings(node: HttpNode, *kinds: str) -> list[dict[str, Any]]:
     """Wait until the node reports exactly these kinds."""
-    async with asyncio.timeout(20):
-        while True:
-            found = (await node.call("GET", "/v1/health")).json["findings"]
-            if sorted(each["kind"] for each in found) == sorted(kinds):
-                return found
-            await asyncio.sleep(0.01)
+    reply = await eventually(
+        lambda: node.call("GET", "/v1/health"),
+        lambda reply: sorted(each["kind"] for each in reply.json["findings"]) == sorted(kinds),
+    )
+    return reply.json["findings"]
 
 
 async def text_of(node: HttpNode, path: str, token: str = "") -> str:

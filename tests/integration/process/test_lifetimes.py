@@ -16,6 +16,7 @@ from shoal.errors import DataDirLocked, InvalidRequest
 from shoal.gateway import Gateway
 from shoal.store.common import tails
 from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import eventually
 
 EVENT = [NewEvent("happened", 1)]
 PARTS = {
@@ -46,12 +47,6 @@ async def refused_on_another_loop(call):
     with pytest.raises(InvalidRequest, match="another event loop") as refusal:
         await asyncio.to_thread(asyncio.run, asyncio.wait_for(call, 10))
     assert refusal.value.outcome == "not-applied"
-
-
-async def until(condition):
-    async with asyncio.timeout(10):
-        while not condition():  # noqa: ASYNC110 - nothing announces the end of a thread or a socket
-            await asyncio.sleep(0.01)
 
 
 def connections_to(url):
@@ -120,7 +115,7 @@ async def test_a_dropped_tail_stops_reading(store):
         await asyncio.wait_for(anext(tail), 0.01)
     del tail
     gc.collect()
-    await until(lambda: not readers())
+    await eventually(lambda: not readers())
 
 
 @pytest.mark.sampled
@@ -148,7 +143,7 @@ async def test_an_awaited_store_is_closed_with_its_last_part(tmp_path, part):
     assert original._closing is None
     del kept
     gc.collect()
-    await until(lambda: original._closing is not None)
+    await eventually(lambda: original._closing is not None)
     await original._closing
     await (await shoal.open(data_dir=tmp_path)).close()
 
@@ -158,7 +153,7 @@ async def test_dropped_clients_leave_no_thread_and_no_connection(url):
     await shoal.connect(url).streams.append("s", ANY_VERSION, EVENT)
     before = set(threading.enumerate())
     await asyncio.to_thread(lambda: shoal.sync.connect(url).streams.append("s", 0, EVENT))
-    await until(lambda: all(each.name != "shoal.sync" for each in set(threading.enumerate()) - before))
+    await eventually(lambda: all(each.name != "shoal.sync" for each in set(threading.enumerate()) - before))
     async with asyncio.timeout(10):
         while await asyncio.to_thread(connections_to, url):
             gc.collect()

@@ -23,7 +23,7 @@ from tests.support.fakes.output_target import FakeTarget, set_output, until_stat
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.servers.mosquitto import Mosquitto
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, eventually
 from tools.manual import DOCS
 
 DOCUMENTED = dict(
@@ -262,10 +262,7 @@ def database_bytes(data_dir: Path) -> list[int]:
 
 
 async def until_series(node: HttpNode, key: str, value: float) -> dict[str, float]:
-    async with asyncio.timeout(TIMEOUT_S):
-        while (series := await scrape(node)).get(key) != value:  # noqa: ASYNC110 - there is no event to wait for
-            await asyncio.sleep(0.02)
-    return series
+    return await eventually(lambda: scrape(node), lambda series: series.get(key) == value)
 
 
 @pytest.mark.slow
@@ -305,8 +302,10 @@ async def test_connectors_count_what_they_transferred(tmp_path: Path, broker, mo
             "max_message_bytes": 50,
         }
         await expect(200, node, "PUT", "inputs/home", home)
-        while (await expect(200, node, "GET", "inputs/home")).json["status"]["state"] == "starting":  # noqa: ASYNC110
-            await asyncio.sleep(0.02)
+        await eventually(
+            lambda: expect(200, node, "GET", "inputs/home"),
+            lambda reply: reply.json["status"]["state"] != "starting",
+        )
         messages = [("no", "1"), ("no", "2"), ("yes", "9" * 99), *(("yes", str(n)) for n in range(4))]
         await asyncio.to_thread(broker.publish_all, messages)
         await until_series(node, "input_events_total:main:home", 4)

@@ -4,13 +4,13 @@ import json
 import re
 import subprocess
 import sys
-import time
 
 import pytest
 
 from tests.support import ROOT
 from tests.support.fixtures.cli import run
 from tests.support.processes.shoald import clean_environ, free_port, shoald_command
+from tests.support.waiting import eventually_sync
 
 
 @pytest.mark.slow
@@ -37,9 +37,8 @@ def test_the_check_passes_only_while_the_node_runs(tmp_path, https):
 
     with subprocess.Popen(shoald_command(tmp_path / "data", f"127.0.0.1:{free_port()}"), env=environ) as node:
         try:
-            while checked():
-                assert node.poll() is None
-                time.sleep(0.2)
+            eventually_sync(checked, lambda code: code == 0 or node.poll() is not None)
+            assert node.poll() is None
         finally:
             node.terminate()
     assert checked() == 1

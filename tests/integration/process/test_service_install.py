@@ -12,8 +12,7 @@ import shutil
 import socket
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -26,7 +25,8 @@ from shoal_host.commands.cluster import service as command
 from shoal_host.local import service, service_python
 from shoal_host.local.service import AGENT, NODE, System
 from tests.support.fixtures.cli import run
-from tests.support.processes.shoald import PATIENCE_S, clean_environ, free_port
+from tests.support.processes.shoald import clean_environ, free_port
+from tests.support.waiting import eventually_sync
 
 ROOT = Path(__file__).parents[3]
 EXAMPLE = ROOT / "device/examples/ds18b20"
@@ -297,13 +297,6 @@ def started(root: Path, unit: str) -> Iterator[subprocess.Popen[str]]:
             process.kill()
 
 
-def wait_for(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + PATIENCE_S
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
-
-
 @pytest.mark.slow
 @needs_systemd
 def test_the_commands_of_the_units_record_the_board_and_a_sensor(root: Path) -> None:
@@ -330,9 +323,9 @@ def test_the_commands_of_the_units_record_the_board_and_a_sensor(root: Path) -> 
             stranger.streams.read("ds18b20-0b")
         store = stack.enter_context(shoal.sync.connect(f"http://{listen}", token=admin))
         for stream_id in ("ds18b20-0b", f"board-{socket.gethostname()}"):
-            wait_for(lambda stream_id=stream_id: store.streams.exists(stream_id))
+            eventually_sync(lambda stream_id=stream_id: store.streams.exists(stream_id))
         assert store.streams.read("ds18b20-0b")[0].data == {"celsius": 21.5}
-        wait_for(store.retention.list)  # Wait for the agent to set its retention policy.
+        eventually_sync(store.retention.list)  # Wait for the agent to set its retention policy.
 
 
 def directives(root: Path, name: str) -> list[str]:

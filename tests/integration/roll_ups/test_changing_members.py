@@ -10,8 +10,9 @@ import pytest
 from shoal.errors import ShoalError
 from shoal.store.series import rolling_up
 from shoal.types import ANY_VERSION, NewEvent
-from tests.support.fixtures.cluster import PATIENCE_S, in_process_cluster, until
+from tests.support.fixtures.cluster import PATIENCE_S, in_process_cluster
 from tests.support.roll_up_rows import HOUR_MS, HOUR_US
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -108,7 +109,7 @@ async def test_a_removal_goes_on_when_the_leader_stops_and_its_replacement_finis
     leader = await cluster.leader()
     added = await cluster.start("n4")
     await leader.change("join", address=cluster.peer_address("n4"))
-    await until(lambda: (member := added.node.members.find("n4")) and member.voter)
+    await eventually(lambda: (member := added.node.members.find("n4")) and member.voter)
     await cluster.ready("n4")
     await cluster.restore_leader("n4")
     await cut(cluster, "n4", EVENTS - 1)

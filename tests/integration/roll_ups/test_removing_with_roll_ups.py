@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from contextlib import suppress
 
 import pytest
 
@@ -24,6 +23,7 @@ from tests.support.archives import archived, disk, first_version, with_archives
 from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.nodes import FailingFiles, events, opened, small
 from tests.support.roll_up_rows import HOUR_MS, HOUR_US
+from tests.support.waiting import anything, eventually
 
 DAY_US = 24 * HOUR_US
 START_US = 19_000 * DAY_US
@@ -50,10 +50,7 @@ async def cut(store, stream_id="s", keep=1, **options):
 
 
 async def cut_despite_elections(store):
-    while True:
-        with suppress(NoLeader):
-            return await cut(store)
-        await asyncio.sleep(0.01)
+    return await eventually(lambda: cut(store), anything, ignoring=NoLeader)
 
 
 async def rolled(store, stream_id="s"):

@@ -21,10 +21,11 @@ from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
 from tests.support.erasure import SECRET, erased, holders
 from tests.support.fixtures.backups import back_up, restored
-from tests.support.fixtures.cluster import in_process_cluster, until, voters
+from tests.support.fixtures.cluster import in_process_cluster, voters
 from tests.support.fixtures.nodes import commit, events, image, opened, small
 from tests.support.roll_up_rows import HOUR_US, hour, keep_roll_ups, prepare, remove, roll_up, stored, submit
 from tests.support.servers.nats import shared_nats
+from tests.support.waiting import equal_to, eventually
 
 LARGEST = bytes(range(256)) * (ROWS_BYTES // 256)
 
@@ -164,7 +165,7 @@ async def test_members_agree_after_changes_of_the_leader_and_all_erase(
         await roll_up(cluster.up["n2"].node.node.store("main"), "large", [hour(1, LARGEST)])
         await cluster.start("n3")
         await leader.change("join", address=cluster.peer_address("n3"), role=role)
-        await until(lambda: voters(leader) == 3)
+        await eventually(lambda: voters(leader), equal_to(3))
         await cluster.ready("n3")
         tasks = [asyncio.create_task(keep_counting(each)) for each in ("n1", "n2")]
         for node_id in ("n2", "n1", "n2", "n1"):
@@ -177,7 +178,7 @@ async def test_members_agree_after_changes_of_the_leader_and_all_erase(
         await store.streams.delete("person", hard=True)
         await erased(leader.node.node)
         returned = await cluster.start("n2")
-        await until(returned.shoald.must_reopen.is_set)  # it has received a copy of the databases
+        await eventually(returned.shoald.must_reopen.is_set)  # it has received a copy of the databases
         await cluster.stop("n2")
         await cluster.start("n2")
         await cluster.ready("n2")
@@ -188,7 +189,7 @@ async def test_members_agree_after_changes_of_the_leader_and_all_erase(
             assert await counted(node.store("main")) == await counted(store) > 8
             assert (await stored(node.store("main")))["large"] == [hour(1, LARGEST)]
             assert (await node.verify()).problems == []
-        await until(lambda: holders(tmp_path) == [])
+        await eventually(lambda: holders(tmp_path), equal_to([]))
 
 
 @pytest.mark.slow

@@ -17,9 +17,10 @@ from shoal.storage.series import series_candidates, series_chunks, summaries
 from shoal.store.common.ports import Scope
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.backups import back_up, restored
-from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster, until
+from tests.support.fixtures.cluster import InProcessCluster, in_process_cluster
 from tests.support.fixtures.nodes import SEGMENT, commit, opened, small
 from tests.support.servers.nats import shared_nats
+from tests.support.waiting import eventually
 
 START_US = 1_700_000_000_000_000
 QUERY = SeriesQuery("t", None, Fields(("n",)), None, None, 7)
@@ -57,9 +58,9 @@ async def exact(node: Node, leader: Node | None = None) -> tuple[float, float, i
     """
     await node.sequencer.wait_applied((leader or node).consensus.commit_index, 20_000)
     await commit(node)
-    async with asyncio.timeout(20):
-        while (found := await node.store("main").scans.series(QUERY, Scope())).sampled:  # noqa: ASYNC110 - polls like a client
-            await asyncio.sleep(0.005)
+    found = await eventually(
+        lambda: node.store("main").scans.series(QUERY, Scope()), lambda found: not found.sampled
+    )
     points = found.points.values()
     return min(p.minimum for p in points), max(p.maximum for p in points), sum(p.events for p in points)
 
@@ -84,7 +85,7 @@ async def start(cluster: InProcessCluster, name: str) -> Node:
 
 async def start_from_a_copy(cluster: InProcessCluster, name: str) -> Node:
     member = await cluster.start(name, **SETTINGS)
-    await until(member.node.must_reopen.is_set)
+    await eventually(member.node.must_reopen.is_set)
     await cluster.stop(name)
     return await start(cluster, name)
 

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import errno
-import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
 from typing import Any
@@ -27,8 +26,18 @@ from shoal.storage.transfer.install import INSTALL, remove_replaced
 from shoal.storage.transfer.live_copy import Copy, CopyStopped
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.backups import back_up, restored
-from tests.support.fixtures.nodes import commit, events, everything, image, opened, settle, small
+from tests.support.fixtures.nodes import (
+    commit,
+    events,
+    everything,
+    image,
+    opened,
+    settle,
+    small,
+    while_healthy,
+)
 from tests.support.roll_up_rows import hour, keep_roll_ups, roll_up, stored
+from tests.support.waiting import eventually, eventually_sync
 
 PAD = 900
 EVENTS = 2_500
@@ -73,14 +82,6 @@ async def filled(config: Config) -> AsyncIterator[Node]:
 def files_in(directory: Path) -> dict[str, int]:
     """The databases below a directory, with their sizes."""
     return {str(path.relative_to(directory)): path.stat().st_size for path in directory.rglob("*.db")}
-
-
-async def until(node: Node, condition: Callable[[], bool]) -> None:
-    """Waits for a condition and checks that the node does not fail meanwhile."""
-    async with asyncio.timeout(30):
-        while not await asyncio.to_thread(condition):
-            await asyncio.sleep(0.01)
-            assert not node.failed.done(), node.failed.exception()
 
 
 @pytest.mark.slow
@@ -181,7 +182,7 @@ async def test_deletes_commit_early_only_if_that_frees_disk_space(tmp_path: Path
         assert await run_job(node._threads.writer, lambda: database.surplus_pages) > LEAST_PAGES
         assert not await run_job(node._threads.writer, lambda: database.has_much_free)
         await streams.delete("gone")
-        await until(node, lambda: not database.path.exists())
+        await eventually(while_healthy(node, lambda: not database.path.exists()))
 
 
 @pytest.mark.slow
@@ -203,7 +204,7 @@ async def test_a_store_created_during_compaction_is_not_lost(
         await node.store("main").streams.delete("gone", hard=True)
         async with asyncio.timeout(30):
             await made.wait()
-        await until(node, lambda: node.jobs.compaction._task is None)
+        await eventually(while_healthy(node, lambda: node.jobs.compaction._task is None))
         assert sorted(await asyncio.to_thread(files_in, config.data_dir / "db")) == [
             "g1/catalog.db", "g1/main-4.db", f"g1/meanwhile-{node._engine.created['meanwhile']}.db",
         ]  # fmt: skip
@@ -236,8 +237,10 @@ async def test_dropping_a_store_during_compaction_cancels_only_the_copy(
 
         monkeypatch.setattr(Copy, "make", make_without_it)
         await node.store("main").streams.delete("gone", hard=True)
-        await until(node, lambda: "stores were created or dropped meanwhile" in caplog.text)
-        await until(node, lambda: node.jobs.compaction._task is None)
+        await eventually(
+            while_healthy(node, lambda: "stores were created or dropped meanwhile" in caplog.text)
+        )
+        await eventually(while_healthy(node, lambda: node.jobs.compaction._task is None))
         live = await everything(node)
     async with opened(config) as again:
         assert await everything(again) == live
@@ -263,8 +266,8 @@ async def test_a_failed_copy_changes_nothing(
         elif why == "it closes":
             node.jobs.compaction._make_copy.keywords["stopping"] = lambda: True
         await node.store("main").streams.delete("gone", hard=True)
-        await until(node, lambda: "compaction is postponed" in caplog.text)
-        await until(node, lambda: node.jobs.compaction._task is None)
+        await eventually(while_healthy(node, lambda: "compaction is postponed" in caplog.text))
+        await eventually(while_healthy(node, lambda: node.jobs.compaction._task is None))
         assert sorted(await asyncio.to_thread(files_in, config.data_dir / "db")) == [
             "g1/catalog.db",
             "g1/main-4.db",
@@ -294,7 +297,7 @@ async def test_startup_removes_an_interrupted_copy(tmp_path: Path, monkeypatch: 
         await node.store("main").streams.delete("gone", hard=True)
         async with asyncio.timeout(30):
             await copied.wait()
-        await until(node, lambda: node.jobs.compaction._task is None)
+        await eventually(while_healthy(node, lambda: node.jobs.compaction._task is None))
         live = await everything(node)
     assert "data/db/g2/catalog.db" in await asyncio.to_thread(files_in, tmp_path)
     open_databases = recovery.open_databases
@@ -342,7 +345,7 @@ async def test_a_power_cut_while_the_old_files_are_removed_loses_nothing(
         await node.store("main").streams.delete("gone", hard=True)
         async with asyncio.timeout(30):
             await cut.wait()
-        await until(node, lambda: node.jobs.compaction._task is None)
+        await eventually(while_healthy(node, lambda: node.jobs.compaction._task is None))
         await node.store("main").streams.append("new", ANY_VERSION, events(1))
         await commit(node)
         await run_job(node._threads.journal, lambda: None)
@@ -391,8 +394,8 @@ async def test_a_full_disk_while_a_copy_catches_up_cancels_only_the_copy(
     monkeypatch.setattr(Copy, "_apply_again", fill_up)
     async with filled(config) as node:
         await node.store("main").streams.delete("gone", hard=True)
-        await until(node, lambda: "the disk has no space for the copy" in caplog.text)
-        await until(node, lambda: node.jobs.compaction._task is None)
+        await eventually(while_healthy(node, lambda: "the disk has no space for the copy" in caplog.text))
+        await eventually(while_healthy(node, lambda: node.jobs.compaction._task is None))
         await node.store("main").streams.append("new", ANY_VERSION, events(3))
         assert "g2" not in str(await asyncio.to_thread(files_in, tmp_path))
         live = await everything(node)
@@ -411,8 +414,7 @@ async def test_an_import_from_another_node_waits_for_a_running_compaction(
 
         def make_when_asked(copy: Copy) -> None:
             loop.call_soon_threadsafe(making.set)
-            while not node.jobs.compaction._stopping:
-                time.sleep(0.001)
+            eventually_sync(lambda: node.jobs.compaction._stopping)
             make(copy)
 
         monkeypatch.setattr(Copy, "make", make_when_asked)
@@ -432,10 +434,12 @@ async def test_compaction_on_a_full_disk_releases_the_reserve(tmp_path: Path) ->
     config = small(tmp_path / "data", "main", "own", reserve_bytes=1 << 16)
     reserve = config.data_dir / "reserve"
     async with filled(config) as node:
-        await until(node, reserve.exists)
+        await eventually(while_healthy(node, reserve.exists))
         await run_job(node.helper, lambda: None)
         node._free_space.close()  # so that the disk stays full
         node._free_space.full = DiskFull("the disk is full")
         await node.store("main").streams.delete("gone")
-        await until(node, lambda: (config.data_dir / "db" / "CURRENT").read_text() == "g2")
+        await eventually(
+            while_healthy(node, lambda: (config.data_dir / "db" / "CURRENT").read_text() == "g2")
+        )
         assert not await asyncio.to_thread(reserve.exists)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -24,7 +23,9 @@ from tests.support.fixtures.nodes import (
     opened,
     settle,
     small,
+    while_healthy,
 )
+from tests.support.waiting import eventually
 
 PAD = 900
 
@@ -46,14 +47,6 @@ def database_of(node: Node) -> Database:
     return node._engine.stores["main"].db
 
 
-async def until(node: Node, condition: Callable[[], bool]) -> None:
-    """Polls until `condition` is true, without forcing the node to commit to SQLite."""
-    async with asyncio.timeout(20):
-        while not await asyncio.to_thread(condition):
-            await asyncio.sleep(0.01)
-            assert not node.failed.done()
-
-
 async def test_a_file_shrinks_after_a_hard_delete_without_further_writes(tmp_path: Path) -> None:
     async with opened(small(tmp_path)) as node:
         await fill(node, "kept", 20)
@@ -63,7 +56,7 @@ async def test_a_file_shrinks_after_a_hard_delete_without_further_writes(tmp_pat
         before = await asyncio.to_thread(lambda: path.stat().st_size)
         assert before > 2_000 * PAD
         await node.store("main").streams.delete("gone", hard=True)
-        await until(node, lambda: path.stat().st_size < before // 10)
+        await eventually(while_healthy(node, lambda: path.stat().st_size < before // 10))
         assert node.stats()["database_bytes:main"] < before // 10
         assert node.stats()["database_free_bytes:main"] < before // 10
         assert len(await node.store("main").streams.read("kept")) == 20
@@ -81,12 +74,14 @@ async def test_removal_pauses_for_appends_but_keeps_up_with_heavy_writes(
             await streams.append("gone", ANY_VERSION, events(1_000))
         await streams.delete("gone", hard=True)
         an_hour_away = asyncio.get_running_loop().time() + 3_000
-        await until(
-            node, lambda: (step := node._writer._vacuum_timer) is not None and step.when() > an_hour_away
+        await eventually(
+            while_healthy(
+                node, lambda: (step := node._writer._vacuum_timer) is not None and step.when() > an_hour_away
+            )
         )
         assert store.reclaiming
         await streams.append("new", ANY_VERSION, events(1_000, size=300))
-        await until(node, lambda: not store.reclaiming)
+        await eventually(while_healthy(node, lambda: not store.reclaiming))
 
 
 @pytest.mark.slow
@@ -101,7 +96,7 @@ async def test_deleting_many_small_streams_frees_space_too(tmp_path: Path) -> No
         before = await asyncio.to_thread(lambda: path.stat().st_size)
         for stream in streams:
             await node.store("main").streams.delete(stream)
-        await until(node, lambda: path.stat().st_size < before // 4)
+        await eventually(while_healthy(node, lambda: path.stat().st_size < before // 4))
 
 
 @pytest.mark.slow
@@ -117,7 +112,7 @@ async def test_vacuum_resumes_after_a_node_was_killed(
     monkeypatch.setattr(writer, "STEP_PAUSE_S", 0.001)
     async with opened(small(killed)) as node:
         path = database_of(node).path
-        await until(node, lambda: path.stat().st_size < 400 * PAD)
+        await eventually(while_healthy(node, lambda: path.stat().st_size < 400 * PAD))
 
 
 async def test_each_commit_releases_a_limited_number_of_pages(tmp_path: Path) -> None:
@@ -135,7 +130,7 @@ async def test_each_commit_releases_a_limited_number_of_pages(tmp_path: Path) ->
 
         database_of(node).release_free_pages = watched  # type: ignore[method-assign]
         await node.store("main").streams.delete("gone", hard=True)
-        await until(node, lambda: sum(sizes) > 400)
+        await eventually(while_healthy(node, lambda: sum(sizes) > 400))
         assert max(sizes) <= 260  # The limit allows for a few of SQLite's pointer map pages.
 
 
@@ -159,7 +154,7 @@ async def test_write_ahead_logs_are_truncated_when_the_node_is_idle(
     monkeypatch.setattr(writer, "QUIET_S", 0.05)
     async with opened(small(tmp_path)) as node:
         await fill(node, count=4_000)
-        await until(node, lambda: database_of(node).wal_bytes() == 0)
+        await eventually(while_healthy(node, lambda: database_of(node).wal_bytes() == 0))
         assert len(await node.store("main").streams.read("gone", count=5_000)) == 4_000
 
 
@@ -185,9 +180,9 @@ async def test_a_full_disk_accepts_appends_again_after_a_delete(
         with pytest.raises(DiskFull):
             await store.streams.append("later", ANY_VERSION, events(1))
         await store.streams.delete("gone", hard=True)
-        await until(node, lambda: database_of(node).free_bytes > 1_000 * PAD)
+        await eventually(while_healthy(node, lambda: database_of(node).free_bytes > 1_000 * PAD))
         await settle(node)
         node._free_space.keep()
-        await until(node, lambda: node.sequencer.disk_full is None)
+        await eventually(while_healthy(node, lambda: node.sequencer.disk_full is None))
         await store.streams.append("later", ANY_VERSION, events(1))
         assert node._journal.floor_bytes == 0

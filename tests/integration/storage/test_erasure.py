@@ -24,7 +24,7 @@ from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.erasure import SECRET, erased, fill, holders
 from tests.support.fixtures.nodes import FailingFiles, commit, events, everything, opened, small
-from tests.support.waiting import until
+from tests.support.waiting import containing, eventually
 
 
 @pytest.fixture(autouse=True)
@@ -135,7 +135,7 @@ async def test_erasure_waits_for_a_long_read_and_leaves_it_its_rows(tmp_path: Pa
         with closing(await asyncio.to_thread(open_connection, path, cache_bytes=0, read_only=True)) as reader:
             before = await asyncio.to_thread(lambda: reader.execute("BEGIN; SELECT data FROM event").get)
             await node.store("main").streams.delete("person", hard=True)
-            await until(lambda: "a long read" in node.info()["erasure"][0])
+            await eventually(lambda: node.info()["erasure"][0], containing("a long read"))
             reader.release_memory()
             assert await asyncio.to_thread(lambda: reader.execute("SELECT data FROM event").get) == before
         await erased(node)
@@ -275,7 +275,7 @@ async def test_an_erasure_that_finds_the_disk_full_releases_the_reserve(
     reserve = tmp_path / "reserve"
     async with opened(small(tmp_path, reserve_bytes=1 << 16)) as node:
         await fill(node)
-        await until(reserve.exists)
+        await eventually(reserve.exists)
         end_segment, released = node._cache.end_segment, []
 
         def only_without_the_reserve() -> int:

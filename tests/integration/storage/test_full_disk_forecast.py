@@ -26,7 +26,7 @@ from shoal.system.node_files import GROWTH_FILE
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.fixtures.tokens import add, bearer
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import TIMEOUT_S, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -278,8 +278,8 @@ async def test_a_new_policy_that_has_removed_the_sampled_events_ends_the_warning
         await board.leave_free(8_000_000)
         assert (await health(node))["problems"]
         await shoal(node, "retention", "set", "*", "--max-count", "1")
-        async with asyncio.timeout(TIMEOUT_S):
-            while len((await node.call("GET", "/v1/events?limit=9")).json["events"]) == 9:  # noqa: ASYNC110 - only HTTP shows it
-                await asyncio.sleep(0.02)
+        await eventually(
+            lambda: node.call("GET", "/v1/events?limit=9"), lambda reply: len(reply.json["events"]) != 9
+        )
         board.clock.advance(2 * HOUR_MS)
         assert (await health(node))["days_until_full"] is None

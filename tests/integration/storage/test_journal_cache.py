@@ -33,6 +33,7 @@ from tests.support.fixtures.nodes import (
     segments,
     small,
 )
+from tests.support.waiting import eventually
 
 
 class FakeExternalLog:
@@ -125,9 +126,7 @@ async def test_the_journal_is_written_in_the_background_and_replayed_whole(tmp_p
     log = []
     async with caching(tmp_path / "a", log) as node:
         before = await fill(node)
-        async with asyncio.timeout(30):
-            while node._journal.last_index < len(log):  # noqa: ASYNC110 - the journal has no event to wait for
-                await asyncio.sleep(0.001)
+        await eventually(lambda: node._journal.last_index >= len(log))
         image(tmp_path / "a", tmp_path / "killed")
     async with caching(tmp_path / "killed", log) as node:
         assert await everything(node) == before

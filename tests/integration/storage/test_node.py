@@ -28,8 +28,8 @@ from shoal.node.node import Node
 from shoal.raft.marks import TERM_IDS
 from shoal.store.reads import stream_reads
 from shoal.types import ANY_VERSION, NO_STREAM, CaughtUp, EventFilter, NewEvent, StreamWrite
-from tests.support.fixtures.cluster import until
 from tests.support.fixtures.nodes import commit, events, everything, opened, segments, settle, small
+from tests.support.waiting import equal_to, eventually
 
 LOCKED = """
 import asyncio, sys
@@ -80,7 +80,7 @@ async def test_a_refused_start_leaves_no_thread_and_no_lock(tmp_path):
                 await Node.open(small(tmp_path))
         # Allow one extra thread, because the open node may still be starting a helper thread.
         # A refused node's last thread ends only after it has reported its result.
-        await until(lambda: own_threads() <= before + 1)
+        await eventually(lambda: own_threads() <= before + 1)
 
 
 async def test_stores_are_independent(tmp_path):
@@ -164,10 +164,10 @@ async def test_concurrent_drops_remove_a_store_once_and_close_its_resources(tmp_
 async def test_cancelling_a_drop_does_not_affect_other_drops(tmp_path):
     async with opened(small(tmp_path, "main", "a", "b")) as node:
         drops = [asyncio.create_task(node.drop_store(name)) for name in ("a", "b")]
-        await until(lambda: "a" not in node.stores)
+        await eventually(lambda: "a" not in node.stores)
         drops[0].cancel()
         await asyncio.wait(drops)
-        await until(lambda: not [*(tmp_path / "db/g1").glob("[ab]-*.db")])
+        await eventually(lambda: not [*(tmp_path / "db/g1").glob("[ab]-*.db")])
 
 
 async def test_the_journal_is_truncated_and_the_removed_entries_are_in_the_database(tmp_path):
@@ -176,11 +176,7 @@ async def test_the_journal_is_truncated_and_the_removed_entries_are_in_the_datab
         for _ in range(150):
             await store.streams.append("s", ANY_VERSION, events(1, size=2_000))
         await commit(node)
-        for _ in range(200):
-            if node._journal.segment_count <= 2:
-                break
-            await commit(node)
-            await asyncio.sleep(0.005)
+        await eventually(lambda: commit(node), lambda _: node._journal.segment_count <= 2)
         assert node._journal.segment_count <= 2
         assert node._journal._segments[0].sequence > 3
     assert segments(tmp_path / "journal")[0].name > "0000000000000001.seg"
@@ -207,11 +203,7 @@ async def test_no_segment_is_removed_while_a_reader_blocks_the_checkpoint(tmp_pa
             await asyncio.sleep(0.01)
         assert node._journal._segments[0].sequence == 1
         await asyncio.to_thread(pin.close)
-        for _ in range(200):
-            await commit(node)
-            await asyncio.sleep(0.005)
-            if node._journal._segments[0].sequence > 1:
-                break
+        await eventually(lambda: commit(node), lambda _: node._journal._segments[0].sequence > 1)
         assert node._journal._segments[0].sequence > 1
 
 
@@ -225,11 +217,9 @@ async def test_rows_of_hard_deleted_streams_are_removed_gradually(tmp_path, monk
         await store.streams.delete("gone", hard=True)
         await commit(node)
         count = "SELECT count(*) FROM event"
-        for _ in range(500):
-            (left,) = await store._context.reader.run(lambda c: c.execute(count).fetchone())
-            if left == 2:
-                break
-            await asyncio.sleep(0.002)
+        (left,) = await eventually(
+            lambda: store._context.reader.run(lambda c: c.execute(count).fetchone()), equal_to((2,))
+        )
         assert left == 2
         assert [event.stream_id for event in await store.streams.read_by_tags(["t"])] == ["kept", "kept"]
         assert (await node.verify()).problems == []

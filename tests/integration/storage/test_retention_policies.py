@@ -17,6 +17,7 @@ from shoal.store import retention
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, MAX_VERSION, NewEvent
 from tests.support.fixtures.nodes import events, opened, small
+from tests.support.waiting import eventually
 
 DAY_MS = 86_400_000
 
@@ -28,10 +29,10 @@ def _often(monkeypatch: pytest.MonkeyPatch) -> None:
 
 async def until_first(node: Node, version: int, stream: str = "s") -> None:
     """Waits until the stream begins at this version or a later one."""
-    async with asyncio.timeout(20):
-        while (await node.store("main").streams.read(stream, 0, 1))[0].version < version:
-            await asyncio.sleep(0.01)
-            assert not node.failed.done()
+    await eventually(
+        lambda: node.store("main").streams.read(stream, 0, 1), lambda found: found[0].version >= version
+    )
+    assert not node.failed.done()
 
 
 async def evaluations(node: Node, count: int = 3) -> None:

@@ -35,7 +35,7 @@ from tests.support.roll_up_rows import (
     stored,
     submit,
 )
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 
 async def rows_in_file(node: Node) -> int:
@@ -89,7 +89,7 @@ async def test_changes_in_memory_do_not_undo_what_sqlite_has_committed_since(tmp
         await roll_up(store, "a", [hour(1, b"new")])
         await commit(node)
         assert await store._context.reader.run(read_all, pending) == {"a": [hour(1, b"new")]}
-        await until(lambda: not store._context.memory.pending_roll_ups())
+        await eventually(lambda: not store._context.memory.pending_roll_ups())
 
 
 @pytest.mark.parametrize("committed", [0, 2, 4])
@@ -203,7 +203,7 @@ async def test_the_rows_of_a_deleted_stream_go_in_steps_that_a_restart_continues
         assert await stored(store) == {kept: [hour(3, b"new")]}
         assert (await node.verify()).problems == []
     async with opened(small(tmp_path / "crashed")) as node:
-        await until(lambda: not node.engine.stores["main"].deleted_roll_ups)
+        await eventually(lambda: not node.engine.stores["main"].deleted_roll_ups)
         assert await rows_in_file(node) == 2
         assert await stored(node.store("main")) == {kept: [hour(3, b"new")]}
 

@@ -18,6 +18,7 @@ from shoal.store.common.ports import Bounds
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, EventFilter, NewEvent, StreamWrite
 from tests.support.fixtures.nodes import commit, events, image, opened, run, settle, small
+from tests.support.waiting import eventually
 
 STREAMS = [f"room-{number:02}" for number in range(20)]
 EACH = 400
@@ -60,9 +61,9 @@ async def rows(node: Node) -> int:
 
 
 async def until_rows(node: Node, count: int) -> None:
-    async with asyncio.timeout(20):
-        while await rows(node) != count or writer.needs_more_commits(node.engine):  # noqa: ASYNC110 - another thread
-            await asyncio.sleep(0.01)
+    await eventually(
+        lambda: rows(node), lambda found: found == count and (not writer.needs_more_commits(node.engine))
+    )
 
 
 async def cut(node: Node, name: str, before: int = HALF) -> None:

@@ -21,6 +21,7 @@ from shoal.http.protocol import auth
 from shoal.http.protocol.budget import Share
 from tests.support.fakes.served_subscriptions import Served, delivered, subscription_node
 from tests.support.fixtures.tokens import add, bearer, revoke
+from tests.support.waiting import at_least, eventually
 
 SSE = {"Accept": "text/event-stream"}
 ONE = "/v1/subscriptions/s"
@@ -94,8 +95,7 @@ async def test_events_leased_for_a_disconnected_client_are_given_back(served: Se
     async with pulling(served):
         pass
     await asyncio.wait_for(served.subscriptions.cancelled.wait(), 5)
-    while len(served.subscriptions.calls) < 2:  # noqa: ASYNC110 - the fake has no asyncio.Event to wait on
-        await asyncio.sleep(0.01)
+    await eventually(lambda: len(served.subscriptions.calls), at_least(2))
     assert served.subscriptions.calls[1] == GIVEN_BACK
 
 
@@ -172,9 +172,7 @@ async def test_a_large_pull_that_is_not_read_is_given_back(served: Served) -> No
     )
     await reader.read(10)
     writer.transport.abort()
-    async with asyncio.timeout(5):
-        while len(served.subscriptions.calls) < 2:  # noqa: ASYNC110 - the fake can only be polled
-            await asyncio.sleep(0.01)
+    await eventually(lambda: len(served.subscriptions.calls), at_least(2))
     assert served.subscriptions.calls[1:] == [GIVEN_BACK]
 
 

@@ -17,7 +17,7 @@ from shoal.testing.memory_store import MemoryStore
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.nodes import opened, small
 from tests.support.fixtures.subscribed_node import leases
-from tests.support.waiting import until
+from tests.support.waiting import containing, equal_to, eventually
 
 MINUTE_MS = 60_000
 
@@ -116,7 +116,7 @@ async def test_repeated_losses_share_a_record_and_one_finding_for_a_day(store, c
         await append(store, "pp", f"s{number}")
         await store.streams.delete(f"s{number}")
     clock.advance(1_000)
-    await until(lambda: store.head == 28 + 11)
+    await eventually(lambda: store.head == 28 + 11)
     assert (await records(store))[10:] == [Loss("sub", "s10", 0, 1, 0, 8, ["s11", "s12", "s13"])]
     clock.advance((24 * 60 - 1) * MINUTE_MS)
     assert (await lost(store), await lost(store, may_see=False)) == ([28], [])
@@ -162,7 +162,7 @@ async def test_a_record_that_is_refused_does_not_fail_the_delete_and_is_written_
         patch.setattr(store._context, "submit", refuse_appends)
         await store.streams.delete("s")
     clock.advance(1_000)
-    await until(lambda: store.head == 2)
+    await eventually(lambda: store.head, equal_to(2))
     assert await lost(store) == [1]
 
 
@@ -182,7 +182,7 @@ async def test_events_that_cannot_be_read_are_deleted_and_estimated(store, monke
 @pytest.fixture
 async def connected(store):
     attending = asyncio.create_task(store.subscriptions.keep_alive("sub", "default", 600_000))
-    await until(lambda: "sub" in store.subscriptions._dispatchers)
+    await eventually(lambda: store.subscriptions._dispatchers, containing("sub"))
     yield attending
     await cancel_and_wait(attending)
 

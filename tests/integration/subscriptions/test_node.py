@@ -20,7 +20,7 @@ from shoal.store.subscriptions import source as source_module
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.nodes import image, opened, small
 from tests.support.fixtures.subscribed_node import LONG_MS, append, leases, places
-from tests.support.waiting import until
+from tests.support.waiting import equal_to, eventually
 
 
 def rows_of(connection: Any, table: str) -> int:
@@ -114,7 +114,9 @@ async def test_a_lazy_ack_returns_at_once_and_is_stored_after_the_interval_or_on
         await subscriptions.update("sub", checkpoint_interval_ms=10)
         await append(node, 1)
         await subscriptions.ack_leases("sub", leases(await subscriptions.pull("sub")))
-        await until(lambda: node.sequencer.decider.stores["main"].subscriptions["sub"].checkpoint == 4)
+        await eventually(
+            lambda: node.sequencer.decider.stores["main"].subscriptions["sub"].checkpoint, equal_to(4)
+        )
 
 
 async def test_concurrent_acks_share_a_log_entry(node, subscriptions):
@@ -158,7 +160,7 @@ async def test_events_that_overflow_the_live_buffer_are_read_from_the_store(node
     monkeypatch.setattr(source_module, "RECEIVED_ROWS", 5)
     await subscriptions.create("all", None, "sub")
     waiting = asyncio.create_task(subscriptions.pull("sub", 100, LONG_MS))
-    await until(lambda: subscriptions._wakeups._count)
+    await eventually(lambda: subscriptions._wakeups._count)
     await append(node, 40)
     found = await waiting
     found += await subscriptions.pull("sub", 100)
@@ -207,7 +209,7 @@ async def test_a_waiting_pull_fails_when_the_subscription_is_deleted_or_the_stor
         await subscriptions.create("all", None, "one")
         await subscriptions.create("all", None, "two")
         waiting = [asyncio.create_task(subscriptions.pull(name, 1, LONG_MS)) for name in ("one", "two")]
-        await until(lambda: len(subscriptions._dispatchers) == 2)
+        await eventually(lambda: len(subscriptions._dispatchers), equal_to(2))
         await subscriptions.unsubscribe("one")
         with pytest.raises(NotFound):
             await waiting[0]
@@ -223,7 +225,7 @@ async def test_a_reset_redelivers_events_to_a_waiting_consumer(node, subscriptio
     found = await subscriptions.pull("sub")
     await subscriptions.ack_leases("sub", leases(found))
     waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS))
-    await until(lambda: subscriptions._wakeups._count)
+    await eventually(lambda: subscriptions._wakeups._count)
     await subscriptions.reset("sub", "beginning")
     again = await waiting
     assert places(again) == [1, 2]
@@ -236,7 +238,7 @@ async def test_a_pull_that_is_cancelled_holds_no_event(node, subscriptions, monk
     """One pull is cancelled while it waits for events, and another while it reads the event that it has leased."""
     await subscriptions.create("all", None, "sub", strategy="round_robin")
     waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS))
-    await until(lambda: subscriptions._wakeups._count)
+    await eventually(lambda: subscriptions._wakeups._count)
     waiting.cancel()
     with pytest.raises(asyncio.CancelledError):
         await waiting
@@ -246,7 +248,7 @@ async def test_a_pull_that_is_cancelled_holds_no_event(node, subscriptions, monk
     with monkeypatch.context() as patch:
         patch.setattr(subscriptions._context, "read_applied", lambda *_: asyncio.Event().wait())
         reading = asyncio.create_task(subscriptions.pull("sub"))
-        await until(lambda: subscriptions._dispatchers["sub"].delivery.in_flight)
+        await eventually(lambda: subscriptions._dispatchers["sub"].delivery.in_flight)
         reading.cancel()
         with pytest.raises(asyncio.CancelledError):
             await reading

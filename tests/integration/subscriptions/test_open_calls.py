@@ -19,7 +19,7 @@ from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.nodes import events, opened, small
 from tests.support.fixtures.subscribed_node import LONG_MS, append, leases, places
-from tests.support.waiting import until
+from tests.support.waiting import equal_to, eventually
 
 
 async def append_to(subscriptions: Any) -> None:
@@ -49,7 +49,7 @@ def subscriptions(node):
 async def test_leaving_ends_the_waiting_pull_but_not_a_later_one(node, subscriptions):
     await subscriptions.create("all", None, "sub")
     left = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "me"))
-    await until(lambda: subscriptions._wakeups._count)
+    await eventually(lambda: subscriptions._wakeups._count)
     await subscriptions.leave("sub", "me")
     back = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "me"))
     assert await left == []
@@ -63,7 +63,7 @@ async def test_leaving_ends_the_push_but_not_a_later_one(node, subscriptions):
     await subscriptions.create("all", None, "sub")
     async with aclosing(subscriptions.push("sub", "me")) as old:
         left = asyncio.create_task(anext(old, None))
-        await until(lambda: subscriptions._wakeups._count)
+        await eventually(lambda: subscriptions._wakeups._count)
         await subscriptions.leave("sub", "me")
         new = subscriptions.push("sub", "me")
         waiting = asyncio.create_task(anext(new))
@@ -87,7 +87,7 @@ async def test_events_leased_to_a_leaving_consumer_go_to_others(node, subscripti
 
     monkeypatch.setattr(subscriptions._context, "read_applied", slow)
     reading = asyncio.create_task(subscriptions.pull("sub"))
-    await until(lambda: subscriptions._dispatchers["sub"].delivery.in_flight)
+    await eventually(lambda: subscriptions._dispatchers["sub"].delivery.in_flight)
     await subscriptions.leave("sub", "default")
     proceed.set()
     assert await reading == []
@@ -256,7 +256,7 @@ async def test_a_cancelled_pull_does_not_stall_other_waiting_pulls(node, subscri
     """Two pulls share one read of new events. Cancelling the pull that started the read must not stall the other."""
     await subscriptions.create("all", None, "sub", strategy="round_robin")
     standing = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "standing"))
-    await until(lambda: subscriptions._wakeups._count)
+    await eventually(lambda: subscriptions._wakeups._count)
     dispatcher = subscriptions._dispatchers["sub"]
     read, reading = dispatcher._batches.cursor.next, asyncio.Event()
 
@@ -331,12 +331,14 @@ async def test_a_waiting_consumer_does_not_retry_in_a_busy_loop_while_the_disk_i
         found = await subscriptions.pull("sub")
         waiting = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS))
         dispatcher = subscriptions._dispatchers["sub"]
-        await until(lambda: dispatcher._calls.waiting)
+        await eventually(lambda: dispatcher._calls.waiting)
         dispatcher.writer.schedule()
         for _ in range(1_000):
             await asyncio.sleep(0)
         assert tries <= 3 + (time.monotonic() - began) / dispatcher_module.PAUSE_S
-    await until(lambda: subscriptions._context.memory.subscriptions["sub"].attempts)  # retried automatically
+    await eventually(
+        lambda: subscriptions._context.memory.subscriptions["sub"].attempts
+    )  # retried automatically
     await subscriptions.ack_leases("sub", leases(found))
     await append(node)
     assert places(await waiting) == [2]
@@ -408,7 +410,7 @@ async def test_waiting_calls_fail_when_the_store_is_dropped(node, subscriptions,
         node.store("main").wait_for(1, LONG_MS),
     )
     waiting = [asyncio.ensure_future(call) for call in calls]
-    await until(lambda: subscriptions._wakeups._count == 2)
+    await eventually(lambda: subscriptions._wakeups._count, equal_to(2))
     await node.drop_store("main")
     if made_again:
         await node.create_store("main")

@@ -15,7 +15,7 @@ from shoal.node.node import Dependencies
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.nodes import opened, small
 from tests.support.fixtures.subscribed_node import LONG_MS, append, leases, places
-from tests.support.waiting import until
+from tests.support.waiting import equal_to, eventually
 
 
 @pytest.fixture
@@ -48,7 +48,7 @@ async def test_a_standby_takes_over_from_a_frozen_push(node, subscriptions, cloc
         batch = await anext(frozen)
         more = asyncio.create_task(anext(frozen))
         standby = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "standby"))
-        await until(lambda: len(subscriptions._dispatchers["sub"]._calls.waiting) == 2)
+        await eventually(lambda: len(subscriptions._dispatchers["sub"]._calls.waiting), equal_to(2))
         with pytest.raises(AlreadyExists):  # the consumer is still connected
             await anext(subscriptions.push("sub", "frozen"))
         later(subscriptions, clock, 20_000)
@@ -88,7 +88,7 @@ async def test_a_consumer_whose_last_connection_ended_is_removed_at_once(node, s
     keep_alives = [asyncio.create_task(subscriptions.keep_alive("sub", "me", LONG_MS)) for _ in range(2)]
     assert places(await subscriptions.pull("sub", 1, 0, "me")) == [1]
     standby = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "next"))
-    await until(lambda: subscriptions._dispatchers["sub"]._calls.waiting)
+    await eventually(lambda: subscriptions._dispatchers["sub"]._calls.waiting)
     assert await subscriptions.keep_alive("sub", "next", 0) == "me"
     for task in keep_alives:
         assert not standby.done()
@@ -107,7 +107,7 @@ async def test_a_consumer_whose_connection_a_node_has_ended_may_return(
     await subscriptions.create("all", None, "sub")
     await subscriptions.pull("sub", 1, 0, "me")
     forwarded = asyncio.create_task(subscriptions.keep_alive("sub", "me", LONG_MS, "me", lambda: False))
-    await until(lambda: subscriptions._dispatchers["sub"]._keep_alives.open)
+    await eventually(lambda: subscriptions._dispatchers["sub"]._keep_alives.open)
     await cancel_and_wait(forwarded)
     assert await subscriptions.keep_alive("sub", "standby", 0, "me") == "me"
     caller, former = {"returns": ("me", "me"), "stays away": ("standby", "me"), "is replaced": ("new", "")}[
@@ -119,7 +119,7 @@ async def test_a_consumer_whose_connection_a_node_has_ended_may_return(
 async def test_an_abandoned_pull_does_not_remove_a_consumer_that_sends_keep_alives(node, subscriptions):
     await subscriptions.create("all", None, "sub")
     pulling = asyncio.create_task(subscriptions.pull("sub", 1, LONG_MS, "me", former="me"))
-    await until(
+    await eventually(
         lambda: "sub" in subscriptions._dispatchers and subscriptions._dispatchers["sub"]._calls.waiting
     )
     await cancel_and_wait(pulling)
@@ -129,7 +129,7 @@ async def test_an_abandoned_pull_does_not_remove_a_consumer_that_sends_keep_aliv
 async def test_a_consumer_without_leases_that_stops_waiting_is_removed_at_once(node, subscriptions):
     await subscriptions.create("all", None, "sub")
     stopped = asyncio.create_task(subscriptions.pull("sub", 1, LONG_MS, "me"))
-    await until(lambda: subscriptions._wakeups._count)
+    await eventually(lambda: subscriptions._wakeups._count)
     stopped.cancel()
     await asyncio.wait([stopped])
     await append(node)

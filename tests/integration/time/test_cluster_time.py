@@ -25,9 +25,10 @@ from shoal_host.admin import time_corrections
 from shoal_host.admin.time_corrections import read_shift, read_time_span, shown_shift
 from shoal_host.commands.cluster import cluster_time
 from shoal_host.group import main
-from tests.support.fixtures.cluster import Member, in_process_cluster, until
+from tests.support.fixtures.cluster import Member, in_process_cluster
 from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.fixtures.nodes import opened, small
+from tests.support.waiting import equal_to, eventually
 
 NEAR_US = 5_000_000
 """The tolerance for delays on a busy machine."""
@@ -133,7 +134,7 @@ async def test_the_time_that_is_set_on_one_node_spreads_to_the_others(
         now = {"time": timestamp(time.time_ns() // 1000)}
         reply = await second.http.call("POST", "/v1/cluster/time", now)
         assert (reply.status, reply.json["source"]) == (200, "told")
-        await until(lambda: first.node.node.clock.time_message().source == "peer")
+        await eventually(lambda: first.node.node.clock.time_message().source, equal_to("peer"))
         assert off_us(await appended(first.http)) < NEAR_US
         seen = await view(first)
         assert {node["id"]: (node["source"], node["known_by"]) for node in seen["boards"]} == {
@@ -145,7 +146,7 @@ async def test_the_time_that_is_set_on_one_node_spreads_to_the_others(
         sent = {"from_position": 1, "to_position": 1, "shift_us": late_us}  # any node accepts it
         assert (await second.http.call("POST", "/v1/corrections", sent)).status == 200
         for member in (second, first):
-            await until(lambda member=member: member.node.node.store("main").corrections.all)  # type: ignore[misc]
+            await eventually(lambda member=member: member.node.node.store("main").corrections.all)  # type: ignore[misc]
             assert off_us((await member.http.call("GET", "/v1/streams/s/0")).json) < 10 * NEAR_US
 
 

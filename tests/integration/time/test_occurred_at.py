@@ -15,7 +15,7 @@ from shoal.testing.clock import START_US, FakeClock
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.backups import back_up, restored
 from tests.support.fixtures.nodes import events, everything, image, opened, small
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 HOUR_US = 3_600_000_000
 OLD = NewEvent("measured", 21.5, event_id="m-1", occurred_at="2015-05-01T00:00:00Z")
@@ -53,7 +53,7 @@ async def test_level_1_files_support_time_queries_and_occurred_at_requires_level
         await node.feature_level.confirm(2)
         await streams.append("s", ANY_VERSION, [OLD])
         node._writer.commit()
-        await until(lambda: not node._engine.stores["main"].lacks_blocks)
+        await eventually(lambda: not node._engine.stores["main"].lacks_blocks)
         assert [await in_hour(node, number) for number in (0, 7, 19, 20)] == [300, 300, 300, 0]
         assert [event.data for event in await streams.read_until("s", "2015-12-31T00:00:00Z")] == [21.5]
         assert (await node.verify()).problems == []

@@ -7,19 +7,15 @@ import shutil
 import ssl
 import subprocess
 import sys
-import time
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from http.client import HTTPException, HTTPSConnection
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from tests.support.released.build import environ_of
 
-T = TypeVar("T")
-
 PATIENCE_S = 45
-POLL_S = 0.2
 
 # All boards are one machine, so each `shoald` reads its serial number below a root directory of its own.
 _SHOALD = """
@@ -35,21 +31,9 @@ class NotYet(AssertionError):
 
 
 def expect(condition: object, otherwise: object) -> None:
-    """Like `assert`, for a condition that `eventually` waits for."""
+    """Like `assert`, for a condition that `eventually_sync` waits for."""
     if not condition:
         raise NotYet(otherwise)
-
-
-def eventually(attempt: Callable[[], T]) -> T:
-    """Repeat `attempt` while it raises NotYet. Other processes can only be polled."""
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
-        try:
-            return attempt()
-        except NotYet:
-            if time.monotonic() > deadline:
-                raise
-        time.sleep(POLL_S)
 
 
 @dataclass

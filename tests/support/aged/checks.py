@@ -7,8 +7,9 @@ import re
 import time
 from typing import Any
 
-from tests.support.aged.boards import Board, eventually, expect, replace_directory
+from tests.support.aged.boards import Board, NotYet, expect, replace_directory
 from tests.support.aged.cluster import Cluster
+from tests.support.waiting import anything, eventually_sync
 
 SUBSCRIPTION = "shipping"
 POLICY = "log"
@@ -24,13 +25,13 @@ def check(cluster: Cluster) -> None:
     cluster.write()
     leader = settle(cluster)
     stored = [
-        eventually(lambda board=board: _stored(cluster, board))
+        eventually_sync(lambda board=board: _stored(cluster, board), anything, ignoring=NotYet)
         for board in cluster.running
         if cluster.roles[board.name] != "witness"
     ]
     assert all(each == stored[0] for each in stored), "the members have different events"
     for board in cluster.running:
-        eventually(lambda board=board: _check_tokens(cluster, board))
+        eventually_sync(lambda board=board: _check_tokens(cluster, board), anything, ignoring=NotYet)
         alarming = [line for line in board.log.splitlines() if _ALARMING_LOG.search(line)]
         assert not alarming, f"{board.name} is a healthy member, and logs {alarming}"
     check_advice(cluster)
@@ -58,7 +59,7 @@ def settle(cluster: Cluster) -> Board:
                 expect(not member["alive"] or member["url"] == cluster[member["id"]].url, view)
         return cluster[views[0]["leader"]]
 
-    return eventually(attempt)
+    return eventually_sync(attempt, anything, ignoring=NotYet)
 
 
 def lead(cluster: Cluster, name: str) -> None:
@@ -69,7 +70,7 @@ def lead(cluster: Cluster, name: str) -> None:
             done = cluster.run(f"cluster transfer-leader {name}")
             expect(done.returncode == 0 and settle(cluster).name == name, done)
 
-    eventually(attempt)
+    eventually_sync(attempt, anything, ignoring=NotYet)
 
 
 def _role(member: dict[str, Any]) -> str:

@@ -18,8 +18,9 @@ from typing import Any
 import shoal.sync
 from shoal import ANY_VERSION, NewEvent
 from shoal_host.local.cluster_layout import free_ports
-from tests.support.aged.boards import PATIENCE_S, Board, eventually, expect
+from tests.support.aged.boards import PATIENCE_S, Board, NotYet, expect
 from tests.support.released.build import environ_of
+from tests.support.waiting import anything, eventually_sync
 
 CLUSTER_ID = "reef"
 STREAMS = ("kitchen", "garden", "log")
@@ -142,7 +143,9 @@ class Cluster:
             seeds = [f"--seed={self[name].peer}" for name in self.roles if name != board.name]
             board.launch(["--mode=cluster", "--discovery=static", *seeds, *shlex.split(options)], settings)
         for board in boards if trusted else ():
-            eventually(lambda board=board: board.get("/livez", "", self.ca_file))
+            eventually_sync(
+                lambda board=board: board.get("/livez", "", self.ca_file), anything, ignoring=NotYet
+            )
 
     def get(self, board: Board, path: str) -> Any:
         """The JSON of a successful response. Raises NotYet."""

@@ -9,9 +9,10 @@ from __future__ import annotations
 from pathlib import Path
 
 from shoal.raft.entries import MESSAGE_BYTES
-from tests.support.aged.boards import Board, eventually, expect
+from tests.support.aged.boards import Board, NotYet, expect
 from tests.support.aged.checks import POLICY, SUBSCRIPTION, lead, settle
 from tests.support.aged.cluster import CLUSTER_ID, STREAMS, Cluster
+from tests.support.waiting import anything, eventually_sync
 
 COMPLETE = 16 * 1024 * 1024
 """A size of journal segments at which the first one holds the whole history."""
@@ -80,7 +81,7 @@ def _use(cluster: Cluster) -> None:
         events = cluster.get(cluster[LEADER], f"/v1/streams/{POLICY}?limit=1000")["events"]
         expect(len(events) == KEPT_BY_RETENTION, f"retention has left {len(events)} events")
 
-    eventually(is_removed)
+    eventually_sync(is_removed, anything, ignoring=NotYet)
 
 
 def _check_journals(cluster: Cluster) -> None:

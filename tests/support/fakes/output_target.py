@@ -2,14 +2,13 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping, Sequence
 from typing import Any
 
 from shoal.features.connectors.outputs.target import Refused
 from shoal.types import Event
 from tests.support.fixtures.http_node import HttpNode
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import eventually
 
 
 class FakeTarget:
@@ -52,15 +51,8 @@ async def set_output(node: HttpNode, url: str = "shoal+http://127.0.0.1:1", **fi
 
 async def until_status(node: HttpNode, **wanted: Any) -> dict[str, Any]:
     """Wait until the status of the output `out` has these values, and return it."""
-    status: dict[str, Any] = {}
-    try:
-        async with asyncio.timeout(3 * TIMEOUT_S):
-            while not status or not wanted.items() <= status.items():
-                await asyncio.sleep(0.005)
-                status = (await node.call("GET", "/v1/outputs/out")).json["status"]
-                status = (
-                    status if isinstance(status, dict) else {}
-                )  # with no leader, the response is an error whose `status` is a number
-    except TimeoutError:
-        raise AssertionError(f"the status stayed {status}") from None
-    return status
+    reply = await eventually(
+        lambda: node.call("GET", "/v1/outputs/out"),
+        lambda reply: reply.status == 200 and wanted.items() <= reply.json["status"].items(),
+    )
+    return reply.json["status"]

@@ -7,11 +7,13 @@ import sys
 import time
 from collections.abc import Iterator
 from contextlib import closing, contextmanager
+from operator import not_
 from pathlib import Path
 
 import shoal.sync
-from tests.support.processes.shoald import PATIENCE_S, BlockingNode, clean_environ, running
+from tests.support.processes.shoald import BlockingNode, clean_environ, running
 from tests.support.servers.mosquitto import Mosquitto
+from tests.support.waiting import eventually_sync
 from tools.simulated_home.house import INPUT, Home, stream_of
 
 
@@ -34,16 +36,14 @@ def _import_history(home: Home, node: BlockingNode, file: Path) -> None:
 def _await_readings(home: Home, node: BlockingNode, since: float) -> None:
     """Wait until each sensor has a new reading and its device's name, which may be saved a moment later."""
     names = {stream_of(sensor): device.name for device in home.devices for sensor in device.sensors}
-    deadline = time.monotonic() + PATIENCE_S
-    while True:
+
+    def missing() -> set[tuple[str, str]]:
         streams = node.call("GET", "/v1/latest?limit=200")["streams"]
-        arrived = {
+        return names.items() - {
             (each["stream_id"], each.get("device")) for each in streams if each["epoch_us"] >= since * 1e6
         }
-        if not (missing := names.items() - arrived):
-            return
-        assert time.monotonic() < deadline, f"a reading or a description is missing for {sorted(missing)}"
-        time.sleep(0.2)
+
+    eventually_sync(missing, not_)
 
 
 @contextmanager

@@ -4,9 +4,7 @@ from __future__ import annotations
 
 import subprocess
 import sys
-import time
-from collections.abc import Callable
-from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -23,8 +21,12 @@ from shoal_host.local.cluster_layout import free_ports
 from shoal_host.qemu.cards import copy_to_card
 from shoal_host.qemu.machine import Machine, virt_arguments
 from tests.support.fixtures.firmware import LAYOUT
+from tests.support.waiting import eventually_sync
 
 PATIENCE_S = 300
+
+patiently = partial(eventually_sync, timeout_s=PATIENCE_S, ignoring=Unavailable)
+"""The settings for a whole machine, which takes minutes to boot and does not respond meanwhile."""
 
 
 def shoal_command(*arguments: object, exit_code: int = 0, **options: Any) -> str:
@@ -33,17 +35,6 @@ def shoal_command(*arguments: object, exit_code: int = 0, **options: Any) -> str
     done = subprocess.run(command, capture_output=True, text=True, check=False, **options)
     assert done.returncode == exit_code, done.stdout + done.stderr
     return done.stderr if exit_code else done.stdout
-
-
-def until(condition: Callable[[], Any], describe: Callable[[], str] = str) -> Any:
-    """Poll `condition` in real time until it returns a true value, and return that value."""
-    deadline_s = time.monotonic() + PATIENCE_S
-    while time.monotonic() < deadline_s:
-        with suppress(Unavailable):
-            if found := condition():
-                return found
-        time.sleep(0.25)
-    raise AssertionError(f"not within {PATIENCE_S} s\n{describe()}")
 
 
 class EmulatedBoard:
@@ -83,7 +74,7 @@ class EmulatedBoard:
                     return message
             return None
 
-        return until(find, lambda: self.machine.console.read_text(errors="replace")[-4000:])
+        return patiently(find, details=lambda: self.machine.console.read_text(errors="replace")[-4000:])
 
     def connect(self, timeout_ms: int = 60_000):
         return shoal.sync.connect(self.url, token=self.token, ca_file=self.ca_file, timeout_ms=timeout_ms)

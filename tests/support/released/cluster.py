@@ -13,6 +13,7 @@ import aiohttp
 from shoal_host.local.cluster_layout import free_ports, issue_identities
 from tests.support.processes.shoald import Shoald
 from tests.support.released.build import environ_of
+from tests.support.waiting import containing, equal_to, eventually
 
 NODE_COUNT = 3
 RESPONSE_TIMEOUT_S = 2.0
@@ -56,9 +57,7 @@ class Member:
 
     async def until_logged(self, text: str) -> None:
         """Waits until the node's log contains `text`."""
-        async with asyncio.timeout(TIMEOUT_S):
-            while text not in self.node.log:  # noqa: ASYNC110 - the log can only be polled
-                await asyncio.sleep(0.02)
+        await eventually(lambda: self.node.log, containing(text))
 
     async def lead(self) -> None:
         """Transfers leadership to this node, unless it is already the leader."""
@@ -74,15 +73,15 @@ class Member:
 
         Retries while the cluster has no leader, or has not yet discovered the node.
         """
-        async with asyncio.timeout(TIMEOUT_S), aiohttp.ClientSession() as session:
-            while True:
-                async with session.post(
-                    f"{self.url}/v1/cluster/{what}", json={"node_id": node_id}
-                ) as response:
-                    if response.status == 200:
-                        return
-                    assert response.status in {404, 503}, await response.text()
-                await asyncio.sleep(0.02)  # The node is a separate process, so poll it.
+
+        async def post() -> int:
+            async with aiohttp.request(
+                "POST", f"{self.url}/v1/cluster/{what}", json={"node_id": node_id}
+            ) as response:
+                assert response.status in {200, 404, 503}, await response.text()
+                return response.status
+
+        await eventually(post, equal_to(200))
 
 
 def make_members(directory: Path, count: int, *, begin_with: int, **settings: str) -> list[Member]:
@@ -141,9 +140,10 @@ async def replace_release(some: Sequence[Member], release: Path | None, members:
 
 async def until_all_are_connected(members: Sequence[Member]) -> None:
     """Waits until each node reports all members as alive, as in `shoal cluster status`."""
-    async with asyncio.timeout(TIMEOUT_S):
-        while True:
-            views = await asyncio.gather(*(member.get_json("/v1/cluster") for member in members))
-            if all(view is not None and view["quorum"]["alive"] == len(members) for view in views):
-                return
-            await asyncio.sleep(0.02)  # The nodes are separate processes, so poll them.
+
+    async def views() -> list[Any]:
+        return await asyncio.gather(*(member.get_json("/v1/cluster") for member in members))
+
+    await eventually(
+        views, lambda found: all(view and view["quorum"]["alive"] == len(members) for view in found)
+    )

@@ -38,6 +38,7 @@ from tests.support.released.workload import (
     write_first_run,
     write_second_run,
 )
+from tests.support.waiting import eventually
 
 SETTINGS = {
     "SHOAL_CLUSTER_ID": "released",
@@ -241,9 +242,8 @@ async def _keep_sealed(commit: str, environ: Mapping[str, str], folder: Path) ->
             await writer.call("PUT", "outputs/central", {"url": urls["output"]})
             await Sender(node).register()
             answers = await get_all(node.session, node.url, ["/v1/streams/cellar"])
-            async with asyncio.timeout(30):  # The stop then adds a last round.
-                while not (await writer.call("GET", "health")).get("last_backup_at"):  # noqa: ASYNC110 - the node is polled
-                    await asyncio.sleep(0.02)
+            # The stop then adds a last round.
+            await eventually(lambda: writer.call("GET", "health"), lambda found: found.get("last_backup_at"))
     kept.pack(sealed, commit, kept.SEALED)
     kept.write(commit, "sealed.json", {"tokens": tokens, "urls": urls, "answers": answers})
 

@@ -6,15 +6,15 @@ that every digit is compared.
 
 from __future__ import annotations
 
-import asyncio
 import json
 from collections.abc import Iterable, Iterator
+from functools import partial
 from typing import Any
 from urllib.parse import quote
 
 import aiohttp
 
-from tests.support.waiting import TIMEOUT_S
+from tests.support.waiting import eventually
 
 Responses = dict[str, Any]
 
@@ -45,14 +45,15 @@ async def get_response(session: aiohttp.ClientSession, url: str, path: str) -> A
 
 async def get_all(session: aiohttp.ClientSession, url: str, paths: Iterable[str]) -> Responses:
     """A node's responses to the given paths, once it has evaluated its alarms, which it does just after its start."""
-    found: Responses = {}
-    for path in paths:
-        found[path] = await get_response(session, url, path)
-        async with asyncio.timeout(TIMEOUT_S):
-            while "/alarms" in path and "has not been evaluated yet" in str(found[path]):
-                await asyncio.sleep(0.01)
-                found[path] = await get_response(session, url, path)
-    return found
+    return {
+        path: await eventually(
+            partial(get_response, session, url, path),
+            lambda response, path=path: (
+                "/alarms" not in path or "has not been evaluated yet" not in str(response)
+            ),
+        )
+        for path in paths
+    }
 
 
 async def everything(session: aiohttp.ClientSession, url: str, deleted: Iterable[str] = ()) -> Responses:

@@ -14,7 +14,7 @@ import aiohttp
 from shoal.server.shoald import Shoald
 from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.servers.nats import shared_nats
-from tests.support.waiting import until
+from tests.support.waiting import containing, eventually
 
 
 class Replica(NamedTuple):
@@ -39,7 +39,7 @@ class Replica(NamedTuple):
 
     async def until_reported(self, text: str) -> str:
         """Wait until the node reports a problem that contains `text`, and return that problem."""
-        await until(lambda: text in "".join(map(str, self.node.findings())), poll_s=0.005)
+        await eventually(lambda: "".join(map(str, self.node.findings())), containing(text))
         return next(problem for problem in map(str, self.node.findings()) if text in problem)
 
 
@@ -68,20 +68,20 @@ class JetStreamCluster:
         replica = self.up[name] = Replica(
             shoald, shoald._cluster, HttpNode(shoald.urls[0], self.session), stack
         )
-        await until(lambda: not ready or replica.node.why_unavailable() is None, poll_s=0.005)
+        await eventually(lambda: not ready or replica.node.why_unavailable() is None)
         return replica
 
     async def grow(self, count: int, **values: Any) -> list[Replica]:
         """Start `count` nodes. The first one is the leader."""
         started = [await self.start(f"n{number + 1}", **values) for number in range(count)]
-        await until(lambda: len(started[0].node.members._successors()) == count - 1, poll_s=0.005)
+        await eventually(lambda: len(started[0].node.members._successors()) == count - 1)
         if not started[0].node.node.leads:  # on a busy machine, another node may have become the leader
             await started[0].http.call("POST", "/v1/cluster/transfer-leader", {"node_id": "n1"})
         return started
 
     async def reopen(self, name: str) -> Replica:
         """Wait until a node asks to be reopened, and then do that as `shoald` does."""
-        await until(self.up[name].node.must_reopen.is_set, poll_s=0.005)
+        await eventually(self.up[name].node.must_reopen.is_set)
         await self.stop(name)
         return await self.start(name)
 

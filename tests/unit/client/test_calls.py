@@ -37,7 +37,7 @@ from tests.support.fakes.scripted_node import (
     problem,
 )
 from tests.support.fixtures.clients import Clients
-from tests.support.waiting import until
+from tests.support.waiting import equal_to, eventually
 
 STORED = json_response(
     {"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": False}, 201
@@ -375,7 +375,7 @@ async def test_closing_ends_the_calls_in_flight(clients):
             asyncio.create_task(store.streams.read_all()),
             asyncio.create_task(store.streams.append("s", -2, [EVENT])),
         ]
-        await until(lambda: len(node.seen) == 2)
+        await eventually(lambda: len(node.seen), equal_to(2))
         await store.close()
         read, appended = await asyncio.gather(*calls, return_exceptions=True)
     assert isinstance(read, ShoalError)

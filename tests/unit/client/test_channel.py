@@ -21,7 +21,7 @@ from shoal.model.append_frames import FRAME_APPENDS, FRAME_BYTES, FRAMES_IN_FLIG
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fakes.scripted_node import ScriptedNode, hang_up, json_response, never_respond, problem
 from tests.support.fixtures.clients import Clients
-from tests.support.waiting import until
+from tests.support.waiting import equal_to, eventually
 
 ONCE = RetryPolicy(attempts=1)
 HEDGING = {"attempt_ms": 20, "timeout_ms": 600_000}
@@ -65,7 +65,7 @@ class ChannelNode(ScriptedNode):
         await self.sockets[-1].send_bytes(frames.encode(frames.Outcomes(self.url, self.leads, "h", outcomes)))
 
     async def break_off(self):
-        await until(lambda: self.frames)
+        await eventually(lambda: self.frames)
         self.handshakes[-1].transport.abort()
 
     def streams(self):
@@ -103,12 +103,12 @@ async def test_a_frame_waits_for_the_responses_to_others_only_beyond_the_limit(c
         store, tasks = clients.connect(node, **PATIENT), []
         for sent in range(FRAMES_IN_FLIGHT):
             tasks += start(store, "a")
-            await until(lambda sent=sent: len(node.frames) > sent)
+            await eventually(lambda sent=sent: len(node.frames) > sent)
         tasks += start(store, "b")
         await asyncio.sleep(0.01)
         tasks += start(store, "c")
         await node.respond(STORED)
-        await until(lambda: node.streams()[-1] == "bc")
+        await eventually(lambda: node.streams()[-1], equal_to("bc"))
         await store.close()
         first, *others = await results(tasks)
     assert (first, {type(error) for error in others}) == (0, {OutcomeUnknown})
@@ -129,7 +129,7 @@ async def test_frames_are_limited_in_appends_and_bytes(clients):
 async def test_only_the_append_that_may_succeed_later_is_retried_with_its_event_ids(clients):
     async with ChannelNode(silent=True) as node:
         tasks = start(clients.connect(node, **PATIENT), "abcd")
-        await until(lambda: node.frames)
+        await eventually(lambda: node.frames)
         await node.respond(STORED, document("too-busy", retry_after_ms=700), document("forbidden"), None)
         first, second, third, fourth = await results(tasks)
     assert (first, second, third.code, fourth) == (0, 7, "forbidden", 7)
@@ -162,7 +162,7 @@ async def test_only_the_nodes_own_close_code_proves_that_a_frame_was_ignored(cli
     async with ChannelNode(problem(403, "forbidden"), silent=True) as node:
         store = clients.connect(node, **PATIENT)
         tasks = start(store, "a")
-        await until(lambda: node.frames)
+        await eventually(lambda: node.frames)
         await node.sockets[0].close(code=code)
         assert [error.outcome for error in await results(tasks)] == [outcome]
         assert [error.code for error in await results(start(store, "a"))] == ["forbidden"]
@@ -178,7 +178,7 @@ async def test_appends_that_reached_no_node_are_not_applied(clients):
 async def test_retries_have_only_the_time_that_the_channel_left(clients):
     async with ChannelNode(silent=True) as node:
         tasks = start(clients.connect(node, timeout_ms=5_000, attempt_ms=5_000), "ab")
-        await until(lambda: node.frames)
+        await eventually(lambda: node.frames)
         clients.clock.advance(5_000)
         await node.break_off()
         assert ([type(error) for error in await results(tasks)], node.seen) == ([OutcomeUnknown] * 2, [])
@@ -190,11 +190,11 @@ async def test_a_channel_that_falls_silent_times_out_and_is_replaced(clients):
         assert await results(start(store, "a")) == [0]
         node.silent = True
         tasks = start(store, "a")
-        await until(lambda: len(node.frames) == 2)
+        await eventually(lambda: len(node.frames), equal_to(2))
         clients.clock.advance(1_000)
         (error,) = await results(tasks)
         assert (type(error), error.facts["last"]) == (OutcomeUnknown, "timeout")
-        await until(lambda: node.ended)
+        await eventually(lambda: node.ended)
         node.silent = False
         assert (await results(start(store, "a")), len(node.sockets)) == ([0], 2)
 
@@ -204,7 +204,7 @@ async def test_a_malformed_response_acknowledges_nothing(clients, outcomes):
     async with ChannelNode(silent=True) as node:
         store = clients.connect(node, **PATIENT)
         tasks = start(store, "ab")
-        await until(lambda: node.frames)
+        await eventually(lambda: node.frames)
         await node.respond(*outcomes)
         assert [(type(e), e.outcome) for e in await results(tasks)] == [(InternalError, "unknown")] * 2
         assert await results(start(store, "c")) == [7]
@@ -223,7 +223,7 @@ async def test_appends_go_to_another_node_if_the_first_hangs_and_their_frame_is_
         store = clients.connect(hanging, other, attempt_ms=100, timeout_ms=600_000)
         await opened(store, hanging)
         assert await results(start(store, "ab")) == [7, 7]
-        await until(lambda: hanging.ended)
+        await eventually(lambda: hanging.ended)
     assert hanging.streams() == ["ab"]
 
 
@@ -234,7 +234,7 @@ async def test_a_late_response_still_counts(clients, late, version):
         await opened(store, slow)
         other.seen.clear()
         tasks = start(store, "ab")
-        await until(lambda: len(other.seen) == 2)
+        await eventually(lambda: len(other.seen), equal_to(2))
         await slow.respond(late, late)
         assert await results(tasks) == [version] * 2
 
@@ -310,7 +310,7 @@ async def test_an_idle_channel_is_replaced(clients):
         for pause_ms in (IDLE_MS - 1, IDLE_MS - 1, IDLE_MS, 0):
             assert await results(start(store, "a")) == [0]
             clients.clock.advance(pause_ms)
-        await until(lambda: node.ended == 1)
+        await eventually(lambda: node.ended, equal_to(1))
         assert len(node.sockets) == 2
 
 
@@ -327,10 +327,10 @@ async def test_a_cancelled_append_gives_its_result_to_no_other(clients):
     async with ChannelNode(silent=True) as node:
         store = clients.connect(node, **PATIENT)
         (first,) = start(store, "a")
-        await until(lambda: node.frames)
+        await eventually(lambda: node.frames)
         first.cancel()
         second = start(store, "b")
-        await until(lambda: len(node.frames) == 2)
+        await eventually(lambda: len(node.frames), equal_to(2))
         await node.respond(STORED)
         await node.respond(Stored(5, 5, 2, False, 0))
         assert await results(second) == [5]
@@ -339,7 +339,7 @@ async def test_a_cancelled_append_gives_its_result_to_no_other(clients):
 async def test_a_cancelled_append_is_not_retried_and_the_others_continue(clients):
     async with ChannelNode(silent=True) as node:
         first, *others = start(clients.connect(node, **PATIENT), "abc")
-        await until(lambda: node.frames)
+        await eventually(lambda: node.frames)
         first.cancel()
         await node.break_off()
         assert await results(others) == [7, 7]

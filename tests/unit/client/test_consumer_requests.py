@@ -10,7 +10,7 @@ from shoal.errors import AlreadyExists, Forbidden
 from shoal.model.capabilities import ACTIVE_CONSUMER, PULL_ID
 from tests.support.fakes.scripted_node import ScriptedNode, hang_up, json_response, never_respond, problem
 from tests.support.fixtures.clients import Clients
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 NOTHING = json_response({"events": []})
 RELEASED_REFUSAL = problem(409, "already-exists")
@@ -62,7 +62,7 @@ async def test_a_namesake_in_the_same_client_is_told(clients):
         node.script = [never_respond, refusal_for_the_first_pull(node), NOTHING]
         subscriptions = clients.connect(node).subscriptions
         first = asyncio.create_task(subscriptions.pull("s"))
-        await until(lambda: node.seen, poll_s=0.001)
+        await eventually(lambda: node.seen)
         with pytest.raises(AlreadyExists):
             await subscriptions.pull("s")
         first.cancel()
@@ -93,7 +93,7 @@ async def test_a_consumer_with_a_generated_name_has_no_namesake(clients):
 
 async def test_the_refusal_of_a_hedged_copy_does_not_abandon_the_original(clients):
     async def slowly(request):
-        await until(lambda: len(other.seen) > 1, poll_s=0.001)
+        await eventually(lambda: len(other.seen) > 1)
         return await NOTHING(request)
 
     async with (
@@ -131,7 +131,7 @@ async def test_keep_alives_in_a_cluster_are_long_and_short_and_are_never_abandon
         one.attended = other.attended = hold_the_first
         subscriptions = clients.connect(one, other, attempt_ms=20).subscriptions
         async with subscriptions.subscribe("all", None, "s"):
-            await until(lambda: seen.count((2_000, "other%20one")) > 3, poll_s=0.01)
+            await eventually(lambda: seen.count((2_000, "other%20one")) > 3)
             assert [wait_ms for wait_ms, _ in seen].count(0) == 2
             assert (30_000, "other%20one") in seen
             assert not held[0].is_closing()

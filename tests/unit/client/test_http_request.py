@@ -23,7 +23,7 @@ from shoal.system.aiohttp_private import paired_session
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fakes.tcp_server import tcp_server
 from tests.support.fixtures.clients import Clients
-from tests.support.waiting import until
+from tests.support.waiting import equal_to, eventually
 
 CLOSE = b""
 """A marker in a scripted response that makes the fake server close the connection."""
@@ -193,7 +193,7 @@ async def test_a_stray_response_does_not_answer_the_next_request(clients, kind, 
             node.writers[0].write(stray)
         with pytest.raises(OutcomeUnknown):
             await append(store)
-        await until(node.writers[0].is_closing)
+        await eventually(node.writers[0].is_closing)
 
 
 @pytest.mark.parametrize("padding", [0, 2**21])
@@ -223,9 +223,9 @@ async def test_cancelling_an_append_closes_its_connection(clients, parts):
         store = clients.connect(node.url, retry=ONCE)
         await append(store)
         call = asyncio.create_task(append(store))
-        await until(lambda: len(node.requests) == 2)
+        await eventually(lambda: len(node.requests), equal_to(2))
         call.cancel()
-        await until(node.writers[1].is_closing)
+        await eventually(node.writers[1].is_closing)
         assert (call.cancelled(), await append(store)) == (True, 2)
 
 
@@ -234,7 +234,7 @@ async def test_closing_the_client_ends_the_append_in_flight(clients):
         store = clients.connect(node.url, timeout_ms=600_000)
         await append(store)
         call = asyncio.create_task(append(store))
-        await until(lambda: len(node.requests) == 2)
+        await eventually(lambda: len(node.requests), equal_to(2))
         await store.close()
         with pytest.raises(OutcomeUnknown):
             await call
@@ -247,12 +247,12 @@ async def test_a_slow_first_attempt_can_still_succeed_after_another_node_was_tri
         store = clients.connect(slow.url, other.url, attempt_ms=50)
         await append(store)
         call = asyncio.create_task(append(store))
-        await until(lambda: len(slow.requests) == 2)
+        await eventually(lambda: len(slow.requests), equal_to(2))
         body = slow.requests[1].partition(b"\r\n\r\n")[2]
-        await until(lambda: any(request.endswith(body) for request in other.requests))
+        await eventually(lambda: any(request.endswith(body) for request in other.requests))
         slow.writers[1].write(answering(slow.requests[1], stored(1)))
         assert (await call, len(slow.requests)) == (1, 2)
-        await until(other.writers[-1].is_closing)
+        await eventually(other.writers[-1].is_closing)
 
 
 async def test_the_request_has_the_token_and_the_path_of_a_reverse_proxy(clients):

@@ -18,7 +18,7 @@ from shoal.errors import OutcomeUnknown, Timeout, Unreachable
 from shoal.types import ANY_VERSION, EventFilter, NewEvent, StreamWrite
 from tests.support.fakes.scripted_node import ScriptedNode, event_stream, json_response, never_respond
 from tests.support.fixtures.clients import Clients
-from tests.support.waiting import until
+from tests.support.waiting import at_least, equal_to, eventually
 
 STORED = json_response(
     {"stream_id": "s", "first_version": 0, "version": 0, "position": 1, "duplicate": False}, 201
@@ -66,7 +66,7 @@ async def test_waiting_tails_and_pulls_do_not_block_appends(clients, waiting):
         else:
             calls = [store.subscriptions.pull("sub", wait_ms=60_000, consumer=str(n)) for n in range(MANY)]
         tasks = [asyncio.ensure_future(call) for call in calls]
-        await until(lambda: len(node.seen) == MANY)
+        await eventually(lambda: len(node.seen), equal_to(MANY))
         assert await store.streams.append("s", ANY_VERSION, [EVENT]) == 0
         for task in tasks:
             task.cancel()
@@ -80,7 +80,7 @@ async def test_concurrent_calls_are_limited_and_unsent_ones_are_not_applied(clie
         writes = [StreamWrite("s", ANY_VERSION, [EVENT])]
         calls = [asyncio.create_task(store.streams.append_many(writes)) for _ in range(MANY)]
         unsent = await asyncio.gather(*calls[MAX_CONCURRENT_CALLS:], return_exceptions=True)
-        await until(lambda: len({seen.body for seen in node.seen}) >= MAX_CONCURRENT_CALLS)
+        await eventually(lambda: len({seen.body for seen in node.seen}), at_least(MAX_CONCURRENT_CALLS))
         clients.clock.advance(300)
         sent = await asyncio.gather(*calls[:MAX_CONCURRENT_CALLS], return_exceptions=True)
     assert len({seen.body for seen in node.seen}) == MAX_CONCURRENT_CALLS
@@ -122,9 +122,9 @@ async def test_idle_tails_share_one_liveness_probe_per_node(clients):
         node.alive = other.alive = alive
         store = clients.connect(node, other, attempt_ms=50)
         tails = [asyncio.ensure_future(anext(store.streams.tail(EventFilter(), 0))) for _ in range(20)]
-        await until(lambda: probes)
+        await eventually(lambda: probes)
         began = asyncio.get_running_loop().time()
-        await until(lambda: probes >= 6)
+        await eventually(lambda: probes, at_least(6))
         # Each of the two nodes is probed once in 50 ms.
         assert asyncio.get_running_loop().time() - began > 0.09
         for tail in tails:

@@ -10,7 +10,7 @@ from shoal.errors import TooBusy
 from shoal.http.protocol import budget as module
 from shoal.http.protocol.budget import MODEST_BYTES, RESERVE_BYTES, MemoryBudget, Share
 from shoal.types import Limits
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 MIB = 1024 * 1024
 
@@ -122,5 +122,5 @@ async def test_a_stalled_client_is_cut_off_only_while_another_waits(
         await asyncio.sleep(0.02)
         assert stalled.size
         task = await waiting(Share(budget), 50 * MIB)
-        await until(task.done)
+        await eventually(task.done)
     assert (stalled.size, task.exception()) == (0, None)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from concurrent.futures import ThreadPoolExecutor
 from itertools import islice
 
@@ -17,6 +16,7 @@ from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
 from shoal.types import ANY_VERSION, EventFilter, NewEvent
 from shoal_host.local.cluster_layout import free_port
+from tests.support.waiting import containing, eventually_sync
 
 
 @pytest.fixture
@@ -94,9 +94,7 @@ def test_an_exit_within_a_batch_acknowledges_exactly_the_finished_events(store, 
 def test_a_stuck_handler_is_logged_with_its_stack(store, clock, caplog):
     def send_mail(event) -> None:
         clock.advance(100)
-        end = time.monotonic() + 10
-        while "stuck at a@0" not in caplog.text and time.monotonic() < end:
-            time.sleep(0.01)
+        eventually_sync(lambda: caplog.text, containing("stuck at a@0"))
         consumer.stop()
 
     with store.subscriptions.subscribe("all", None, "sub") as consumer:

@@ -8,7 +8,6 @@ import os
 import signal
 import subprocess
 import sys
-import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -23,6 +22,7 @@ from shoal_host.bench.harness.bench import Bench, Scenario
 from shoal_host.bench.harness.processes import JobFailed
 from shoal_host.bench.harness.rows import Ratio, Row, Spread, percentile
 from shoal_host.bench.scenarios import wear
+from tests.support.waiting import eventually_sync
 
 pytestmark = pytest.mark.slow
 
@@ -74,9 +74,7 @@ def test_a_signal_ends_it_and_leaves_neither_files_nor_processes(
     assert run.stderr is not None
     assert "append-64" in run.stderr.readline()
     children = Path(f"/proc/{run.pid}/task/{run.pid}/children")
-    deadline = time.monotonic() + 20
-    while not (found := children.read_text().split()):
-        assert time.monotonic() < deadline
+    found = eventually_sync(children.read_text).split()
     run.send_signal(number)
     run.communicate(timeout=60)
     assert run.returncode == 130

@@ -30,6 +30,7 @@ from tests.support.fixtures.firmware import LAYOUT, board_paths, write_empty_ima
 from tests.support.fixtures.http_node import HttpNode, configured
 from tests.support.fixtures.tokens import bearer
 from tests.support.processes.other_systems import SYSTEMS, OtherSystem
+from tests.support.waiting import eventually
 from tools.manual import DOCS
 
 
@@ -128,8 +129,7 @@ async def running_board(ca_dir: str):
         aiohttp.ClientSession(connector=aiohttp.TCPConnector(ssl=tls), headers=headers) as session,
     ):
         node = HttpNode(shoald.urls[0], session)
-        while (await node.call("GET", "/readyz")).status != 200:  # noqa: ASYNC110 - polls
-            await asyncio.sleep(0.05)
+        await eventually(lambda: node.call("GET", "/readyz"), lambda reply: reply.status == 200)
         yield node
 
 

@@ -14,7 +14,7 @@ import psutil
 import pytest
 
 from tests.support.fixtures.cli import run
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 ENDLESS = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n) SELECT count(*) FROM n"
 TIMEOUT_S = 60
@@ -49,9 +49,9 @@ async def test_ctrl_c_ends_an_endless_query(data_dir: Path) -> None:
     with subprocess.Popen(command, stdout=subprocess.PIPE, stderr=subprocess.PIPE) as process:  # noqa: ASYNC220 - the loop only polls
         try:
             child = psutil.Process(process.pid)
-            await until(lambda: any(file.path.endswith(".db") for file in child.open_files()), poll_s=0.01)
+            await eventually(lambda: any(file.path.endswith(".db") for file in child.open_files()))
             opened_s = child.cpu_times().user
-            await until(lambda: child.cpu_times().user > opened_s + 0.1, poll_s=0.01)  # The query is running.
+            await eventually(lambda: child.cpu_times().user > opened_s + 0.1)  # The query is running.
             process.send_signal(signal.SIGINT)
             out, err = process.communicate(timeout=TIMEOUT_S)
         finally:

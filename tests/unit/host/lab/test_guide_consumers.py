@@ -10,7 +10,7 @@ from shoal_host.lab.guide_consumers import KINDS, GuideConsumers
 from tests.support.fixtures.consumers import append
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.lab import StubNode
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 
 @pytest.mark.slow
@@ -26,5 +26,5 @@ async def test_a_missed_event_and_an_ended_consumer_are_reported(tmp_path, monke
                 KINDS
             )
             await store.subscriptions.unsubscribe("blocking")
-            await until(lambda: ended, poll_s=0.01)
+            await eventually(lambda: ended)
     assert all("'blocking' ended with NotFound" in each for each in ended)

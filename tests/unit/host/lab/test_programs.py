@@ -11,7 +11,7 @@ import pytest
 from shoal_host.lab import programs
 from shoal_host.lab.programs import environ_for, running_program
 from tests.support.fixtures.lab import StubNode
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 
 def is_running(pid: int) -> bool:
@@ -34,7 +34,7 @@ def is_running(pid: int) -> bool:
 async def test_the_end_of_a_program_is_reported_with_its_last_lines(tmp_path, command, code, lines) -> None:
     ended = []
     async with running_program(command, os.environ, tmp_path / "log", lambda *end: ended.append(end)):
-        await until(lambda: ended, poll_s=0.01)
+        await eventually(lambda: ended)
     assert ended == [(code, lines)]
 
 
@@ -53,8 +53,7 @@ async def test_stopping_a_program_ends_its_children_and_is_no_failure(tmp_path, 
     monkeypatch.setattr(programs, "STOP_S", 0.5)
     ended, log = [], tmp_path / "log"
     async with running_program(command, os.environ, log, lambda *end: ended.append(end)):
-        while not (said := await asyncio.to_thread(lambda: log.exists() and log.read_text())):  # noqa: ASYNC110 - the file is polled
-            await asyncio.sleep(0.01)
+        said = await eventually(lambda: asyncio.to_thread(log.read_text), ignoring=FileNotFoundError)
         assert await asyncio.to_thread(is_running, int(said))
     assert not await asyncio.to_thread(is_running, int(said))
     assert ended == []
@@ -65,7 +64,7 @@ async def test_the_log_of_a_program_has_a_limit(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(programs, "LOG_BYTES", 1_000)
     ended, log = [], tmp_path / "log"
     async with running_program("seq 300000; exit 1", os.environ, log, lambda *end: ended.append(end)):
-        await until(lambda: ended, poll_s=0.01)
+        await eventually(lambda: ended)
     kept = await asyncio.to_thread(log.read_text)
     assert (len(kept) < 70_000, kept.endswith("is left out\n")) == (True, True)
     assert ended[0][1][-1] == "300000"

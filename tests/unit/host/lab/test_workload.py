@@ -18,7 +18,7 @@ from shoal_host.lab.recorder import OperationRecord
 from shoal_host.lab.workload import Workload
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.lab import CountingRecorder, LyingStore, StubNode
-from tests.support.waiting import until
+from tests.support.waiting import eventually
 
 pytestmark = pytest.mark.slow
 
@@ -40,7 +40,7 @@ async def run_workload(path, count, *urls, clients=4, connected=0, wanted=bool):
         with CountingRecorder(path, count) as recorder:
             async with Workload(clients, 1, nodes, recorder, connected=connected) as workload:
                 await asyncio.wait_for(recorder.enough.wait(), TIMEOUT_S)
-                await until(lambda: wanted(operations(recorder)), poll_s=0.01)
+                await eventually(lambda: wanted(operations(recorder)))
                 workload.check()
         yield nodes, operations(recorder)
 

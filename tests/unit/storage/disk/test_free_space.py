@@ -13,7 +13,7 @@ from shoal.storage.disk import free_space
 from shoal.storage.disk.free_space import FreeSpace, Reserve
 from shoal.storage.disk.workers import ThreadWorker
 from tests.support.fixtures.nodes import FailingFiles
-from tests.support.waiting import until
+from tests.support.waiting import equal_to, eventually
 
 SIZE = 64 * 1024
 
@@ -61,10 +61,10 @@ async def test_appends_resume_only_when_there_is_free_space(
     disk = Disk(tmp_path, reserve_bytes)
     disk.files.free = SIZE - 1
     disk.space.mark_full()
-    await until(lambda: disk.files.checks > 3)
+    await eventually(lambda: disk.files.checks > 3)
     assert [type(each) for each in disk.reported] == [DiskFull]
     disk.files.free = SIZE * 3 // 2
-    await until(lambda: len(disk.reported) == 2)
+    await eventually(lambda: len(disk.reported), equal_to(2))
     assert disk.reported[1] is None
     await disk.close()
 
@@ -94,6 +94,6 @@ async def test_a_full_disk_is_polled_by_one_timer_however_often_it_is_reported(
     assert len(timers) == 1
     timers[0]()
     monkeypatch.undo()
-    await until(lambda: disk.space._timer is not None)
+    await eventually(lambda: disk.space._timer is not None)
     assert disk.reported == [disk.space.full]
     await disk.close()

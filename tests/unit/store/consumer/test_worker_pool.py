@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from shoal import telemetry
 from shoal.errors import LeaseExpired, NotFound, TooBusy
 from tests.support.fakes.scripted_consumer import ScriptedSubscriptions, batch, delivered
+from tests.support.waiting import at_least, containing, eventually
 
 FIRST, SECOND = "first", "second"
 
@@ -157,8 +158,7 @@ async def test_all_leases_of_the_pool_are_extended_while_handlers_run():
     handler.gates = {1: asyncio.Event(), 4: asyncio.Event()}
     subscriptions.extend_responses = [None, LeaseExpired("gone", leases=["l2"])]
     async with running(subscriptions, handler):
-        while len(subscriptions.asked("extend")) < 3:  # noqa: ASYNC110 - the fake has no asyncio.Event to await
-            await asyncio.sleep(0)
+        await eventually(lambda: len(subscriptions.asked("extend")), at_least(3))
         assert subscriptions.asked("extend")[:3] == [["l1", "l2", "l4"], ["l1", "l2", "l4"], ["l1", "l4"]]
         handler.gates[1].set()
         await run_ready_tasks()
@@ -296,11 +296,6 @@ async def test_a_handler_that_is_not_async_ends_the_run_with_a_type_error():
     assert subscriptions.asked("nack") == []
 
 
-async def until(condition) -> None:
-    while not condition():  # noqa: ASYNC110 - the fake has no asyncio.Event to await
-        await asyncio.sleep(0.005)
-
-
 async def test_a_single_worker_keeps_the_order_across_streams():
     events = [delivered(1, FIRST), delivered(2, SECOND), delivered(3, FIRST)]
     async with running(ScriptedSubscriptions(events), handler := RecordingHandler()):
@@ -314,7 +309,7 @@ async def test_a_redelivery_joins_the_running_call_unless_it_follows_a_reset(att
     handler = RecordingHandler()
     handler.gates = {1: asyncio.Event()}
     async with running(subscriptions, handler):
-        await until(lambda: 3 in handler.versions)
+        await eventually(lambda: handler.versions, containing(3))
         handler.gates[1].set()
         await run_ready_tasks()
         assert handler.versions == versions
@@ -362,7 +357,7 @@ async def test_a_worker_that_was_stuck_leaves_out_what_others_have_taken(caplog)
     handler.gates = {1: asyncio.Event()}
     async with running(subscriptions, handler):
         subscriptions.now_ms += 600_000
-        await until(lambda: "stuck" in caplog.text)
+        await eventually(lambda: caplog.text, containing("stuck"))
         subscriptions.extend_responses = [LeaseExpired(leases=["l2"])]
         handler.gates[1].set()
         await run_ready_tasks()
