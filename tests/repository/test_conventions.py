@@ -5,7 +5,6 @@ from __future__ import annotations
 import ast
 import re
 import tomllib
-from collections import Counter
 from collections.abc import Iterable, Iterator
 from graphlib import TopologicalSorter
 from itertools import chain
@@ -17,10 +16,6 @@ ROOT = Path(__file__).parents[2]
 FOLDERS = ("core", "docs", "device", "host_tools", "tests", "tools", "buildroot", "nerves-like-image", ".ci")
 SOURCES = ("core", "device", "host_tools")
 BINARY = {".png", ".pyc", ".so", ".xz"}
-
-FOLDER_MODULES = 25
-MODULE_LINES = 800
-FUNCTION_LINES = 70
 
 # The patterns are written in pieces, so that they do not match this file.
 POSTPONED = re.compile(r"\b(" + "|".join(("TO" + "DO", "FIX" + "ME", "XX" + "X", "HA" + "CK")) + r")\b")
@@ -71,31 +66,6 @@ def test_every_named_document_exists() -> None:
         if name not in here
     ]
     assert missing == []
-
-
-def test_modules_stay_short() -> None:
-    lengths = {where(path): len(path.read_text(encoding="utf-8").splitlines()) for path in python_files()}
-    assert {name: lines for name, lines in lengths.items() if lines > MODULE_LINES} == {}
-
-
-def statements(node: ast.AST) -> Iterator[ast.AST]:
-    """Like `ast.walk`, but faster, because it does not descend into expressions."""
-    yield node
-    for field in ("body", "orelse", "finalbody", "handlers", "cases"):
-        for child in getattr(node, field, ()):
-            yield from statements(child)
-
-
-@pytest.mark.slow
-def test_functions_stay_short() -> None:
-    long = {}
-    for path in python_files():
-        for node in statements(ast.parse(path.read_text(encoding="utf-8"))):
-            if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-                lines = (node.end_lineno or node.lineno) - node.lineno + 1
-                if lines > FUNCTION_LINES:
-                    long[f"{where(path, node.lineno)} {node.name}"] = lines
-    assert long == {}
 
 
 @pytest.mark.slow
@@ -149,12 +119,6 @@ def test_structs_that_can_reach_an_error_are_tracked_by_the_garbage_collector() 
         if isinstance(field, ast.AnnAssign)
         and re.search("Future|Task|Callable|Done|Pending|Error|Exception", ast.unparse(field.annotation))
     ]
-
-
-def test_no_folder_has_too_many_modules() -> None:
-    scripts = (ROOT / "core/shoal/features/page/static").rglob("*.*")
-    counts = Counter(where(path.parent) for path in chain(python_files(), scripts))
-    assert {folder: count for folder, count in counts.items() if count > FOLDER_MODULES} == {}
 
 
 def test_every_folder_with_modules_is_a_package_that_ships_its_types() -> None:

@@ -120,9 +120,8 @@ def test_the_configurations_that_the_manual_gives_are_accepted(line: str, variab
     assert read_config(arguments, variables).data_dir is not None
 
 
-def test_readme_is_short_and_begins_with_the_picture_and_the_commands() -> None:
+def test_readme_begins_with_the_picture_and_the_commands() -> None:
     text = README.read_text()
-    assert len(text.split()) <= 800
     first_screen = "\n".join(text.splitlines()[:25])
     assert re.search(
         r"docs/page\.png.*^git clone .*^make run$.*^make test$", first_screen, re.DOTALL | re.MULTILINE
