@@ -56,6 +56,14 @@ async def test_replaying_the_log_gives_the_recorded_responses(commit: str, data_
 
 def test_the_log_has_every_kind_of_command_that_was_released(commit: str, data_dir: Path) -> None:
     kinds = command_kinds(data_dir)
-    counts = {"d7668b9": 12, "b6116b1": 20, "99698b2": 22, "0c4588e": 26, "58db03c": 27, "7f06faf": 27}
+    counts = {
+        "d7668b9": 12,
+        "b6116b1": 20,
+        "99698b2": 22,
+        "0c4588e": 26,
+        "58db03c": 27,
+        "7f06faf": 27,
+        "0ed3285": 27,
+    }
     assert len(kinds) == counts[commit]
     assert kinds <= {kind.__name__ for kind in get_args(Command)}

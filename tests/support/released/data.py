@@ -26,8 +26,9 @@ SALVAGED = "salvaged"
 DECIDED = "decided.xz"
 SEALED = "sealed"
 SITES = "sites"
+FORKED = "forked"
 
-LEVELS = {"d7668b9": 1, "b6116b1": 2, "99698b2": 3, "0c4588e": 4, "58db03c": 5, "7f06faf": 6}
+LEVELS = {"d7668b9": 1, "b6116b1": 2, "99698b2": 3, "0c4588e": 4, "58db03c": 5, "7f06faf": 6, "0ed3285": 7}
 """The highest feature level that each release supports."""
 
 TOO_NEW = re.compile(r"written by a later release|understands levels up to \d")

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import lzma
+import shutil
 import socket
 import subprocess
 import sys
@@ -68,6 +69,7 @@ def keep(commit: str, release: Path | None) -> None:
         asyncio.run(_keep_decided(commit, environ, Path(folder)))
         asyncio.run(_keep_sealed(commit, environ, Path(folder)))
         asyncio.run(_keep_sites(commit, environ, Path(folder)))
+        asyncio.run(_keep_forked(commit, environ, Path(folder)))
         asyncio.run(_keep_log(commit, environ, Path(folder)))
         _keep_salvaged(commit, environ, Path(folder))
 
@@ -226,6 +228,7 @@ async def _keep_sealed(commit: str, environ: Mapping[str, str], folder: Path) ->
         address = f"127.0.0.1:{refusing.getsockname()[1]}"
         urls = {
             "notify": f"http://{address}/secret-of-the-webhook",
+            "default": f"http://{address}/secret-of-the-default-target",
             "heartbeat": f"http://{address}/secret-of-the-heartbeat",
             "input": f"mqtt://ada:secret-of-the-input@{address}",
             "output": f"shoal+http://secret-of-the-output@{address}",
@@ -238,6 +241,7 @@ async def _keep_sealed(commit: str, environ: Mapping[str, str], folder: Path) ->
             await writer.call("PUT", "alarms/hot", {"condition": hot, "notify": [urls["notify"]]})
             trouble = {"condition": {"kind": "problem"}, "for_ms": 10**13, "heartbeat": urls["heartbeat"]}
             await writer.call("PUT", "alarms/trouble", trouble)
+            await writer.call("PUT", "alarm-targets", {"notify": [urls["default"]]})
             await writer.call("PUT", "inputs/home", {"url": urls["input"], "topics": ["home/#"]})
             await writer.call("PUT", "outputs/central", {"url": urls["output"]})
             await Sender(node).register()
@@ -263,6 +267,25 @@ async def _keep_sites(commit: str, environ: Mapping[str, str], folder: Path) -> 
         await until_status(site, state="failing")
     (folder / "site").rename(sites / "site")
     kept.pack(sites, commit, kept.SITES)
+
+
+async def _keep_forked(commit: str, environ: Mapping[str, str], folder: Path) -> None:
+    """Records a node that runs on an old image of its disk, and has learnt from its backups that it has forked."""
+    data_dir, image, backups = folder / "forked", folder / "image", folder / "forked-backups"
+    backups.mkdir()
+
+    async def append_and_back_up(mark: str) -> None:
+        async with _running(data_dir, environ) as node:
+            assert (await node.append("orders", mark)).status == 201
+            await asyncio.to_thread(_shoal, environ, "backup", str(backups), "--url", node.url)
+
+    await append_and_back_up("early")
+    shutil.copytree(data_dir, image)
+    await append_and_back_up("lost")
+    shutil.rmtree(data_dir)
+    image.rename(data_dir)
+    await append_and_back_up("new")
+    kept.pack(data_dir, commit, kept.FORKED)
 
 
 async def _keep_log(commit: str, environ: Mapping[str, str], folder: Path) -> None:

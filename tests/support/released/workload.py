@@ -112,6 +112,7 @@ async def write_first_run(writer: Writer) -> None:
     await _use_level_four(writer, 1)
     await _use_level_five(writer, 1)
     await _use_level_six(writer, 1)
+    await _use_level_seven(writer, 1)
 
 
 async def write_second_run(writer: Writer) -> None:
@@ -134,6 +135,7 @@ async def write_second_run(writer: Writer) -> None:
     await _use_level_four(writer, 2)
     await _use_level_five(writer, 2)
     await _use_level_six(writer, 2)
+    await _use_level_seven(writer, 2)
 
 
 async def _use_level_two(writer: Writer, run: int) -> None:
@@ -230,6 +232,12 @@ async def _use_level_six(writer: Writer, run: int) -> None:
     await writer.call("PUT", f"retention/blanks-{run}", policy)
     removal = {"before_version": 5, "require_snapshot": False, "force": True}
     await writer.call("POST", f"streams/{stream_id}/scavenge", removal)
+
+
+async def _use_level_seven(writer: Writer, run: int) -> None:
+    """Exempts an alarm from the default targets. The targets themselves are recorded with the other secrets."""
+    condition = {"kind": "value", "field": "celsius", "stream": f"imported-{run}", "below": -90}
+    await writer.call("PUT", f"alarms/cold-{run}", {"condition": condition, "notify": ["none"]})
 
 
 async def _append_every_kind(writer: Writer) -> None:
