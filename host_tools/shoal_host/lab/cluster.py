@@ -250,6 +250,7 @@ class LabCluster:
                 self.nodes.append(LabNode(place, options, self._died, self._session, keeps_journal=keeps))
                 await self.nodes[-1].set_disk_faults(DiskFaults())
             await self.start_all()
+            await self._agree_on_token()
         except BaseException:
             await self.close()
             raise
@@ -279,6 +280,15 @@ class LabCluster:
             await asyncio.wait_for(poll(self._is_ready), READY_S)
         except TimeoutError:
             raise Unavailable(f"there is no leader {READY_S:g} s after all nodes were ready") from None
+
+    async def _agree_on_token(self) -> None:
+        """Wait until every node accepts the first node's token, which clients use for all. Raises Unavailable.
+
+        Each node starts with a token of its own, and learns those of the others some time after it is ready.
+        """
+        for node in self.nodes:
+            node.token = self.nodes[0].token
+        await self.until_serving("the start")
 
     async def start_instead(self, old: LabNode, place: Place, *, keeps_journal: bool) -> LabNode:
         """Start an empty node at `place`, with the addresses of the dead node `old`. It forms no new cluster."""

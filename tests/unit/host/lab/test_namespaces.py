@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shlex
 import socket
 import subprocess
 import sys
@@ -15,6 +16,7 @@ from shoal_host.lab import namespaces
 from shoal_host.lab.namespaces import Namespaces, remove_leftovers
 from shoal_host.lab.node import enter_namespace
 from shoal_host.terminal.exits import Failure
+from tests.support.fixtures import cli
 
 PORT = 4590
 TIMEOUT_S = 5
@@ -137,3 +139,16 @@ def test_a_start_that_fails_leaves_nothing() -> None:
         assert ours(os.getpid()) == []
     finally:
         asyncio.run(first.close())
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+def test_consumers_and_programs_begin_with_a_token_that_every_node_accepts(tmp_path) -> None:
+    """Nodes need tokens only here, because they do not listen on loopback."""
+    shoal = f"{shlex.quote(sys.executable)} -m shoal_host.cli"
+    result = cli.run(
+        *("lab", "--network", "namespaces", "--faults", "pause", "--minutes", "0.05", "--seed", "1"),
+        *("--clients", "2", "--data-dir", str(tmp_path), "--json"),
+        *("--run", f"{shoal} append own tried 1"),
+    )
+    assert result.exit_code == 0, result.output
