@@ -24,14 +24,6 @@ from shoal.features.alarms.rules import (
     check_rule,
     check_targets,
 )
-from shoal.features.alarms.state import (
-    AlarmState,
-    decode_all,
-    encode,
-    encode_defaults,
-    upgrade_losses,
-    with_ids,
-)
 from shoal.features.alarms.views import Alarm, AlarmList, DefaultTargets
 from shoal.model.encoding.names import ALARM_COLLECTION, DEFAULT_TARGETS_ITEM
 from shoal.model.machine.feature_levels import SEPARATE_ALARMS
@@ -44,6 +36,8 @@ if TYPE_CHECKING:
     from shoal.features.alarms.notify.outbox import SharedQueues
     from shoal.features.alarms.probes import Members
     from shoal.features.alarms.running_alarm import RunningAlarm
+    from shoal.features.alarms.state import AlarmState
+
 MAX_ALARMS: Final = 50
 TROUBLE: Final = "trouble"
 """The name of the `problem` alarm that comes with default targets."""
@@ -60,6 +54,8 @@ async def stored_states(store: LocalStore) -> dict[str, AlarmState]:
 async def _load(collection: PrivateCollection) -> tuple[dict[str, AlarmState], dict[int, str]]:
     if not (items := await collection.load()):
         return {}, {}
+    from shoal.features.alarms.state import decode_all
+
     return decode_all(items)
 
 
@@ -97,6 +93,8 @@ class StoreAlarms:
         """Load the alarms, and start to evaluate them. Raises Unavailable."""
         states, self._defaults = await _load(self._collection)
         if states:
+            from shoal.features.alarms.state import upgrade_losses
+
             upgrade_losses(self._store.name, states)
         for name, state in states.items():
             if state.follow(self._defaults):
@@ -169,6 +167,8 @@ class StoreAlarms:
 
     async def set_defaults(self, urls: tuple[str, ...]) -> DefaultTargets:
         """Replace the default targets, and create `TROUBLE` if it is missing. Raises InvalidRequest, Unavailable."""
+        from shoal.features.alarms.state import encode_defaults, with_ids
+
         check_defaults_level(self._store.feature_level)
         await self._writer.save_changes()
         async with self._writer.lock:
@@ -194,6 +194,8 @@ class StoreAlarms:
             await self._replace(self.get(name).name, None)
 
     async def _create(self, name: str, rule: AlarmRule) -> None:
+        from shoal.features.alarms.state import AlarmState
+
         untold = AlarmState(AlarmRule(rule.condition), self._store.head, [])
         await self._replace(name, untold.with_rule(rule, self._defaults))
 
@@ -235,9 +237,13 @@ class StoreAlarms:
             self._on_failure(error)
 
     def _item(self, name: str) -> Item | None:
+        from shoal.features.alarms.state import encode_defaults
+
         if name == DEFAULT_TARGETS_ITEM:
             return encode_defaults(self._defaults)
         return self._encode(self._alarms[name].state) if name in self._alarms else None
 
     def _encode(self, state: AlarmState) -> Item:
+        from shoal.features.alarms.state import encode
+
         return Item(*encode(state, level_2=not self._collection.separate))
