@@ -21,6 +21,8 @@ pids_limit = 0
 [engine]
 cgroup_manager = "cgroupfs"
 events_logger = "file"
+# crun refuses to start a container on a host with hybrid cgroups, while runc works with every kind.
+runtime = "runc"
 [network]
 network_config_dir = "/run/networks"
 """
