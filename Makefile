@@ -9,7 +9,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 ARGS ?=
 # tests/conftest.py sets the number of workers. With --pdb or -s there are none, so that the test has the terminal.
-PARALLEL := --numprocesses=logical --dist=worksteal
+PARALLEL := --numprocesses=logical --dist=worksteal --durations=10
 NODES ?= 1
 BOARD ?= qemu-virt-arm64
 IMAGES ?= 50000
@@ -95,7 +95,7 @@ bench: $(BENCH) native  ## Measure, and compare with fdatasync, raw SQLite and o
 
 .PHONY: test
 test: $(TEST) native  ## The quick tests, with a case of every kind of fault. ARGS goes to pytest.
-	$(BIN)/pytest $(PARALLEL) -m 'not soak and not slow' --durations=10 $(ARGS)
+	$(BIN)/pytest $(PARALLEL) -m 'not soak and not slow' $(ARGS)
 
 .PHONY: slow-test
 slow-test: $(SLOW) native  ## The tests that take longer, or need large packages.
@@ -108,19 +108,19 @@ root-test: $(SLOW) native  ## The tests that need root, or check more with it.
 .PHONY: page-test
 page-test: $(PAGE)  ## Lint the web page and test it in Chromium; needs chromium and npm. Screenshots go to build/screenshots.
 	$(VENV)/node_modules/.bin/biome check --error-on-warnings core/shoal/features/page/static
-	$(BIN)/pytest tests/page $(ARGS)
+	$(BIN)/pytest $(PARALLEL) tests/page $(ARGS)
 
 .PHONY: bench-test
 bench-test: $(TEST) $(BENCH) native  ## Run every scenario of the benchmark once at a tiny size; needs etcd, Mosquitto and PostgreSQL.
-	$(BIN)/pytest tests/bench $(ARGS)
+	$(BIN)/pytest tests/bench --durations=10 $(ARGS)
 
 .PHONY: firmware-test
 firmware-test: $(SLOW)  ## Build real images and test them in an emulator. .ci/packages lists what that needs.
-	$(BIN)/pytest tests/firmware -m 'not soak' --timeout=900 $(ARGS)
+	$(BIN)/pytest tests/firmware -m 'not soak' --timeout=900 --durations=10 $(ARGS)
 
 .PHONY: quick-firmware-test
 quick-firmware-test: $(SLOW)  ## The same, but it boots only the dead card and an update that falls back.
-	$(BIN)/pytest tests/firmware -m 'not soak and not boots' --timeout=900 $(ARGS)
+	$(BIN)/pytest tests/firmware -m 'not soak and not boots' --timeout=900 --durations=10 $(ARGS)
 
 .PHONY: service-test
 service-test: service-wheels build/service/debian  ## Follow the manual on Debian under systemd-nspawn; needs root, mmdebstrap, systemd-container and iproute2.
@@ -128,8 +128,8 @@ service-test: service-wheels build/service/debian  ## Follow the manual on Debia
 	unshare --mount --net $(BIN)/pytest tests/service --exitfirst --timeout=900 $(ARGS)
 
 .PHONY: container-test
-container-test: service-wheels build/service/debian  ## Follow the manual with Podman and Compose; needs root, mmdebstrap, podman, docker-compose and iproute2.
-	@hash podman docker-compose ip || { echo "run first: apt install podman docker-compose iproute2" >&2; exit 1; }
+container-test: service-wheels build/service/debian  ## Follow the manual with Podman and Compose; needs root, mmdebstrap, podman, runc, docker-compose and iproute2.
+	@hash podman runc docker-compose ip || { echo "run first: apt install podman runc docker-compose iproute2" >&2; exit 1; }
 	unshare --mount --net --cgroup --pid --fork --mount-proc $(BIN)/pytest tests/container --exitfirst --timeout=900 $(ARGS)
 
 # Neither test has a network, so pip finds its packages in a folder.
@@ -155,6 +155,10 @@ soak: $(SLOW) native  ## The long sets of tests with new seeds, for MINUTES=10. 
 .PHONY: fixed-soak
 fixed-soak: $(SLOW) native  ## The rounds of `make soak` that tests/fixed-seeds.txt lists, or those of ONLY=salvage.
 	$(BIN)/python -m tools.soak --fixed $(if $(ONLY),--only $(ONLY))
+
+.PHONY: release-check
+release-check: $(DEV) native  ## All that CI leaves out, or the step ONLY=salvage; needs root and hours. It continues after an interruption.
+	@exec $(BIN)/python -m tools.release_check $(if $(ONLY),--only $(ONLY))
 
 .PHONY: repository unit property contract integration damage e2e released fuzz evidence
 repository unit property contract integration damage e2e released fuzz evidence: $(SLOW) native  ## The tests of one folder.
@@ -310,7 +314,7 @@ $(TEST): $(RUN)
 
 $(SLOW): $(TEST)
 	@echo "installing what the slow tests need into $(VENV) ..."
-	$(INSTALL) '.[parquet,slow-test]'
+	$(INSTALL) '.[esp,parquet,slow-test]'
 	@touch $@
 
 $(LINT): $(RUN)

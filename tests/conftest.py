@@ -10,6 +10,7 @@ import socket
 from asyncio.selector_events import BaseSelectorEventLoop
 from collections.abc import Generator, Iterator
 from functools import wraps
+from math import ceil
 from pathlib import Path
 
 import pytest
@@ -18,6 +19,8 @@ from hypothesis import settings
 
 from shoal.cluster.discovery.discovery import Discovery
 from tests.support.shortcut import disable_shortcut
+from tests.support.skips import objection_to
+from tests.support.tiers import assign_tiers
 
 # The tests in these folders need other event stores, an emulator or a browser. Each folder has its own make target.
 collect_ignore = ["bench", "container", "firmware", "page", "service"]
@@ -54,19 +57,21 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci"))
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Use 1.5 workers per core, because tests spend a third of their time waiting for disks and processes.
 
+    Slow tests wait half of their time, so they get two.
     Use no workers when output goes to the terminal (`-s`), because a worker has no terminal.
     """
-    return 0 if config.getoption("capture") == "no" else (len(os.sched_getaffinity(0)) * 3 + 1) // 2
+    if config.getoption("capture") == "no":
+        return 0
+    per_core = 2 if config.getoption("markexpr").startswith("slow") else 1.5
+    return ceil(per_core * len(os.sched_getaffinity(0)))
 
 
 @pytest.hookimpl(wrapper=True)
 def pytest_pycollect_makeitem() -> Generator[None, object, object]:
-    """Mark all cases of a `sampled` test as slow, except the last one that is not slow already."""
+    """See all cases of each function, which a later hook does not if only some were asked for."""
     cases = yield
-    if isinstance(cases, list) and cases and cases[0].get_closest_marker("sampled"):
-        quick = [case for case in cases if not {"slow", "soak"} & {mark.name for mark in case.iter_markers()}]
-        for case in quick[:-1]:
-            case.add_marker(pytest.mark.slow)
+    if isinstance(cases, list) and cases:
+        assign_tiers(cases)
     return cases
 
 
@@ -75,6 +80,16 @@ def pytest_collection_finish() -> None:
     gc.freeze()
     gc.set_threshold(20_000)  # By default, Python collects after every 700 new objects.
     gc.enable()
+
+
+def pytest_sessionfinish(session: pytest.Session) -> None:
+    """Fail the run if it has skipped a test that it must not skip."""
+    terminal = session.config.pluginmanager.get_plugin("terminalreporter")
+    if os.environ.get("REFUSE_SKIPS") == "1" and terminal is not None:
+        for skipped in terminal.stats.get("skipped", ()):
+            if objection := objection_to(skipped):
+                terminal.write_line(f"\nFAILED {skipped.nodeid} {objection}", red=True)
+                session.exitstatus = session.exitstatus or pytest.ExitCode.TESTS_FAILED
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -14,10 +14,12 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping, Sequence
-from dataclasses import dataclass, field, replace
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Final, NamedTuple
+
+from tools.soak_sets import SETS, LongSet
 
 ROOT: Final = Path(__file__).parents[1]
 FIXED_SEEDS: Final = ROOT / "tests/fixed-seeds.txt"
@@ -25,207 +27,6 @@ SEEDS_A_ROUND: Final = 1_000
 """How many random seeds are set aside for each soak round, so that rounds do not repeat each other's seeds."""
 ROUND_LIMIT_S: Final = 900
 """A round that takes longer is considered hung."""
-
-
-@dataclass(frozen=True)
-class LongSet:
-    """A set of tests that is worth repeating with new seeds.
-
-    `tries` is a description for the report, which says what one run of the set tests.
-    """
-
-    name: str
-    share: int
-    tries: str
-    tests: Sequence[str]
-    environ: Mapping[str, str] = field(default_factory=dict)
-    expected_s: int = 0
-    """The estimated time for one run of this test set on two cores. The set is skipped if less time remains."""
-
-
-SETS: Final = (
-    LongSet(
-        "power-cut",
-        4,
-        "4,000 power cuts of a board",
-        ("tests/integration/storage/test_power_cut.py", "-k", "loses_doubles_or_splits or whole_journal"),
-        {"SHOAL_POWER_CUT_IMAGES": "4000"},
-    ),
-    LongSet("backups", 1, "four months of backups, twice", ("tests/integration/backups/test_months.py",), {}),
-    LongSet(
-        "nodes",
-        4,
-        "24 simulated clusters of whole nodes",
-        ("tests/sim/test_nodes.py", "-k", "stays_true"),
-        {"SHOAL_SIM_SEEDS": "24"},
-    ),
-    LongSet(
-        "rollbacks",
-        2,
-        "36 simulated clusters whose disks are rolled back",
-        ("tests/sim/test_nodes.py", "-k", "in_silence"),
-    ),
-    LongSet(
-        "properties",
-        4,
-        "every property test with new examples",
-        ("-m", "hypothesis"),
-        {"HYPOTHESIS_PROFILE": "soak"},
-        expected_s=150,
-    ),
-    LongSet(
-        "consensus",
-        2,
-        "200 simulated clusters of Raft alone",
-        ("tests/sim/test_raft.py",),
-        {"SHOAL_SIM_SEEDS": "200"},
-    ),
-    LongSet(
-        "subscriptions",
-        1,
-        "160 simulated subscriptions",
-        ("tests/sim/test_subscriptions.py",),
-        {"SHOAL_SIM_SEEDS": "160"},
-    ),
-    LongSet(
-        "alike",
-        1,
-        "22,500 random calls of embedded, remote and in-memory stores",
-        ("tests/contract/clients/test_stores_alike.py",),
-        expected_s=60,
-    ),
-    LongSet(
-        "roll-ups",
-        1,
-        "40 nodes whose series must survive removals, power cuts and late events",
-        ("tests/property/test_roll_ups_in_a_store.py",),
-        expected_s=120,
-    ),
-    LongSet(
-        "installs",
-        1,
-        "900 power cuts while a copy is installed",
-        ("tests/integration/storage/test_power_cut_install.py", "-k", "not broken"),
-        {"SHOAL_POWER_CUT_INSTALL_IMAGES": "300"},
-    ),
-    LongSet(
-        "salvage",
-        4,
-        "1,300 salvages of damaged directories and 3,000 reads of damaged files",
-        (
-            "tests/property/test_salvage.py",
-            "tests/unit/salvage",
-            "tests/damage/test_salvage_of_roll_ups.py",
-            "-k",
-            "damage_costs_only",
-        ),
-        expected_s=420,
-    ),
-    LongSet(
-        "mutants",
-        1,
-        "40 rules of consensus broken on purpose",
-        ("tests/unit/raft/test_mutants.py", "-k", "any_mutants"),
-    ),
-    LongSet(
-        "http",
-        1,
-        "schemathesis against the HTTP interface",
-        ("tests/integration/http/test_schemathesis.py",),
-        expected_s=120,
-    ),
-    LongSet(
-        "no-shortcut",
-        1,
-        "the tests of contracts, HTTP and access without the shortcut for appends",
-        (
-            *(
-                "tests/contract",
-                "tests/integration/http",
-                "tests/integration/access",
-                "tests/integration/limits",
-            ),
-            *("tests/fuzz/test_http_bodies.py", "-m", "not soak", "-k", "not test_append_shortcut"),
-        ),
-        {"SHOAL_NO_SHORTCUT": "1"},
-        expected_s=120,
-    ),
-    LongSet(
-        "kills",
-        1,
-        "nodes and consumers killed under load",
-        ("tests/e2e/test_kill9.py", "tests/e2e/test_subscriptions.py"),
-    ),
-    LongSet(
-        "jetstream",
-        2,
-        "JetStream clusters whose nodes and NATS servers fail",
-        ("tests", "-m", "soak", "-k", "jetstream"),
-        expected_s=240,
-    ),
-    LongSet(
-        "updates",
-        1,
-        "4 rolling updates of a cluster from each release, and back",
-        ("tests/released/test_rolling_update.py",),
-    ),
-    *(
-        LongSet(
-            f"aged-{kind}",
-            1,
-            f"the manual's procedures on an aged cluster ({kind})",
-            ("tests/aged", "-k", kind),
-            expected_s=500,
-        )
-        for kind in ("complete", "compacted", "upgraded")
-    ),
-    LongSet(
-        "processes",
-        2,
-        "the tests of real processes that are too long for `make test`",
-        (
-            *("tests/e2e", "tests/released", "-m", "soak"),
-            *("-k", "not rolling_update and not kill9 and not test_subscriptions and not jetstream"),
-        ),
-        expected_s=180,
-    ),
-    LongSet(
-        "rules",
-        2,
-        "rules of the disk and of nodes broken on purpose",
-        ("tests/integration", "tests/sim", "-m", "soak", "-k", "a_broken_rule_is_found"),
-    ),
-    LongSet(
-        "others",
-        2,
-        "the other tests that are too long for `make test`",
-        (
-            *("tests", "--ignore=tests/e2e", "--ignore=tests/released", "--ignore=tests/micropython"),
-            "--ignore=tests/aged",
-            *(
-                "-m",
-                "soak",
-                "-k",
-                "not any_mutants and not schemathesis and not a_broken_rule_is_found and not jetstream",
-            ),
-        ),
-        expected_s=200,
-    ),
-    LongSet(
-        "micropython",
-        1,
-        "power cuts, kills and updates of microcontrollers",
-        ("tests/micropython", "-m", "soak"),
-        expected_s=120,
-    ),
-    LongSet(
-        "firmware",
-        1,
-        "images for Raspberry Pis, of which one is booted",
-        ("tests/firmware", "-m", "soak", "-n0"),
-        expected_s=180,
-    ),
-)
 
 
 class Round(NamedTuple):
@@ -282,7 +83,7 @@ def print_line(text: str) -> None:
     sys.stdout.flush()
 
 
-def run_round(chosen: LongSet, seed: int) -> bool:
+def run_round(chosen: LongSet, seed: int, limit_s: float | None = ROUND_LIMIT_S) -> bool:
     """Run pytest once. Its output is shown only if it fails."""
     print_line(f"{chosen.name}, seed {seed}: {chosen.tries} ...")
     command = (
@@ -309,11 +110,11 @@ def run_round(chosen: LongSet, seed: int) -> bool:
             stderr=subprocess.STDOUT,
             text=True,
             check=False,
-            timeout=ROUND_LIMIT_S,
+            timeout=limit_s,
         )
     except subprocess.TimeoutExpired as hung:
         output, passed = (
-            f"{(hung.stdout or b'').decode(errors='replace')}\nit hung for {ROUND_LIMIT_S} s",
+            f"{(hung.stdout or b'').decode(errors='replace')}\nit hung for {limit_s} s",
             False,
         )
     else:
@@ -340,11 +141,11 @@ def fixed_rounds() -> Iterator[tuple[LongSet, int]]:
                 )
 
 
-def keep_failed(done: Round) -> None:
+def keep_failed(chosen: LongSet, seed: int) -> None:
     """Add a failed round to `FIXED_SEEDS`, unless it is there."""
-    if (done.of, done.seed) not in fixed_rounds():
+    if (chosen, seed) not in fixed_rounds():
         with FIXED_SEEDS.open("a", encoding="utf-8") as file:
-            file.write(f"{done.of.name} {done.seed}\n")
+            file.write(f"{chosen.name} {seed}\n")
         print_line(f"the round was added to {FIXED_SEEDS}: commit it with the correction")
 
 
@@ -355,12 +156,18 @@ def run_fixed(only: str | None) -> bool:
     return bool(passed) and all(passed)
 
 
-def summary(rounds: Sequence[Round], first_seed: int) -> str:
-    """A line that lists the rounds, the first seed and the failures."""
+def summary(sets: Sequence[LongSet], rounds: Sequence[Round], first_seed: int) -> str:
+    """List the rounds, the first seed and the failures, and name the `sets` that had no round."""
     times = Counter(done.of.tries for done in rounds)
     ran = "; ".join(f"{count} x {tries}" for tries, count in times.items())
     failed = ", ".join(f"{done.of.name} with seed {done.seed}" for done in rounds if not done.passed)
-    return f"soak from seed {first_seed}: {ran or 'nothing'}: {f'FAILED: {failed}' if failed else 'all held'}"
+    reached = {done.of.name for done in rounds}
+    missed = [each.name for each in sets if each.name not in reached]
+    verdict = f"FAILED: {failed}" if failed else "these held" if missed else "all held"
+    lines = [f"soak from seed {first_seed}: " + (f"{ran}: {verdict}" if rounds else "no round has ended")]
+    if missed:
+        lines.append(f"not reached: {', '.join(missed)}. `make release-check` runs every set.")
+    return "\n".join(lines)
 
 
 def main() -> int:
@@ -385,12 +192,12 @@ def main() -> int:
         for done in take_turns(sets, seed, options.minutes * 60, run_round, time.monotonic):
             rounds.append(done)
             if not done.passed:
-                keep_failed(done)
+                keep_failed(done.of, done.seed)
             if again:
                 break
     except KeyboardInterrupt:
         code = 130
-    print_line(summary(rounds, seed))
+    print_line(summary(sets if options.only else SETS, rounds, seed))
     return code or any(not done.passed for done in rounds) or not rounds
 
 

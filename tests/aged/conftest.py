@@ -12,18 +12,19 @@ from tests.support.aged.cluster import Cluster
 from tests.support.aged.past import COMPACTED, COMPLETE, LEADER, age, upgrade
 from tests.support.released.build import NoHistory, build
 
-KINDS = ("complete", "compacted", "upgraded")
-PREVIOUS_RELEASE = "7f06faf"
+KINDS = ("compacted", "complete", "upgraded")
+PREVIOUS_RELEASE = "0ed3285"
 TIMEOUT_S = 400
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Run each test on every kind in `make soak`. `make slow-test` runs the kinds that the mark `aged` names."""
+    """Run each test on every kind in `make soak`. `make slow-test` runs the first, or the one in the mark `aged`."""
     if "kind" in metafunc.fixturenames:
         mark = metafunc.definition.get_closest_marker("aged")
-        in_ci, kinds = (mark.args, mark.kwargs.get("kinds", KINDS)) if mark else ((), KINDS)
+        kinds = mark.kwargs.get("kinds", KINDS) if mark else KINDS
+        in_ci = mark.args[0] if mark and mark.args else kinds[0]
         timeout = pytest.mark.timeout(TIMEOUT_S)
-        marks = {kind: [timeout, pytest.mark.slow if kind in in_ci else pytest.mark.soak] for kind in kinds}
+        marks = {kind: [timeout, pytest.mark.slow if kind == in_ci else pytest.mark.soak] for kind in kinds}
         metafunc.parametrize("kind", [pytest.param(kind, marks=marks[kind]) for kind in kinds])
 
 

@@ -22,7 +22,6 @@ def test_a_lost_board_is_replaced_under_a_new_name(cluster):
     check_outsiders(cluster)
 
 
-@pytest.mark.aged("compacted")
 def test_a_board_with_a_new_card_is_added_under_its_old_name(cluster):
     board = cluster["board-3"]
     board.kill()

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from tests.support.aged.checks import check, check_outsiders, lead, settle
 from tests.support.aged.past import install
+from tests.support.released.data import LEVELS
 
-PREVIOUS = ("to-be-upgraded-7f06faf",)
-EARLIER = (
-    *PREVIOUS,
-    *(f"to-be-upgraded-{commit}" for commit in ("58db03c", "0c4588e", "99698b2", "b6116b1")),
-)
+EARLIER = tuple(f"to-be-upgraded-{commit}" for commit in reversed(LEVELS) if LEVELS[commit] >= 2)
+PREVIOUS = EARLIER[:1]
+OF_LOWER_LEVELS = tuple(kind for kind in EARLIER if LEVELS[kind.rpartition("-")[2]] < LATEST_LEVEL)
 
 
 @pytest.mark.aged(kinds=EARLIER)
@@ -38,7 +38,7 @@ def test_a_node_of_the_new_release_is_added_while_the_previous_release_leads(clu
     check_outsiders(cluster)
 
 
-@pytest.mark.aged(kinds=EARLIER)
+@pytest.mark.aged(kinds=OF_LOWER_LEVELS)
 def test_an_update_is_confirmed_only_when_every_member_runs_it(cluster):
     previous = cluster["board-4"].release
     install(cluster, None, "board-2", "board-3")

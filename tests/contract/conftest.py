@@ -10,7 +10,9 @@ from collections.abc import AsyncIterator, Callable
 from contextlib import AsyncExitStack, asynccontextmanager
 from itertools import count
 from pathlib import Path
+from zlib import crc32
 
+import aiohttp
 import pytest
 import pytest_asyncio
 
@@ -28,22 +30,23 @@ StoreFactory = Callable[[Shoald, str], Store]
 names = (f"contract-{number}" for number in count())
 
 
-PAGED_IN_SOAK = (
-    *("test_append", "test_skip_known", "test_event_ids", "test_limits", "test_payloads", "test_deleting"),
-    *("test_settling", "test_consumers", "test_matching", "test_definitions", "test_occurred_at"),
-)
-"""Test modules that read few events. To save time, only `make soak` repeats them with a small page size."""
+JETSTREAM_ONE_IN = 8
+"""CI runs a sample of the cases on JetStream. Their names choose it, so that a new test does not change the others."""
 
 
 @pytest.hookimpl(tryfirst=True)  # This hook must run before pytest selects tests by their marks.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Runs all tests of this folder on the server's event loop."""
+    """Runs all tests of this folder on the server's event loop, and leaves some cases to `make soak`."""
     here = __file__.rpartition("/")[0]
     for item in items:
         if str(item.path).startswith(here):
             item.add_marker(pytest.mark.asyncio(loop_scope="session"), append=False)
-            if item.path.name.startswith(PAGED_IN_SOAK) and "small_pages" in item.name:
+            if _is_on_jetstream(item) and crc32(item.name.encode()) % JETSTREAM_ONE_IN:
                 item.add_marker(pytest.mark.soak)
+
+
+def _is_on_jetstream(item: pytest.Item) -> bool:
+    return hasattr(item, "callspec") and item.callspec.params.get("served") is jetstream
 
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
@@ -55,8 +58,14 @@ async def shoald(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Shoa
 
 @pytest_asyncio.fixture(scope="session", loop_scope="session")
 async def small_page_shoald(tmp_path_factory: pytest.TempPathFactory) -> AsyncIterator[Shoald]:
-    """A server whose pages have fewer events than most callers request."""
-    async with Shoald(_config(tmp_path_factory.mktemp("cramped"), Limits(page_events=10))) as running:
+    """A server whose pages have fewer events than most callers request. It also shows that no feature is needed."""
+    config = _config(tmp_path_factory.mktemp("cramped"), Limits(page_events=10))
+    async with AsyncExitStack() as stack:
+        with pytest.MonkeyPatch.context() as patch:
+            patch.setattr("shoal.server.shoald.FEATURES", ())
+            running = await stack.enter_async_context(Shoald(config))
+        async with aiohttp.request("GET", f"{running.urls[0]}/v1/alarms") as response:
+            assert (await response.json())["detail"].startswith("nothing is at")
         yield running
 
 
@@ -109,7 +118,7 @@ FACTORIES = (
     pytest.param(memory, marks=pytest.mark.slow),
     http,
     pytest.param(small_pages, marks=pytest.mark.slow),
-    pytest.param(jetstream, marks=pytest.mark.soak),
+    pytest.param(jetstream, marks=pytest.mark.slow),
 )
 _SERVERS = {small_pages: "small_page_shoald", jetstream: "jetstream_follower"}
 

@@ -273,7 +273,7 @@ def test_a_board_whose_node_cannot_start_is_salvaged_with_a_backup(
     assert '"n":50' in shoal(board, "read", "freezer", "--count", 1000, "--json", code=0).stdout
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_board_that_becomes_a_new_node_starts_with_its_certificate_and_locks_nobody_out(
     board: SupervisedBoard,
 ) -> None:
@@ -292,14 +292,14 @@ def test_a_board_that_becomes_a_new_node_starts_with_its_certificate_and_locks_n
     until_responding(board, board.url)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_real_member_is_salvaged_only_with_alone_and_then_takes_appends_by_itself(
     board: SupervisedBoard, tmp_path: Path
 ) -> None:
     with running(tmp_path, NODE_ID, "second", "third") as (member, *_):
         # The read fails until the cluster has a leader.
         eventually_sync(
-            partial(member.call, "GET", "/v1/streams?consistency=strong"), anything, ignoring=HTTPError
+            partial(member.call, "GET", "/v1/streams?consistency=linearizable"), anything, ignoring=HTTPError
         )
         member.call("POST", "/v1/streams/freezer", [{"event_type": "measured", "data": {"n": 50}}])
     for name in ("db", "journal"):

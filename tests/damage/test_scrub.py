@@ -293,7 +293,7 @@ async def test_an_altered_event_becomes_a_critical_problem(tmp_path, monkeypatch
     assert any("position 3 cannot be read" in problem for problem in health["problems"])
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize("gap_s", [0, 0.002])
 async def test_the_check_does_not_double_the_p99_of_appends(tmp_path, monkeypatch, gap_s):
     """Windows with and without the check take turns, so that other load on the machine hits both alike."""

@@ -22,7 +22,7 @@ def bench(tmp_path: Path) -> Bench:
     return Bench(tmp_path, SMALL, lambda text: None, no_large)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_clients_continue_after_the_leader_is_killed(bench: Bench, tmp_path: Path) -> None:
     (row,) = await outages.killed(bench)
     assert row.value is not None
@@ -31,7 +31,7 @@ async def test_clients_continue_after_the_leader_is_killed(bench: Bench, tmp_pat
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_an_embedded_node_is_measured_as_leader_and_as_follower(bench: Bench, tmp_path: Path) -> None:
     rows = await embedded.rows(bench)
     assert [row.name for row in rows] == [
@@ -45,7 +45,7 @@ async def test_an_embedded_node_is_measured_as_leader_and_as_follower(bench: Ben
     assert list(tmp_path.iterdir()) == []
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_comparison_reports_missing_products(
     bench: Bench, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -127,7 +127,7 @@ async def check_that_uploads_resume(board: Board) -> None:
     assert (board.paths.app_uploads / sha256).read_bytes() == file.read_bytes()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_agent_and_the_store_do_not_depend_on_each_other(board: Board) -> None:
     async with board.agent(board.env | {"SHOAL_TOKEN": "revoked"}, until="cannot record readings") as agent:
         await board.shoal("device", "status")
@@ -156,7 +156,7 @@ def supervise(board: Board, stop: threading.Event) -> None:
                 key.data()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_programs_are_pushed_replaced_and_removed(board: Board, tmp_path: Path) -> None:
     stop, push = threading.Event(), ("app", "push", str(tmp_path), "--watch", "3")
     supervisor = asyncio.create_task(asyncio.to_thread(supervise, board, stop))

@@ -86,7 +86,7 @@ async def test_exit_codes_against_a_real_node(node: Shoald) -> None:
     assert (await shoal("streams", "--url", "nonsense")).code == 2
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_pipe_that_is_closed_early_is_not_an_error(node: Shoald) -> None:
     lines = b"".join(b'"%s"\n' % (b"x" * 200) for _ in range(5_000))
     await shoal("append", "s", "t", "-", "--url", node.url, stdin=lines)
@@ -127,7 +127,7 @@ async def test_a_pipe_that_is_closed_before_any_output_is_not_an_error() -> None
     assert (process.returncode, err) == (0, b"")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_every_command_reports_a_permanently_deleted_stream(node: Shoald) -> None:
     await shoal("append", "s", "t", "1", "--url", node.url)
     await shoal("delete", "s", "--hard", "--yes", "--url", node.url)
@@ -137,7 +137,7 @@ async def test_every_command_reports_a_permanently_deleted_stream(node: Shoald) 
     assert json_output(await shoal("delete", "s", "--json", "--url", node.url))["deleted"] == "hard"
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_ctrl_c_ends_a_tail_quietly_with_130(node: Shoald) -> None:
     await shoal("append", "s", "t", "1", "--url", node.url)
     process = await asyncio.create_subprocess_exec(
@@ -154,7 +154,7 @@ async def test_ctrl_c_ends_a_tail_quietly_with_130(node: Shoald) -> None:
     assert await process.stderr.read() == b""
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_ctrl_c_ends_an_append_that_waits_for_input(node: Shoald) -> None:
     process = await asyncio.create_subprocess_exec(
         *SHOAL,
@@ -182,7 +182,7 @@ async def test_ctrl_c_ends_an_append_that_waits_for_input(node: Shoald) -> None:
     process.stdin.close()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_tail_reports_a_lost_connection_and_the_reconnection(node: Shoald) -> None:
     await shoal("append", "s", "t", "1", "--url", node.url)
     process = await asyncio.create_subprocess_exec(
@@ -205,7 +205,7 @@ async def test_a_tail_reports_a_lost_connection_and_the_reconnection(node: Shoal
     assert (process.returncode, out.count(b"\n"), err) == (0, 1, b"")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_new_token_takes_effect_without_a_restart(node: Shoald) -> None:
     where = ("--data-dir", str(node.data_dir))
     token = (await shoal("tokens", "create", "--role", "append", "--stream", "mine-*", *where)).out.strip()
@@ -216,7 +216,7 @@ async def test_a_new_token_takes_effect_without_a_restart(node: Shoald) -> None:
     assert (await shoal("tokens", "revoke", token_id, *where)).code == 0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_verify_reports_the_location_of_a_changed_byte(node: Shoald) -> None:
     lines = b"".join(b'"reading %d"\n' % n for n in range(100))
     await shoal("append", "diary", "written", "-", "--url", node.url, stdin=lines)
@@ -235,7 +235,7 @@ async def test_verify_reports_the_location_of_a_changed_byte(node: Shoald) -> No
     assert (await shoal("verify", "--data-dir", str(node.data_dir / "none"))).code == 4
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_verify_after_a_kill_counts_what_only_the_journal_has(node: Shoald) -> None:
     await shoal("append", "diary", "written", "-", "--url", node.url, stdin=b"1\n2\n")
     await node.kill9()
@@ -251,7 +251,7 @@ async def test_verify_after_a_kill_counts_what_only_the_journal_has(node: Shoald
     assert "shoal salvage --data-dir" in damaged.out
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_database_can_be_inspected_but_not_changed(node: Shoald) -> None:
     lines = b'{"n": 1}\n{"n": 2}\n'
     await shoal("append", "s", "counted", "-", "--url", node.url, stdin=lines)

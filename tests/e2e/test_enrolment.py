@@ -53,7 +53,6 @@ async def ca_address(tmp_path: Path) -> AsyncIterator[str]:
     assert "was enrolled as board-2" in err.decode()
 
 
-@pytest.mark.soak
 async def test_a_join_token_enrols_a_node_only_once(ca_address: str, tmp_path: Path) -> None:
     _, token, _ = await shoal(tmp_path, "ca", "token", "board-2")
     enrol = ("ca", "enrol", "board-2", "--from", ca_address, "--token-file", "-", "--to")
@@ -89,7 +88,6 @@ async def test_shoald_enrols_at_its_first_start_and_erases_the_token(ca_address:
     assert (await asyncio.to_thread(load_identity, tmp_path / "tls")).node_id == "board-2"
 
 
-@pytest.mark.soak
 async def test_shoald_exits_on_sigterm_while_it_waits_for_enrolment(ca_address: str, tmp_path: Path) -> None:
     _, token, _ = await shoal(tmp_path, "ca", "token", "board-2")
     await shoal(

@@ -6,6 +6,7 @@ import os
 import subprocess
 import sys
 from pathlib import Path
+from urllib.parse import quote
 
 import pytest
 
@@ -19,7 +20,7 @@ with shoal.sync.open("main", data_dir="./data") as store:
 """
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.timeout(600)
 @pytest.mark.parametrize(
     "source",
@@ -29,7 +30,9 @@ with shoal.sync.open("main", data_dir="./data") as store:
 def test_shoal_is_installed_from_a_clone_a_git_url_and_a_wheel(tmp_path: Path, source: str) -> None:
     if "git+" in source and not (ROOT / ".git").exists():
         pytest.skip("this directory is not a git repository")
-    environ = {**os.environ, "PIP_CONSTRAINT": str(ROOT / "constraints.txt")}
+    # pip splits a path at its spaces, and needs the system's certificates, which tests/conftest.py hides.
+    environ = {**os.environ, "PIP_CONSTRAINT": (ROOT / "constraints.txt").as_uri(), "PIP_COMPILE": "0"}
+    del environ["SSL_CERT_FILE"]
 
     def run(*command: str) -> str:
         done = subprocess.run(command, cwd=tmp_path, env=environ, capture_output=True, text=True, check=False)
@@ -40,7 +43,7 @@ def test_shoal_is_installed_from_a_clone_a_git_url_and_a_wheel(tmp_path: Path, s
     if source == "wheel":
         run("env/bin/pip", "wheel", "--no-deps", str(ROOT))
         source = f"{next(tmp_path.glob('shoal-*.whl'))}[host]"
-    run("env/bin/pip", "install", "--quiet", source.format(ROOT))
+    run("env/bin/pip", "install", "--quiet", source.format(quote(str(ROOT))))
     assert run("env/bin/python", "-c", PROGRAM) == "1\n"
     assert run("env/bin/shoal", "--version").startswith("shoal, version")
 

@@ -39,7 +39,7 @@ async def write(urls: list[str], acknowledged: list[int]) -> None:
             await asyncio.sleep(0.01)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.timeout(300)
 async def test_nodes_that_are_killed_while_they_copy_come_back_with_everything(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch

@@ -23,7 +23,7 @@ from tests.support.fixtures.cli import run
 from tests.support.fixtures.nodes import opened, small
 from tests.support.servers.nats import nats_servers
 
-pytestmark = pytest.mark.soak
+pytestmark = pytest.mark.slow
 
 
 async def append(url: str, number: int) -> None:

@@ -254,7 +254,7 @@ async def test_a_kill_under_load_loses_and_duplicates_nothing(node: Shoald) -> N
     assert len(events) > ROUNDS * 150
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_kill_while_recovering_changes_nothing(node: Shoald) -> None:
     """The node is killed under load, and then three more times while it starts up."""
     ledger = Ledger(target=2_000)
@@ -272,7 +272,7 @@ async def test_kill_while_recovering_changes_nothing(node: Shoald) -> None:
     await read_and_check(node, ledger)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_sigterm_under_load_ends_with_0_and_loses_nothing(node: Shoald) -> None:
     ledger = Ledger(target=500)
     await node.start()
@@ -283,7 +283,7 @@ async def test_sigterm_under_load_ends_with_0_and_loses_nothing(node: Shoald) ->
     await read_and_check(node, ledger)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_second_process_on_the_same_directory_is_refused(node: Shoald) -> None:
     await node.start()
     second = Shoald(node.data_dir)
@@ -331,7 +331,7 @@ async def killed_after_load(node: Shoald) -> Ledger:
     return ledger
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_torn_journal_tail_is_truncated_and_logged(node: Shoald) -> None:
     ledger = await killed_after_load(node)
     segment = segments(node)[-1]
@@ -344,7 +344,7 @@ async def test_a_torn_journal_tail_is_truncated_and_logged(node: Shoald) -> None
     assert await node.stop() == 0
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize("where", [0.3, 0.9])
 async def test_a_flipped_journal_byte_stops_the_start_and_names_the_file(node: Shoald, where: float) -> None:
     await killed_after_load(node)
@@ -368,7 +368,7 @@ def database(node: Shoald) -> Path:
     return path
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize("damage", ["header", "pages", "cut"])
 async def test_a_corrupt_database_is_quarantined_and_rebuilt(node: Shoald, damage: str) -> None:
     ledger = Ledger(target=800)

@@ -21,7 +21,7 @@ from tests.support.servers.nats import require_nats
 from tests.support.simulation.seeds import FIRST_SEED
 
 
-@pytest.mark.soak
+@pytest.mark.soak(reason="about 50 s of CPU time")
 @pytest.mark.timeout(600)
 def test_three_nodes_keep_their_guarantees_under_every_fault(tmp_path: Path) -> None:
     """This run is shortened. The full check is `shoal lab --minutes 10`."""
@@ -42,7 +42,7 @@ def test_three_nodes_keep_their_guarantees_under_every_fault(tmp_path: Path) -> 
     assert not [child for child in psutil.Process().children() if "shoal_host.lab.node" in child.cmdline()]
 
 
-@pytest.mark.soak
+@pytest.mark.soak(reason="about 55 s of CPU time")
 @pytest.mark.timeout(600)
 def test_nodes_on_jetstream_keep_their_guarantees_under_every_fault(tmp_path: Path) -> None:
     require_nats()
@@ -97,7 +97,7 @@ def replace_nodes(data_dir: Path, minutes: str):
     )
 
 
-@pytest.mark.soak
+@pytest.mark.soak(reason="about 40 s of CPU time")
 @pytest.mark.timeout(600)
 def test_all_founders_are_replaced_from_complete_and_from_compacted_journals(tmp_path: Path) -> None:
     # The fourth new node is the first that gets a copy from a later leader. A busy machine needs longer to reach it.
@@ -110,7 +110,7 @@ def test_all_founders_are_replaced_from_complete_and_from_compacted_journals(tmp
     assert {each["copied"] for each in replaced if each["later_leader"]} == {False, True}
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_a_new_node_that_never_votes_fails_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     send = LabNode.send

@@ -251,7 +251,7 @@ async def test_a_single_node_grows_to_three_and_a_dead_member_is_replaced(tmp_pa
             assert '"tea"' in await output_of(*curl, *access, url, cwd=tmp_path)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(tmp_path: Path) -> None:
     boards = Boards()
     step = boards.step

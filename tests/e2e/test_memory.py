@@ -1,4 +1,4 @@
-"""The peak memory of a real node under many large requests at once."""
+"""How much the memory of an idle node grows under many large requests at once."""
 
 from __future__ import annotations
 
@@ -60,28 +60,30 @@ def peak_bytes(pid: int) -> int:
     return int(found[1]) * 1024
 
 
-async def test_large_reads_and_writes_at_once_all_succeed_below_165_mb(tmp_path: Path) -> None:
+async def test_large_reads_and_writes_at_once_all_succeed_and_add_less_than_105_mb(tmp_path: Path) -> None:
     requests = await asyncio.to_thread(large_requests)
     node = Shoald(tmp_path / "data")
     await node.start()
     try:
+        idle = await asyncio.to_thread(peak_bytes, node.pid)
         async with aiohttp.ClientSession(node.url) as session:
             await until_accepted(session, requests[0])
             await asyncio.gather(*(until_accepted(session, request) for request in requests * 2))
-        assert await asyncio.to_thread(peak_bytes, node.pid) < 165_000_000
+        assert await asyncio.to_thread(peak_bytes, node.pid) - idle < 105_000_000
     finally:
         await node.stop()
 
 
-async def test_four_exports_of_large_events_at_once_stay_below_140_mb(tmp_path: Path) -> None:
+async def test_four_exports_of_large_events_at_once_add_less_than_80_mb(tmp_path: Path) -> None:
     append = "POST", "/v1/streams/s", await asyncio.to_thread(events, 1, "x" * 3_900_000), JSON
     for requests in ([append] * 12, [("GET", "/v1/export", None, {})] * 4):
         node = Shoald(tmp_path / "data")
         await node.start()
         try:
+            idle = await asyncio.to_thread(peak_bytes, node.pid)
             async with aiohttp.ClientSession(node.url) as session:
                 await asyncio.gather(*(until_accepted(session, request) for request in requests))
             peak = await asyncio.to_thread(peak_bytes, node.pid)
         finally:
             await node.stop()
-    assert peak < 140_000_000
+    assert peak - idle < 80_000_000

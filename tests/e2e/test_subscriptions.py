@@ -195,7 +195,7 @@ def an_event(number: int) -> Event:
 # --- the consumer is killed
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_consumers_killed_in_the_middle_miss_nothing(
     node: Shoald, session: aiohttp.ClientSession, consumers: Consumers
 ) -> None:
@@ -269,7 +269,7 @@ class Writers:
         await eventually(post, lambda status: status != 503, ignoring=(aiohttp.ClientError, OSError))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_node_killed_under_load_keeps_confirmed_acks_and_delivers_every_event(
     node: Shoald, session: aiohttp.ClientSession, consumers: Consumers
 ) -> None:
@@ -332,7 +332,7 @@ async def test_ctrl_c_and_sigterm_release_leased_events(
 SETTLING_NOTE = b"shoal: shown events are acknowledged; to only view them, use shoal subscription watch sub\n"
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_consumer_reports_a_lost_connection_and_reconnects(
     node: Shoald, session: aiohttp.ClientSession
 ) -> None:
@@ -357,7 +357,7 @@ async def until_acknowledged(session: aiohttp.ClientSession, node: Shoald) -> No
     await eventually(lambda: stats(session, node), lambda found: found["checkpoint"] != 0)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_closed_pipe_ends_the_consumer_quietly(node: Shoald, session: aiohttp.ClientSession) -> None:
     await append(session, node, "hall", [{"event_type": "wanted", "data": "x" * 4_000}] * 200)
     command = f"{' '.join(SHOAL)} subscribe sub hall --url {node.url} | head -n 1; exit ${{PIPESTATUS[0]}}"

@@ -88,7 +88,7 @@ async def test_a_terminal_shows_the_warnings_of_the_node_and_no_other_log_lines(
     assert b"shutting down" not in shown
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_node_survives_unwritable_output_and_sighup_under_nohup(tmp_path: Path) -> None:
     """SIGHUP simulates closing the terminal, and writing to /dev/full simulates a full disk."""
     listen = f"127.0.0.1:{free_port()}"
@@ -138,7 +138,7 @@ async def test_json_lists_the_nodes_and_a_restart_keeps_the_data(tmp_path: Path)
     assert len(ids) == 1
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_node_with_tokens_shows_its_readings_too(tmp_path: Path) -> None:
     """`shoal up` creates a token for its board agent, and on exit removes only that token."""
     file = TokenFile(tmp_path / "data")
@@ -152,7 +152,7 @@ async def test_a_node_with_tokens_shows_its_readings_too(tmp_path: Path) -> None
     assert [token.name for token in await asyncio.to_thread(file.tokens)] == ["mine"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_first_token_of_a_running_node_does_not_end_its_agent(tmp_path: Path) -> None:
     """When the node starts to require tokens, `shoal up` creates one for itself and keeps showing readings."""
     file = TokenFile(tmp_path / "data")
@@ -172,7 +172,7 @@ async def test_the_first_token_of_a_running_node_does_not_end_its_agent(tmp_path
     assert [token.name for token in await asyncio.to_thread(file.tokens)] == ["mine"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_an_up_that_finds_the_directory_in_use_leaves_its_tokens_alone(tmp_path: Path) -> None:
     file = TokenFile(tmp_path / "data")
     await asyncio.to_thread(file.add, "admin", name="mine")
@@ -186,7 +186,7 @@ async def test_an_up_that_finds_the_directory_in_use_leaves_its_tokens_alone(tmp
         assert await asyncio.wait_for(first.wait(), PATIENCE_S) == 0
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize(("missing", "as_json"), [(False, True), (False, False), (True, False)])
 async def test_a_damaged_directory_ends_with_7(tmp_path: Path, *, missing: bool, as_json: bool) -> None:
     node = Shoald(tmp_path / "data")
@@ -214,7 +214,7 @@ async def test_a_damaged_directory_ends_with_7(tmp_path: Path, *, missing: bool,
         assert ("the journal is missing" if missing else "was durable and is damaged") in detail
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_node_that_dies_is_reported(tmp_path: Path) -> None:
     async with up(tmp_path / "data", "--agent", "--json") as process:
         (node,) = json.loads(await line_of(process))["nodes"]
@@ -238,7 +238,7 @@ async def test_nothing_outlives_an_up_that_was_killed(tmp_path: Path) -> None:
         await gone(processes)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_agent_continues_after_an_outage_of_the_node(tmp_path: Path) -> None:
     """Readings taken during the outage arrive late, in order and without duplicates."""
     node = Shoald(tmp_path / "data")

@@ -26,7 +26,7 @@ from shoal_host.local.cluster_layout import free_ports
 from tests.support.processes.shoald import PATIENCE_S, clean_environ, family, gone, line_of, number, up
 from tests.support.servers.nats import require_nats
 from tests.support.simulation.seeds import quick_first
-from tests.support.waiting import eventually
+from tests.support.waiting import equal_to, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -93,29 +93,28 @@ async def cluster(data_dir: Path, listen: str) -> AsyncIterator[Cluster]:
             yield Cluster(process, nodes, session)
 
 
-@pytest.mark.soak
-async def test_leader_and_follower_soon_show_a_frozen_node_as_unreachable(tmp_path: Path) -> None:
+async def test_leader_and_follower_show_a_frozen_node_as_unreachable(tmp_path: Path) -> None:
     async with cluster(tmp_path / "data", free_block()) as running:
         leader = await running.leader()
         follower, frozen = (node for node in running.nodes if node is not leader)
 
-        async def until_unreachable(expected: list[str]) -> None:
+        async def unreachable() -> list[list[str]]:
+            found = []
             for node in (leader, follower):
-                unreachable = None
-                while unreachable != expected:
-                    async with running.session.get(f"{node['url']}/v1/cluster") as response:
-                        unreachable = [
-                            each["id"] for each in (await response.json())["members"] if not each["alive"]
-                        ]
+                async with running.session.get(f"{node['url']}/v1/cluster") as response:
+                    found.append(
+                        [each["id"] for each in (await response.json())["members"] if not each["alive"]]
+                    )
+            return found
 
-        await asyncio.wait_for(until_unreachable([]), PATIENCE_S)
+        await eventually(unreachable, equal_to([[], []]))
         os.kill(frozen["pid"], signal.SIGSTOP)
-        await asyncio.wait_for(until_unreachable([frozen["id"]]), 2)
+        await eventually(unreachable, equal_to([[frozen["id"]]] * 2))
         os.kill(frozen["pid"], signal.SIGCONT)
-        await asyncio.wait_for(until_unreachable([]), 2)
+        await eventually(unreachable, equal_to([[], []]))
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize("nodes", ["1", "3"])
 async def test_the_url_of_the_page_is_printed_first_and_opened(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nodes: str
@@ -130,7 +129,6 @@ async def test_the_url_of_the_page_is_printed_first_and_opened(
         assert await asyncio.to_thread(opened.read_text) == f"http://{listen}\n"
 
 
-@pytest.mark.soak
 async def test_three_nodes_share_one_store_and_keep_it_across_restarts(tmp_path: Path) -> None:
     listen = free_block()
     async with cluster(tmp_path / "data", listen) as running:
@@ -159,14 +157,12 @@ async def test_three_nodes_share_one_store_and_keep_it_across_restarts(tmp_path:
             assert (await running.stored(node))[3:] == ["again n1", "again n2", "again n3"]
 
 
-@pytest.mark.soak
 async def test_nodes_that_have_tokens_are_announced_too(tmp_path: Path) -> None:
     await asyncio.to_thread(TokenFile(tmp_path / "data" / "n1").add, "admin", name="mine")
     async with cluster(tmp_path / "data", free_block()) as running:
         assert [node["id"] for node in running.nodes] == ["n1", "n2", "n3"]
 
 
-@pytest.mark.soak
 async def test_killing_the_leader_loses_nothing_and_appends_continue(tmp_path: Path) -> None:
     async with cluster(tmp_path / "data", free_block()) as running:
         leader = await running.leader()
@@ -248,7 +244,6 @@ async def terminal(data_dir: Path, *options: str) -> AsyncIterator[Terminal]:
         os.close(ours)
 
 
-@pytest.mark.soak
 async def test_readings_continue_while_keys_kill_and_restart_nodes(tmp_path: Path) -> None:
     """`shoal up` keeps recording and showing readings, even after the nodes start to require access tokens."""
     async with terminal(tmp_path / "data", "--agent", "--interval", "0.2") as screen:
@@ -349,7 +344,6 @@ async def test_nodes_on_jetstream_share_one_store_and_stop_with_their_servers(tm
         await gone(processes)
 
 
-@pytest.mark.soak
 async def test_the_events_on_jetstream_outlive_the_nodes_and_a_dead_server_is_reported(
     tmp_path: Path,
 ) -> None:
@@ -366,7 +360,6 @@ async def test_the_events_on_jetstream_outlive_the_nodes_and_a_dead_server_is_re
         await asyncio.wait_for(running.process.stderr.readuntil(b"NATS server s2 ended"), PATIENCE_S)
 
 
-@pytest.mark.soak
 async def test_a_new_node_on_jetstream_is_announced_although_the_log_holds_tokens(tmp_path: Path) -> None:
     await asyncio.to_thread(TokenFile(tmp_path / "data" / "n1").add, "admin", name="mine")
     for count in (1, 2):

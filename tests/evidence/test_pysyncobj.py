@@ -126,7 +126,7 @@ def kill_all_and_start_again(nodes: list[Node]) -> None:
         node.start()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("dumps", [False], indirect=True)
 def test_with_a_journal_and_no_dump_file_compaction_loses_what_was_acknowledged(nodes: list[Node]) -> None:
     """With only `journalFile` set, PySyncObj compacts the journal into a snapshot that exists only in memory."""
@@ -146,7 +146,7 @@ def test_with_a_journal_and_no_dump_file_compaction_loses_what_was_acknowledged(
         assert state["first_index"] > COMPACT_AT  # the journal has lost the compacted entries too
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("dumps", [True], indirect=True)
 def test_with_both_files_a_kill_during_a_dump_loses_what_was_acknowledged(nodes: list[Node]) -> None:
     """Pysyncobj writes its snapshot (dump) in a forked process, which finishes after the node is killed.
@@ -173,7 +173,7 @@ def test_with_both_files_a_kill_during_a_dump_loses_what_was_acknowledged(nodes:
         assert applied.isdisjoint(after)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.parametrize("dumps", [True], indirect=True)
 def test_without_a_compaction_the_same_kill_loses_nothing(nodes: list[Node]) -> None:
     """A control experiment: it shows that the test harness does not cause the data loss seen in the other tests."""

@@ -57,7 +57,7 @@ def test_damaged_truncated_and_foreign_images_are_reported(image: Path, tmp_path
     assert "not a shoal image" in shoal_command("image", "inspect", copy, exit_code=2)
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize("board", ["rpi4", "zero2w"])
 def test_images_for_boards_that_cannot_be_emulated_have_wifi(board: str, tmp_path: Path) -> None:
     shoal_command("image", "build", "--board", board, cwd=tmp_path)
@@ -67,7 +67,7 @@ def test_images_for_boards_that_cannot_be_emulated_have_wifi(board: str, tmp_pat
     assert "/etc/modprobe.d/brcmfmac.conf\n" in files
 
 
-@pytest.mark.soak
+@pytest.mark.soak(reason="it builds an image and boots it")
 def test_the_card_for_a_raspberry_pi_3_boots_without_network_or_clock(tmp_path: Path) -> None:
     enabled = ("--enable=spi", "--enable=1-wire", "--enable=pwm")
     shoal_command("image", "build", "--board", "rpi3", *enabled, cwd=tmp_path)

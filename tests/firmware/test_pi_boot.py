@@ -8,7 +8,6 @@ import re
 import shutil
 import struct
 import subprocess
-import time
 from collections.abc import Callable
 from functools import cache, partial
 from pathlib import Path
@@ -28,6 +27,7 @@ from shoal_host.image.generated import boot_script
 from shoal_host.image.pi_hardware import FROM_FIRMWARE, INTERFACES
 from shoal_host.image.sources import recipe
 from tests.support.fixtures.firmware import LAYOUT, RELEASE
+from tests.support.processes.emulated_board import patiently
 
 BOARDS = recipe().boards
 PIS = [name for name, board in BOARDS.items() if board.bootloader_files]
@@ -208,16 +208,16 @@ class UBoot:
             "-drive if=sd,format=raw,file=card.img -serial null -chardev stdio,id=pins,signal=off -serial chardev:pins"
         )
         (self.directory / "noise").write_bytes(b"\x03" * 100_000)
-        deadline_s = time.monotonic() + 90
         with (
             console.open("wb") as output,
             (self.directory / "noise").open("rb") as noise,
             subprocess.Popen(command.split(), cwd=self.directory, stdin=noise, stdout=output) as qemu,
         ):
             try:
-                while qemu.poll() is None and (until is None or until.encode() not in console.read_bytes()):
-                    assert time.monotonic() < deadline_s, console.read_bytes()
-                    time.sleep(0.05)
+                patiently(
+                    console.read_bytes,
+                    lambda text: qemu.poll() is not None or (until and until.encode() in text),
+                )
             finally:
                 qemu.kill()
         return console.read_text(errors="replace")
@@ -263,7 +263,6 @@ def test_what_the_firmware_sets_on_a_newer_pi_4_reaches_the_tree_of_the_slot(bas
         assert root.at(path).cells(name) == firmware.root.at(path).cells(name)
 
 
-@pytest.mark.soak
 def test_a_property_that_does_not_fit_is_reported_and_the_firmwares_tree_is_used(base: Bases, tmp_path):
     u_boot = UBoot(base, "rpi4", tmp_path)
     firmware = firmware_tree(base("rpi4") / "bootloader" / PI_4)
@@ -274,14 +273,12 @@ def test_a_property_that_does_not_fit_is_reported_and_the_firmwares_tree_is_used
     assert "Booting using the fdt blob at 0x3000000" in text
 
 
-@pytest.mark.soak
 def test_a_slot_without_its_tree_gives_way_to_the_other_slot(base: Bases, tmp_path):
     u_boot = UBoot(base, "rpi3", tmp_path)
     (u_boot.boot / PI_3).unlink()
     assert "shoal: starting slot B" in u_boot.run("starting slot B", BOOT_ORDER="A B")
 
 
-@pytest.mark.soak
 def test_a_kernel_on_trial_that_hangs_is_reset_by_the_watchdog(base: Bases, tmp_path):
     # The kernel need not really hang: QEMU's watchdog resets the board as soon as it is started.
     text = UBoot(base, "rpi3", tmp_path).run(None, BOOT_ORDER="B", BOOT_TRY="A")

@@ -105,7 +105,7 @@ def test_reading_survives_damage_in_both_directions(flash, direction, text, dama
         assert (device.read("secret"), device.retries) == (b"Q", 1)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_silent_port_times_out():
     with terminal() as (_, port):
         assert "does not respond" in mp_json(*DEPLOY, "--port", os.ttyname(port), code=5)["error"]["detail"]

@@ -73,14 +73,14 @@ def test_a_missing_esptool_is_installed_from_the_clone(monkeypatch):
     assert 'pip install "esptool' in mp("flash", "firmware", "--port", "p", code=2)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_esptool_has_the_same_offsets():
     chips = pytest.importorskip("esptool.targets", reason=NO_ESPTOOL).CHIP_DEFS
     for chip_id, (name, offset) in esp.CHIPS.items():
         assert (chip_id, offset) == (chips[name].IMAGE_CHIP_ID, chips[name].BOOTLOADER_FLASH_OFFSET)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_esptool_accepts_the_arguments_and_its_failure_is_reported():
     pytest.importorskip("esptool", reason=NO_ESPTOOL)
     with terminal() as (_, port):

@@ -29,7 +29,7 @@ def test_no_power_cut_loses_a_synced_record(check, syncs, least):
     assert cuts >= least
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize("progsize", [ESP32, RP2])
 @pytest.mark.parametrize("segment_bytes", [1024, 4096])
 @pytest.mark.parametrize(("per_sync", "syncs"), [(1, 120), (5, 80), (16, 50)])

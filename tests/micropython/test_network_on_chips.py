@@ -172,7 +172,7 @@ async def test_a_sleeping_device_reaches_the_last_node_if_the_others_are_switche
         ("RP2040", {"wpa3": True}, {"before_wpa3": True}, "WPA3 needs MicroPython 1.25"),
     ],
 )
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 async def test_a_device_says_once_why_it_has_no_wifi(tmp_path, chip, wifi, environment, message):
     install(tmp_path, STEADY, urls=["http://barn-1"], wifi=WIFI | wifi)
     result = await run(tmp_path, chip, 50, **environment)
@@ -195,7 +195,7 @@ async def test_without_wifi_a_device_goes_to_sleep_in_time(tmp_path):
     assert "network not found" in result.printed
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_delivery_continues_as_soon_as_wifi_is_back(tmp_path, node):
     install(tmp_path, "async def main(device): device.emit('measured', 1)", urls=[node.url])
     result = await run(tmp_path, "ESP32", 304, wifi_from_ms=282_000)

@@ -173,7 +173,7 @@ async def test_two_updates_in_a_row_are_confirmed(site, application):
             await site.events(f"v{version}")
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize(("form", "count"), [("mpy", 10), ("py", 42), ("cpython", 42)])
 async def test_the_largest_release_is_installed(site, form, count):
     if form == "py":
@@ -218,7 +218,7 @@ async def test_a_crash_is_reported_and_can_be_repaired(site, application, text):
         await site.events("device.updated")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_an_application_that_leaves_no_memory_can_be_replaced(site):
     async with site.running(GREEDY, retry_s=0.5):
         await site.events("old")
@@ -227,7 +227,7 @@ async def test_an_application_that_leaves_no_memory_can_be_replaced(site):
         assert [boot["version"] for boot in await site.events("device.booted")][:3] == [0, 0, 1]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_manifest_that_never_fits_into_memory_is_refused(site):
     site.add_tables(42)
     await site.release("")

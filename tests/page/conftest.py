@@ -35,7 +35,10 @@ def browser_program() -> str:
 @pytest.fixture(scope="session")
 def browser(browser_program):
     with sync_playwright() as playwright:
-        yield playwright.chromium.launch(executable_path=browser_program)
+        # The headless shell has the same engine, but does not build a whole browser window for each test.
+        yield playwright.chromium.launch(
+            executable_path=shutil.which("chromium-headless-shell") or browser_program
+        )
 
 
 @pytest.fixture

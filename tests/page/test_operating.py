@@ -6,7 +6,6 @@ import re
 import shutil
 import subprocess
 import sys
-import time
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -25,6 +24,11 @@ from tests.support.fixtures.page import card, check_view, confirm, fill, follow,
 from tests.support.processes.process_board import ProcessBoard
 from tests.support.processes.shoald import free_port, running
 from tests.support.waiting import equal_to, eventually_sync
+
+SHORTEST_PAUSE_MS = """() => {
+    const polls = performance.getEntriesByType("resource").filter((each) => each.name.endsWith("/v1/cluster")).slice(1);
+    return Math.min(...polls.slice(1).map((each, at) => each.startTime - polls[at].responseEnd));
+}"""
 
 
 def test_parked_events_are_replayed_and_skipped_after_a_confirmation(
@@ -141,9 +145,9 @@ def test_a_killed_node_is_shown_at_once_and_members_can_be_changed(cluster, page
     expect(page.get_by_text("up to date")).to_have_count(3)
     expect(page.locator("main")).to_contain_text("1 node may fail")
     other.kill()
-    killed_s = time.monotonic()
     expect(card(page, other.name)).to_contain_text("unreachable")
-    assert time.monotonic() - killed_s < 2
+    # A busy machine can only lengthen a pause, so the shortest one shows how often the page polls.
+    eventually_sync(lambda: page.evaluate(SHORTEST_PAUSE_MS), lambda pause_ms: pause_ms < 1_500)
     expect(page.locator("main")).to_contain_text("No further node may fail")
     check_view(page, "cluster")
     other.start()

@@ -433,5 +433,5 @@ class HttpStoreMachine(StoreMachine):
 
 TestEmbeddedStore = pytest.mark.slow(StoreMachine.TestCase)
 TestEmbeddedStore.settings = settings(settings.default, max_examples=in_soak(60), stateful_step_count=30)
-TestHttpStore = pytest.mark.soak(HttpStoreMachine.TestCase)
+TestHttpStore = pytest.mark.slow(HttpStoreMachine.TestCase)
 TestHttpStore.settings = settings(settings.default, max_examples=in_soak(20), stateful_step_count=30)

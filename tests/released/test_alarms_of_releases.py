@@ -148,7 +148,7 @@ async def test_the_released_client_lists_alarms_with_new_fields(commit, tmp_path
     assert "oven gets no read event" in listed
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_release_leads_with_the_alarms_that_todays_code_has_saved(level_2, tmp_path):
     async with cluster(tmp_path, level_2) as members, webhook() as hook, aiohttp.ClientSession() as session:
         await replace_release(members[:1], None, members)

@@ -184,7 +184,7 @@ async def test_a_copy_without_the_key_has_no_secrets_and_misses_the_backups_of_a
     assert [url for url in contacted if "secret" in url] == []
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 async def test_a_release_starts_on_a_backup_from_before_a_confirmation(
     commit: str, release: Path, tmp_path: Path
 ) -> None:

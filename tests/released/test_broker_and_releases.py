@@ -57,7 +57,7 @@ def test_the_release_boots_with_the_records_of_a_broker(level_2, tmp_path):  # n
     assert output == "shoal-1 https://127.0.0.1:4589\n"
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_input_waits_for_the_operator_and_the_board_says_so(level_2, tmp_path, monkeypatch):  # noqa: F811 - the fixture
     monkeypatch.setattr(os, "chown", lambda *_: None)
     monkeypatch.setattr(broker_input, "MQTT_PORT", free_ports(1)[0])

@@ -93,7 +93,7 @@ async def test_what_the_first_release_deleted_is_stored_again_once_the_level_is_
             await today.close()
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize("commit", kept.commits_below(LATEST_LEVEL), scope="session")
 async def test_confirming_a_level_requires_every_node_and_then_excludes_an_older_release(
     commit: str, release: Path, tmp_path: Path
@@ -127,7 +127,7 @@ async def test_confirming_a_level_requires_every_node_and_then_excludes_an_older
             await asyncio.gather(*(member.node.close() for member in members))
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 async def test_a_node_that_was_recovered_alone_can_still_roll_back_to_the_release(
     release: Path, tmp_path: Path
 ) -> None:

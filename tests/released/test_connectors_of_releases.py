@@ -39,7 +39,7 @@ async def test_a_connector_needs_a_confirmed_level_3(level_2, tmp_path):  # noqa
         assert (await node.call("POST", "/v1/verify")).json["snapshots"] == 0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_follower_names_the_remedy_while_the_release_leads(level_2, tmp_path):  # noqa: F811 - the fixture
     async with cluster(tmp_path, level_2) as members, aiohttp.ClientSession() as session:
         await replace_release(members[:1], None, members)

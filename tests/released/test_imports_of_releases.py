@@ -73,7 +73,7 @@ async def test_what_a_release_imported_is_not_stored_again(release: Path, tmp_pa
         await node.close()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_times_are_not_dropped_at_the_first_level(release: Path, tmp_path: Path) -> None:
     await asyncio.to_thread(unpack, "d7668b9", "board", tmp_path / "board")
     node = Shoald(tmp_path / "board", environ=environ_of(None) | SMALL)

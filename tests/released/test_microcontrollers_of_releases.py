@@ -72,7 +72,7 @@ async def test_a_released_client_takes_a_release_and_then_todays_client(level_2,
         assert len((await Sender(node, "barn").admin("GET")).json["logs"]) == 1
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_released_node_dates_the_readings_of_a_sleeping_pico(level_2, tmp_path, monkeypatch):  # noqa: F811
     async def wakes(url):
         path = configure(tmp_path, name="barn", urls=[url])

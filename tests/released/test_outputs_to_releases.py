@@ -28,7 +28,7 @@ from tests.support.released.workload import Writer
 from tests.support.sites import Board, hurry_and_forget, readings
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize("commit", commits_below(CONNECTORS), scope="session")
 async def test_an_output_waits_for_the_update_of_its_target(
     release: Path, tmp_path: Path, monkeypatch

@@ -15,7 +15,7 @@ from tests.support.released.recording import keep
 KEPT_BYTES = 150_000
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_current_code_can_be_recorded_as_a_release(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -163,7 +163,7 @@ async def lag(store: RemoteStore, name: str) -> int:
 
 
 @pytest.mark.timeout(ROUND_LIMIT_S * ROUNDS)
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 async def test_a_rolling_update_and_its_rollback_lose_nothing(
     release: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -29,7 +29,7 @@ async def add(leader: Member, member: Member, release: Path | None, session: aio
     assert list(lost(original, copy)) == []
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 async def test_old_and_new_nodes_send_snapshots_to_each_other(release: Path, tmp_path: Path) -> None:
     settings = {"begin_with": 0, "SHOAL_STORAGE_COMMIT_ROWS": "100"}
     first, second = await asyncio.to_thread(make_members, tmp_path, 2, **settings)

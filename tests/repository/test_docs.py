@@ -134,7 +134,7 @@ def test_readme_has_three_commands_that_the_makefile_has() -> None:
     assert blocks == [("run", "run"), ("test", "test"), ("demo", "demo")]
     for _, target in blocks:
         assert re.search(rf"^{target}:", makefile, re.MULTILINE)
-    assert re.search(r"^stage .* as_user make test$", (ROOT / ".ci/run").read_text(), re.MULTILINE)
+    assert re.search(r"^ *stage .* as_user make test$", (ROOT / ".ci/run").read_text(), re.MULTILINE)
 
 
 def wrong_citations(text: str) -> Iterator[str]:

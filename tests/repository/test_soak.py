@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import re
 from collections import Counter
+from types import SimpleNamespace
 
 import pytest
 
 from tools import soak
-from tools.soak import SEEDS_A_ROUND, SETS, LongSet, run_round, summary, take_turns
+from tools.soak import SEEDS_A_ROUND, run_round, summary, take_turns
+from tools.soak_sets import SETS, LongSet
 
 pytestmark = pytest.mark.slow
 
@@ -62,8 +65,10 @@ def test_a_set_that_failed_is_not_run_again_and_is_named_with_its_seed() -> None
     runs = Runs({"large": 10, "small": 10}, failing="large")
     rounds = list(take_turns((LARGE, SMALL), 7, 50, runs.run, runs.now))
     assert [done.of.name for done in rounds] == ["large", *["small"] * 4]
-    assert summary(rounds, 7) == "soak from seed 7: 1 x many; 4 x few: FAILED: large with seed 7"
-    assert summary(rounds[1:], 7).endswith("4 x few: all held")
+    assert (
+        summary((LARGE, SMALL), rounds, 7) == "soak from seed 7: 1 x many; 4 x few: FAILED: large with seed 7"
+    )
+    assert summary((SMALL,), rounds[1:], 7).endswith("4 x few: all held")
 
 
 def test_a_failure_is_shown_with_the_command_that_repeats_it(capfd: pytest.CaptureFixture[str]) -> None:
@@ -72,6 +77,19 @@ def test_a_failure_is_shown_with_the_command_that_repeats_it(capfd: pytest.Captu
     output = capfd.readouterr().out
     assert "test_that_is_not_there.py" in output
     assert output.endswith("again: make soak ONLY=broken SEED=7\n")
+
+
+@pytest.mark.parametrize("minutes", [1, 10])
+def test_every_set_that_was_not_reached_is_named(minutes, monkeypatch, capsys) -> None:
+    ran = []
+    monkeypatch.setattr(soak, "run_round", lambda chosen, _seed: not ran.append(chosen.name))
+    monkeypatch.setattr(soak, "time", SimpleNamespace(monotonic=lambda: 60 * len(ran)))
+    monkeypatch.setattr("sys.argv", ["soak", f"--minutes={minutes}", "--seed=0"])
+    assert soak.main() == 0
+    output = capsys.readouterr().out
+    assert "all held" not in output
+    named = re.search(r"not reached: (.*?)\. ", output)[1].split(", ")
+    assert named == [each.name for each in SETS if each.name not in ran]
 
 
 def test_names_of_sets_are_unique() -> None:

@@ -264,7 +264,7 @@ def test_the_simulation_finds_a_broken_rule(broken: type[JetStreamLog], finding:
         run_until_failure(broken)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_simulation_finds_a_lease_that_outlasts_the_silence(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(log_module, "LEASE_MS", 3_000)
     with pytest.raises(AssertionError, match="stale"):

@@ -81,7 +81,7 @@ if "SHOAL_SIM_SEED" in os.environ:
         )
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.timeout(0)
 def test_a_seed_gives_the_same_run_each_time() -> None:
     def digest(hash_seed: str) -> str:
@@ -100,7 +100,7 @@ def test_a_seed_gives_the_same_run_each_time() -> None:
 
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize("mutant", [*MUTANTS, *SLOW, *OF_ROLLBACKS])
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 def test_a_broken_rule_is_found(mutant: str) -> None:
     kind = RollbackSimulation if mutant in OF_ROLLBACKS else node_sim.Simulation
     with ProcessPoolExecutor(1, mp_context=multiprocessing.get_context("spawn")) as pool:

@@ -90,7 +90,7 @@ async def test_an_ordinary_store_has_no_system_streams(many):
     assert await many.streams.list_streams(system=True) == IN_ORDER
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_all_are_listed_however_many_there_are(store):
     """Listing returns every stream, even with more than 10,000 streams or more than one page."""
     names = [f"s{number:05}" for number in range(10_100)]

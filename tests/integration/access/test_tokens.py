@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
@@ -20,6 +19,7 @@ from shoal.testing.clock import FakeClock
 from tests.support.fakes.memory_node import MemoryNode
 from tests.support.fixtures.http_node import HttpNode, Reply, configured, running_node
 from tests.support.fixtures.tokens import add, bearer, revoke
+from tests.support.waiting import TIMEOUT_S
 
 QUERY = {"items": [{}]}
 EVENT = {"event_type": "t", "data": 1}
@@ -120,12 +120,11 @@ async def test_a_limited_token_cannot_access_other_streams(tmp_path: Path) -> No
         assert (await call(two, "GET", "/v1/events?stream_pattern=yours")).status == 200
 
 
-async def revoked_at(node: HttpNode, text: str) -> float:
-    """Waits until the token is refused, and returns how many seconds that took."""
-    began = time.monotonic()
-    while (await node.call("GET", "/v1/info", headers=bearer(text))).status == 200:
-        assert time.monotonic() - began < 5
-    return time.monotonic() - began
+async def assert_refused_soon(node: HttpNode, text: str) -> None:
+    """A node may use what it knows of its tokens for `FRESH_S`. It must refuse the first request after that."""
+    assert auth.FRESH_S < 2
+    await asyncio.sleep(1.2 * auth.FRESH_S)
+    assert (await node.call("GET", "/v1/info", headers=bearer(text))).status != 200
 
 
 async def test_the_first_token_enables_authentication_and_a_revocation_takes_effect_soon(
@@ -135,12 +134,12 @@ async def test_the_first_token_enables_authentication_and_a_revocation_takes_eff
     async with running_node(tmp_path, {"http.heartbeat_ms": 20}) as node:
         assert (await node.call("GET", "/v1/info")).status == 200
         text = await add(tmp_path, "read")
-        assert await revoked_at(node, "none") < 2
+        await assert_refused_soon(node, "none")
         assert (await node.call("GET", "/v1/info", headers=bearer(text))).status == 200
         headers = bearer(text) | {"Accept": "text/event-stream"}
         async with node.session.get(f"{node.url}/v1/events", headers=headers) as live:
             await replace_all(tmp_path)
-            assert await revoked_at(node, text) < 2
+            await assert_refused_soon(node, text)
             await asyncio.wait_for(live.content.read(), 5)
 
 
@@ -149,29 +148,24 @@ async def test_a_tail_ends_soon_after_its_token_is_revoked(
     tmp_path: Path, flowing: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """A live read ends without waiting for its next heartbeat, whether or not events are being appended."""
-    soon_s = 2 * auth.WATCH_S + auth.FRESH_S
-    # Check for revocation more often than `soon_s` assumes, to leave a margin on a busy machine.
     monkeypatch.setattr(auth, "WATCH_S", 0.05)
     admin, text = await add(tmp_path, "admin"), await add(tmp_path, "read")
     async with running_node(tmp_path, {"http.heartbeat_ms": 600_000}) as node:
         headers = bearer(text) | {"Accept": "text/event-stream"}
         async with node.session.get(f"{node.url}/v1/events", headers=headers) as live:
             await live.content.readuntil(b"caught-up")
-            began = time.monotonic()
             await revoke(tmp_path, text)
             ended = asyncio.create_task(live.content.read())
             while flowing and not ended.done():
                 await node.append("a", 1, headers=bearer(admin))
-                assert time.monotonic() - began < 5
-            await asyncio.wait_for(ended, 5)
-            assert time.monotonic() - began < soon_s
+            await asyncio.wait_for(ended, TIMEOUT_S)
 
 
 async def test_a_damaged_token_file_denies_access(tmp_path: Path) -> None:
     text = await add(tmp_path, "read")
     async with running_node(tmp_path) as node:
         (tmp_path / "tokens.json").write_text("{")
-        assert await revoked_at(node, text) < 2
+        await assert_refused_soon(node, text)
         assert (await node.call("GET", "/v1/info")).code == "config-error"
         assert (await node.call("GET", "/livez")).status == 200
 

@@ -1,6 +1,6 @@
 """Runs the `eventsourcing` library's own persistence tests against shoal's adapter.
 
-The runs with a remote store, and three slow multi-threaded cases, are part of `make soak`.
+The runs with a remote store, and three slow multi-threaded cases, are part of `make slow-test`.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ class Notifications(Case, persistence.ApplicationRecorderTestCase):
     def test_insert_subscribe(self):
         self.optional_test_insert_subscribe()
 
-    @pytest.mark.soak
+    @pytest.mark.slow
     def test_concurrent_no_conflicts(self):
         super().test_concurrent_no_conflicts()
 
@@ -108,11 +108,11 @@ class Applications(application.ApplicationTestCase):
     def test_application_log(self):
         super().test_application_log()
 
-    @pytest.mark.soak
+    @pytest.mark.slow
     def test_check_aggregate_fastforwarding_blocking(self):
         super().test_check_aggregate_fastforwarding_blocking()
 
-    @pytest.mark.soak
+    @pytest.mark.slow
     def test_check_aggregate_fastforwarding_nonblocking(self):
         super().test_check_aggregate_fastforwarding_nonblocking()
 
@@ -172,4 +172,4 @@ for _case in (
         _name = f"Test{_case.__name__}{_place.title()}"
         globals()[_name] = pytest.mark.usefixtures(_place)(type(_name, (_case,), {"__test__": True}))
         if _place == "remote":
-            pytest.mark.soak(globals()[_name])
+            pytest.mark.slow(globals()[_name])

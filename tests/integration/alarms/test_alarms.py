@@ -280,7 +280,7 @@ async def test_nothing_is_written_without_alarms_or_while_a_value_hovers(node, h
     assert await entries() - before <= 51 + 3  # firing, over, firing
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_server_does_not_import_evaluation_or_delivery_code():
     unwanted = {"smtplib", "paho", "shoal.features.alarms.running_alarm", "shoal.features.alarms.state"}
     program = f"import sys, shoal.server.shoald; sys.exit(bool({unwanted} & set(sys.modules)))"

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import asyncio
-
 import pytest
 
 import shoal
+from shoal.base.clock import SystemClock
 from shoal.errors import NoLeader
+from shoal.features.alarms.probes import Probe
 from shoal.model.machine.commands import SaveSnapshot
 from tests.support.fixtures.alarms import HOT, accept_from_now_on, hurry, measure, set_alarm, shown, webhook
 from tests.support.fixtures.cluster import in_process_cluster
@@ -43,7 +43,7 @@ async def test_a_new_leader_neither_loses_nor_repeats_notifications(tmp_path, mo
         assert await hook.next() == "[over] down: n1 responds again"
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_new_leader_continues_a_wait(tmp_path, monkeypatch):
     hurry(monkeypatch)
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
@@ -53,12 +53,19 @@ async def test_a_new_leader_continues_a_wait(tmp_path, monkeypatch):
         await set_alarm(node, "sooner", {"kind": "away"}, for_ms=4_000)
         await cluster.stop("n4")
         await shown(node, "sooner", "firing")
+        # The alarms of the new leader get less than the whole wait on their clock, however slow the machine is.
+        stop_ms, start = SystemClock().monotonic_ms() + 4_000, Probe.__init__
+
+        def start_with_a_clock_that_stops(probe, *arguments):
+            start(probe, *arguments)
+            probe._now_ms = lambda: min(SystemClock().monotonic_ms(), stop_ms)
+
+        monkeypatch.setattr(Probe, "__init__", start_with_a_clock_that_stops)
         await cluster.restore_leader("n2")
-        async with asyncio.timeout(4):
-            assert [each["subject"] for each in await shown(node, "down", "firing")] == ["n4"]
+        assert [each["subject"] for each in await shown(node, "down", "firing")] == ["n4"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_late_save_of_a_former_leader_replaces_nothing(tmp_path, monkeypatch):
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         await cluster.grow(2)

@@ -15,7 +15,6 @@ from shoal.errors import InvalidRequest, Unavailable
 from shoal.node.backups.files import Backups
 from shoal.node.node import Dependencies, Node
 from shoal.security.tokens import TokenFile
-from shoal.server.shoald import DRAIN_S
 from shoal.storage.disk.workers import run_job
 from shoal.storage.transfer.backup_file import BackupFile, encode_since
 from shoal.testing.clock import FakeClock
@@ -76,15 +75,14 @@ async def test_a_client_that_disconnects_lets_the_next_backup_start(tmp_path: Pa
 
 
 @pytest.mark.slow
-async def test_a_node_that_closes_ends_the_backup_at_once(tmp_path: Path) -> None:
+async def test_a_node_that_closes_ends_the_backup_at_once(tmp_path: Path, monkeypatch) -> None:
+    monkeypatch.setattr("shoal.server.shoald.DRAIN_S", 3_600)  # A node that waited for the backup would hang.
     async with aiohttp.ClientSession() as session:
         async with running_node(tmp_path / "data") as node:
             for number in range(8):
                 assert (await node.append("s", "x" * 1_000_000 + str(number))).status == 201
             response = await session.get(f"{node.url}/v1/backup")
             await response.content.readexactly(100)
-            began = asyncio.get_running_loop().time()
-        assert asyncio.get_running_loop().time() - began < DRAIN_S / 2
         with pytest.raises(aiohttp.ClientError):
             await response.read()
 

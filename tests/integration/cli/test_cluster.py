@@ -481,7 +481,7 @@ async def test_streams_that_conflict_with_the_cluster_are_not_adopted(
     assert (await leader.http.call("GET", "/v1/streams/a")).status == 404
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_an_interrupted_adoption_resumes_even_if_the_cluster_has_newer_events(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -510,7 +510,7 @@ async def test_an_interrupted_adoption_resumes_even_if_the_cluster_has_newer_eve
     assert kept == ["old", "new"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_data_of_a_removed_node_is_adopted_but_not_that_of_a_stopped_member(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

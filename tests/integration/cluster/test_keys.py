@@ -77,7 +77,7 @@ async def test_a_new_leader_that_saw_only_the_old_key_does_not_restore_it(cluste
     assert retired(leader, "n2", old_peer.key_hash)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_nodes_that_restart_with_new_keys_form_a_cluster_again(cluster: InProcessCluster) -> None:
     """No member has seen the new keys before the restart, but the certificate authority vouches for them."""
     await cluster.grow()
@@ -94,7 +94,7 @@ async def test_nodes_that_restart_with_new_keys_form_a_cluster_again(cluster: In
         await eventually(lambda node_id=node_id, before=before: retired(leader, node_id, before.key_hash))  # type: ignore[misc] # default argument
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_replaced_key_stays_refused_when_the_node_is_wiped_and_added_again(
     cluster: InProcessCluster,
 ) -> None:
@@ -114,7 +114,7 @@ async def test_a_replaced_key_stays_refused_when_the_node_is_wiped_and_added_aga
     assert retired(leader, "n3", old.key_hash)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_key_of_a_removed_node_is_refused_for_a_new_node_with_its_name(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:

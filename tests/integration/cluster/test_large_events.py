@@ -14,7 +14,7 @@ from tests.support.fixtures.cluster import in_process_cluster, voters
 from tests.support.waiting import equal_to, eventually
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_an_event_larger_than_a_frame_does_not_stop_a_new_member_from_catching_up(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

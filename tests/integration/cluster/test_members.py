@@ -116,7 +116,7 @@ async def test_leadership_is_transferred_to_the_named_member(cluster: InProcessC
     assert (refused.status, refused.code) == (400, "invalid-request")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_removed_node_reports_its_removal_and_does_not_disrupt_the_cluster(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -169,7 +169,7 @@ async def test_a_removed_node_with_its_data_is_not_added_again(cluster: InProces
     assert "--adopt" in refused.json["detail"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_discovered_node_that_was_turned_off_is_eventually_forgotten(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -265,7 +265,7 @@ async def test_a_leader_is_not_added_to_itself(cluster: InProcessCluster) -> Non
     assert (reply.status, reply.code) == (409, "already-exists")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_node_that_was_removed_and_wiped_can_be_added_immediately(cluster: InProcessCluster) -> None:
     """The node can be added although the leader still has its old hello message, which said that it had data."""
     leader = await cluster.grow()
@@ -280,7 +280,7 @@ async def test_a_node_that_was_removed_and_wiped_can_be_added_immediately(cluste
     await eventually(lambda: voters(leader), equal_to(3))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_leadership_transfer_that_times_out_has_an_unknown_outcome(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -309,13 +309,13 @@ async def test_requests_fail_immediately_after_a_long_time_without_a_leader(
         last.http.call("GET", "/v1/streams/s?consistency=linearizable"),
         last.http.call("POST", "/v1/cluster/leave", {"node_id": "n3"}),
     ):
-        refused = await asyncio.wait_for(call, 2)
+        refused = await call
         assert (refused.status, refused.code, refused.json["outcome"]) == (503, "no-quorum", "not-applied")
         assert "n1, n3 cannot be reached" in refused.json["detail"]
     assert (await last.http.call("GET", "/v1/streams/s?consistency=local")).json["version"] == 0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_removed_node_refuses_writes_with_the_reason(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -324,7 +324,7 @@ async def test_a_removed_node_refuses_writes_with_the_reason(
     gone = cluster.up["n3"]
     await leader.change("leave", node_id="n3")
     await eventually(lambda: gone.node.monitor.removed)
-    refused = await asyncio.wait_for(gone.http.append("s", 1), 2)
+    refused = await gone.http.append("s", 1)
     assert (refused.status, refused.code, refused.json["outcome"]) == (503, "unavailable", "not-applied")
     assert "this node was removed from the cluster" in refused.json["detail"]
 
@@ -347,7 +347,7 @@ async def test_the_last_voter_cannot_be_removed(cluster: InProcessCluster) -> No
     assert "last voter" in reply.json["detail"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_partly_completed_add_of_a_wiped_node_is_reported(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -94,7 +94,6 @@ async def test_a_member_on_other_hardware_waits_until_it_is_accepted_through_any
     assert not waits(cluster.up["n3"])
 
 
-@pytest.mark.soak
 async def test_other_members_detect_new_hardware_when_the_card_has_no_record(
     cluster: InProcessCluster,
 ) -> None:
@@ -135,7 +134,6 @@ async def test_a_waiting_member_acknowledges_nothing_to_nodes_that_would_count_i
     await eventually(lambda: third.node._driver.core.log.last_index > had)
 
 
-@pytest.mark.soak
 async def test_a_cluster_that_moved_as_a_whole_is_accepted_without_a_leader(
     cluster: InProcessCluster,
 ) -> None:
@@ -155,7 +153,6 @@ async def test_a_cluster_that_moved_as_a_whole_is_accepted_without_a_leader(
     assert (await members[0].http.call("GET", "/v1/streams/s")).status == 200
 
 
-@pytest.mark.soak
 async def test_recovery_is_not_suggested_when_a_member_only_waits_to_be_accepted(
     cluster: InProcessCluster,
 ) -> None:
@@ -197,7 +194,6 @@ async def test_a_member_on_the_same_or_unknown_hardware_does_not_wait(
     assert not waits(third)
 
 
-@pytest.mark.soak
 async def test_a_member_recorded_without_hardware_moves_without_waiting(cluster: InProcessCluster) -> None:
     """Earlier releases did not record a member's hardware, so a move just after an update cannot be detected."""
     await cluster.grow()
@@ -212,7 +208,6 @@ async def test_a_member_recorded_without_hardware_moves_without_waiting(cluster:
     assert not waits(cluster.up["n3"])
 
 
-@pytest.mark.soak
 async def test_an_old_copy_on_other_hardware_is_accepted_and_catches_up(
     cluster: InProcessCluster,
 ) -> None:

@@ -93,7 +93,6 @@ async def test_a_quarantined_node_has_no_stores_until_the_copy_arrives_even_afte
     assert len(list((cluster.directory / "n3" / "db").glob("quarantine-*"))) == 1
 
 
-@pytest.mark.soak
 async def test_a_quarantined_node_votes_but_does_not_lead(cluster: InProcessCluster) -> None:
     await quarantined(cluster)
     await cluster.stop("n1")

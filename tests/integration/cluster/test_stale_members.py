@@ -89,7 +89,7 @@ async def test_an_old_image_that_first_connects_to_a_lagging_node_loses_no_event
     await assert_all_caught_up(cluster)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_node_that_was_found_stale_remembers_that_after_a_restart(cluster: InProcessCluster) -> None:
     """After n1 has told n2 that n2's data is stale, n2 refuses to vote, even after a restart.
 

@@ -123,7 +123,7 @@ async def test_a_stopped_node_is_reported_and_refuses_a_revoked_token_when_it_re
     await until_reached(first)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_token_revoked_on_a_stopped_node_is_refused_everywhere_after_it_starts(
     cluster: InProcessCluster,
 ) -> None:
@@ -137,7 +137,7 @@ async def test_a_token_revoked_on_a_stopped_node_is_refused_everywhere_after_it_
     await until_known(cluster.up.values(), token, known=False)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_without_a_leader_a_node_accepts_the_tokens_in_its_own_file(cluster: InProcessCluster) -> None:
     first = await cluster.grow()
     token = await add(place(first), "admin")
@@ -151,7 +151,7 @@ async def test_without_a_leader_a_node_accepts_the_tokens_in_its_own_file(cluste
     await until_known([first], token, known=False)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_witness_has_the_tokens_and_shares_its_own(cluster: InProcessCluster) -> None:
     first = await cluster.grow(2)
     old = await add(place(first), "admin")
@@ -200,7 +200,7 @@ async def test_a_node_added_later_gets_the_tokens_and_restores_no_revoked_token(
     assert not await lets_in(first, revoked)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_files_from_before_a_revocation_do_not_restore_the_token(cluster: InProcessCluster) -> None:
     """Revoking a token updates the Raft log and two files. A power cut can leave either file out of date."""
     first = await cluster.grow()
@@ -221,7 +221,7 @@ async def test_files_from_before_a_revocation_do_not_restore_the_token(cluster: 
         await until_known(cluster.up.values(), token, known=False)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_node_that_catches_up_by_copy_has_the_current_tokens(cluster: InProcessCluster) -> None:
     first = await cluster.grow(2, **{"storage.segment_bytes": 64 * 1024, "storage.commit_rows": 5})
     revoked, good = await add(place(first), "admin"), await add(place(first), "admin")
@@ -301,7 +301,7 @@ async def shoal(*arguments: str) -> Result:
     return await asyncio.to_thread(CliRunner().invoke, main, arguments)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_tokens_command_lists_pending_nodes_and_waits_for_all_of_them(
     cluster: InProcessCluster,
 ) -> None:

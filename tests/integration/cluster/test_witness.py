@@ -98,7 +98,7 @@ async def test_the_witness_reports_its_role_and_serves_no_store(cluster: InProce
     assert (await witness.http.call("GET", "/v1/stores")).json["stores"] == []
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_witness_keeps_its_entries_across_a_restart(cluster: InProcessCluster) -> None:
     first = await site(cluster)
     await cluster.stop("n2")
@@ -113,7 +113,7 @@ async def test_a_witness_keeps_its_entries_across_a_restart(cluster: InProcessCl
     assert await numbers(back) == [0, 1, 2, 3, 4, 5]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_witness_discards_only_entries_that_both_nodes_have(cluster: InProcessCluster) -> None:
     first = await site(cluster)
     witness = cluster.up["w"]
@@ -125,7 +125,7 @@ async def test_a_witness_discards_only_entries_that_both_nodes_have(cluster: InP
     assert journal_of(witness)[0] <= begins
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_full_witness_stops_acknowledging_and_discards_nothing(
     cluster: InProcessCluster, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -152,7 +152,7 @@ async def test_a_full_witness_stops_acknowledging_and_discards_nothing(
     assert await numbers(back) == list(range(stored + 4))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_full_witness_still_passes_its_entries_to_a_returning_node(cluster: InProcessCluster) -> None:
     """After the leader n1 fails, n2 gets its missing entries from the witness and becomes the leader.
 
@@ -171,7 +171,7 @@ async def test_a_full_witness_still_passes_its_entries_to_a_returning_node(clust
     await append(back, 3, stored)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_witness_that_is_far_behind_receives_no_databases(cluster: InProcessCluster) -> None:
     """A witness that lags behind the leader's log skips the missed entries, because both data nodes have them."""
     first = await site(cluster)

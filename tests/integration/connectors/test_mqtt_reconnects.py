@@ -14,7 +14,7 @@ from shoal.features.connectors.mqtt.link import open_link
 from shoal.features.connectors.mqtt.recorder import Recorder
 from shoal.types import ANY_VERSION, NewEvent, timestamp
 from shoal_host.local.cluster_layout import free_ports
-from tests.integration.connectors.test_board_broker import poll
+from tests.integration.connectors.test_board_broker import json_when
 from tests.integration.connectors.test_mqtt import both_versions, broker, site  # noqa: F401 - fixtures
 from tests.support.fixtures.http_node import running_node
 from tests.support.waiting import at_least, eventually
@@ -183,8 +183,8 @@ async def test_messages_wait_at_the_broker_while_the_address_is_wrong(broker, tm
     async with running_node(tmp_path) as node:
         for url, state in ((broker.url, "running"), (f"mqtt://127.0.0.1:{free_ports(1)[0]}", "failing")):
             await node.call("PUT", path, {"url": url, "topics": ["a"]})
-            await poll(node, path, lambda found, state=state: found["status"]["state"] == state)
+            await json_when(node, path, lambda found, state=state: found["status"]["state"] == state)
         await asyncio.to_thread(broker.publish, "a", "1")
         await node.call("PUT", path, {"url": broker.url, "topics": ["a"]})
-        found = await poll(node, path, lambda found: found["status"]["transferred"])
+        found = await json_when(node, path, lambda found: found["status"]["transferred"])
     assert found["status"]["refusals"] == []

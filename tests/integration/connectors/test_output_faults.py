@@ -66,7 +66,7 @@ def kept(events: list[dict]) -> list[tuple]:
     ]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_leader_and_the_target_are_killed_at_random_moments(tmp_path):
     random, target = Random(FIRST_SEED), Shoald(tmp_path / "target")
     async with AsyncExitStack() as stack:

@@ -276,7 +276,7 @@ async def test_each_event_is_stored_once_although_the_server_is_killed(server, u
     assert server.sql(counts, url.rpartition("/")[2]) == [f"{delivered + 200}|{delivered + 200}"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_sslmode_says_what_is_verified(tmp_path):
     authority, key = make_ca("test"), make_key()
     (tmp_path / "ca.pem").write_bytes(authority.certificate)

@@ -43,7 +43,7 @@ ISOLATED = ("unshare", "--net", "--mount", "--pid", "--fork", "--kill-child", "-
 
 
 @pytest.mark.root
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_board_follows_its_cable(tmp_path: Path) -> None:
     if not all(map(shutil.which, ("busybox", "ip", "unshare"))):
         pytest.skip("install busybox, iproute2 and util-linux")

@@ -25,7 +25,7 @@ def test_days_of_readings_and_their_summaries_add_up_to_what_was_measured(tmp_pa
     assert [(month.day, month.readings) for month in months] == [(1, 288), (2, 576)]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_files_stay_within_what_retention_leaves_and_no_total_changes(tmp_path: Path) -> None:
     months: list[Month] = []

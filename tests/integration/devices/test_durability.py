@@ -165,7 +165,7 @@ async def test_every_member_serves_devices_whoever_leads(tmp_path, monkeypatch, 
         assert (await pump.admin("GET")).json["address"] == "127.0.0.1"
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_member_that_catches_up_by_copy_has_keys_and_marks(tmp_path, monkeypatch):
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         first = await cluster.grow(1, **{"storage.commit_rows": 1})

@@ -100,7 +100,7 @@ async def test_a_damaged_dashboard_is_reported_and_can_be_replaced(tmp_path, mon
         assert (await member.http.call("GET", PATH)).json["charts"] == [chart()]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_every_node_shows_and_changes_the_same_charts(tmp_path, monkeypatch):
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         await cluster.grow(3)

@@ -108,7 +108,7 @@ async def test_a_follower_forwards_a_request_with_an_absolute_url(cluster: InPro
     assert json.loads(response.partition(b"\r\n\r\n")[2])["name"] == "s"
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: InProcessCluster) -> None:
     leader, follower = await two(cluster)
     node = follower.http

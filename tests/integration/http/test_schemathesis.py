@@ -101,7 +101,7 @@ PHASES = "examples,coverage,fuzzing" if in_soak(1) else "examples,fuzzing"
 
 
 @pytest.mark.timeout(700)
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_the_node_behaves_as_its_openapi_document_describes(tmp_path: Path) -> None:
     """Statuses, media types, headers and bodies match the document. Invalid requests are refused without a crash."""
     config = tmp_path / "schemathesis.toml"
@@ -112,7 +112,14 @@ async def test_the_node_behaves_as_its_openapi_document_describes(tmp_path: Path
         config.write_text(CONFIG.replace("{history}", history))
         process = await asyncio.create_subprocess_exec(
             *(str(command), "--config-file", str(config), "run", f"{node.url}/openapi.json"),
-            *("--phases", PHASES, "--max-examples", str(in_soak(12)), "--seed", str(FIRST_SEED + 1)),
+            *(
+                "--phases",
+                PHASES,
+                "--max-examples",
+                str(in_soak(12, otherwise=1)),
+                "--seed",
+                str(FIRST_SEED + 1),
+            ),
             *("--exclude-path-regex", LEFT_OUT, "--request-timeout", "10", "--no-color"),
             stdout=PIPE,
             stderr=STDOUT,

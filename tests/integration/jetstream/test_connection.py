@@ -255,7 +255,7 @@ async def test_addresses_that_nats_no_longer_announces_are_forgotten() -> None:
         assert [url.port for url in connection.client.servers] == [shared_nats().servers[0].port, 2]
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize("encrypted", [False, True])
 async def test_a_node_leaves_a_frozen_server_although_data_waits_to_be_sent(
     tmp_path: Path, encrypted: bool

@@ -244,7 +244,7 @@ async def test_a_damaged_copy_is_skipped_and_a_deleted_one_is_replaced(log: Log)
         await assert_starts_like(log, "later", leader)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_full_disk_is_explained_and_the_next_start_succeeds(log: Log) -> None:
     files = FailingFiles()
     async with log.node("a", dependencies=Dependencies(files=files)) as leader:
@@ -299,7 +299,7 @@ def test_newer_and_foreign_objects_are_never_obsolete() -> None:
     assert [is_obsolete(folder, (), 7) for folder in folders] == [True, False, False, False]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_full_bucket_and_small_messages(tmp_path: Path) -> None:
     with nats_servers(tmp_path / "nats", settings="max_payload: 4096") as servers:
         async with new_log(servers.urls, tmp_path) as log, log.node("a") as leader:

@@ -355,7 +355,7 @@ async def test_a_leader_that_was_disconnected_appends_nothing_to_a_recreated_str
     assert (await stream_state(admin)).last_seq == 1
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_full_cluster_is_named_although_the_stream_then_loses_its_leader(lab: Lab) -> None:
     only = await lab.replica("a", lab.servers(3, jetstream="sync_interval: always, max_file_store: 1MB").urls)
     for _ in range(8):
@@ -380,7 +380,7 @@ async def three_servers(lab: Lab) -> tuple[NatsServers, Replica, Replica]:
     return nats, await lab.replica("a", [nats.servers[0].url]), await lab.replica("b", [nats.servers[1].url])
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_an_entry_and_a_read_that_a_paused_server_holds_lose_to_a_claim(lab: Lab) -> None:
     nats, old, new = await three_servers(lab)
     await lab.append(b"before")
@@ -400,7 +400,7 @@ async def test_an_entry_and_a_read_that_a_paused_server_holds_lose_to_a_claim(la
     assert old.payloads == [b"before", b"after", b"last"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_follower_catches_up_after_its_server_was_killed(lab: Lab) -> None:
     nats, _, follower = await three_servers(lab)
     nats.servers[1].kill()
@@ -409,7 +409,7 @@ async def test_a_follower_catches_up_after_its_server_was_killed(lab: Lab) -> No
     assert follower.payloads == [b"x"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_appends_wait_while_one_server_is_empty_and_another_is_outdated(lab: Lab) -> None:
     nats, leader, _ = await three_servers(lab)
     outdated, emptied, complete = nats.servers
@@ -430,7 +430,7 @@ async def test_appends_wait_while_one_server_is_empty_and_another_is_outdated(la
     assert leader.payloads == [b"kept", b"later"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_no_acknowledged_entry_is_lost_and_no_refused_one_stored_under_server_faults(
     lab: Lab, monkeypatch: pytest.MonkeyPatch
 ) -> None:

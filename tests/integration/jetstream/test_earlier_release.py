@@ -29,7 +29,7 @@ def release() -> Path:
         pytest.skip(str(reason))
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_nodes_of_both_releases_use_each_others_entries_caches_and_copies(
     release: Path, tmp_path: Path
 ) -> None:
@@ -78,7 +78,7 @@ async def test_nodes_of_both_releases_use_each_others_entries_caches_and_copies(
             assert (await response.json())["problems"] == []
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_new_node_keeps_waiting_after_an_old_one_with_more_entries_has_exited(
     release: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -215,7 +215,6 @@ async def test_guests_without_rights_cause_no_warning(
     assert await site.accounts_with_streams() == {"OWN"}
 
 
-@pytest.mark.soak
 async def test_a_rolling_upgrade_stays_on_the_log_of_guests(site: Site, tmp_path: Path) -> None:
     try:
         release = await asyncio.to_thread(build, "7f06faf")

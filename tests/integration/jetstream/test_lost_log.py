@@ -103,7 +103,6 @@ async def test_a_new_node_waits_and_its_advice_brings_all_events_back(cluster, n
     assert await (await cluster.start("n3")).data() == [0, 1]
 
 
-@pytest.mark.soak
 async def test_a_new_node_waits_before_the_other_has_noticed_the_loss(cluster, nats, monkeypatch):
     monkeypatch.setattr("shoal.jetstream.identity.MISSING_MS", 60_000)
     await outgrown(cluster, nats)

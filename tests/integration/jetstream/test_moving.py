@@ -134,7 +134,7 @@ def test_options_that_do_not_fit_together_are_refused(options: tuple[str, ...], 
     assert (result.exit_code, message in result.output) == (2, True)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_restored_log_survives_the_kill_of_all_three_servers(tmp_path: Path) -> None:
     backup, content = await board_backup(tmp_path)
     with nats_servers(tmp_path / "nats", 3) as servers:

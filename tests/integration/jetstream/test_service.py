@@ -134,7 +134,7 @@ async def test_an_output_sends_events_to_a_board(follower, tmp_path):
         await node.call("DELETE", "/v1/outputs/out")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_an_input_stores_mqtt_messages(follower):
     from paho.mqtt.publish import single
 
@@ -182,7 +182,7 @@ async def test_a_change_of_members_is_refused_with_advice(follower, what):
     assert "runs on JetStream" in reply.json["detail"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize("command", ["recover", "add n9 --adopt ."])
 async def test_a_destructive_command_is_refused_before_it_asks_or_copies(follower, tmp_path, command):
     async with running_node(tmp_path) as board:
@@ -287,7 +287,7 @@ async def test_a_node_that_stays_cut_off_refuses_tokens_until_it_has_read_the_lo
             )
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_every_node_can_be_thrown_away(cluster):
     first, second = await cluster.grow(2)
     await first.http.append("orders", 1)
@@ -302,7 +302,7 @@ async def test_every_node_can_be_thrown_away(cluster):
     assert [each["data"] for each in (await third.http.call("GET", "/v1/events")).json["events"]] == [1, 2, 3]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_silent_node_leaves_the_list_but_its_alarm_keeps_firing(cluster, monkeypatch):
     first, second = await cluster.grow(2)
     monkeypatch.setattr(second.node.peers, "_send", lambda *_: False)
@@ -313,7 +313,7 @@ async def test_a_silent_node_leaves_the_list_but_its_alarm_keeps_firing(cluster,
     assert [each["subject"] for each in await shown(first.http, "down", "firing")] == ["n2"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_second_node_with_the_same_id_is_reported_and_not_ready(cluster, monkeypatch):
     first = await cluster.start("n1")
     monkeypatch.setattr(service, "START_S", 0)
@@ -328,7 +328,7 @@ async def test_a_second_node_with_the_same_id_is_reported_and_not_ready(cluster,
     assert (await first.http.append("orders", 1)).status == 201
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_forwarding_resumes_after_nats_was_killed(tmp_path):
     with nats_servers(tmp_path / "nats", settings="max_payload: 65536") as nats:
         async with jetstream_cluster(tmp_path, nats.urls) as cluster:

@@ -43,14 +43,13 @@ async def test_headers_sent_byte_by_byte_have_one_deadline(tmp_path: Path) -> No
     async with running_node(tmp_path, DEADLINES) as node:
         reader, writer = await asyncio.open_connection(*node.address)
         closed = asyncio.create_task(reader.read())
-        began = time.monotonic()
-        for byte in HEAD * 4:
+        # These are valid but unfinished headers, so only the deadline can close the connection before the last byte.
+        for byte in HEAD + b"X-Slow: " + b"x" * 100:
             writer.write(bytes((byte,)))
             done, _ = await asyncio.wait({closed}, timeout=0.01)
             if done:
                 break
         assert closed.done()
-        assert time.monotonic() - began < 2
         writer.close()
 
 

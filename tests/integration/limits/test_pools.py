@@ -28,7 +28,7 @@ from shoal.types import (
     StreamWrite,
 )
 from tests.support.fixtures.nodes import commit, events, inline, opened, run, settle, small
-from tests.support.waiting import at_least, eventually
+from tests.support.waiting import TIMEOUT_S, at_least, eventually
 
 
 class Gauge:
@@ -162,9 +162,9 @@ async def test_listing_streams_does_not_wait_for_the_writer(tmp_path):
     async with opened(small(tmp_path)) as node:
         store, busy = node.store("main"), threading.Event()
         await store.streams.append("s", NO_STREAM, events(1))
-        node._threads.writer.submit(lambda: busy.wait(5))
+        node._threads.writer.submit(lambda: busy.wait(2 * TIMEOUT_S))
         try:
-            async with asyncio.timeout(2):
+            async with asyncio.timeout(TIMEOUT_S):
                 assert await store.streams.list_streams() == ["s"]
         finally:
             busy.set()

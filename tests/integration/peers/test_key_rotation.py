@@ -128,7 +128,7 @@ async def test_an_authority_is_replaced_while_all_nodes_communicate(nodes: Nodes
     assert last.signing != first.signing
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_a_node_that_missed_a_rotation_is_refused_afterwards(
     nodes: Nodes, tmp_path: Path, caplog: pytest.LogCaptureFixture
 ) -> None:

@@ -128,7 +128,7 @@ async def test_a_new_certificate_is_used_at_once_after_sighup(tmp_path: Path) ->
             pass
         trust = await certify()
         process.send_signal(signal.SIGHUP)
-        async with asyncio.timeout(5):  # Without SIGHUP, the reload would take up to ten seconds.
+        async with asyncio.timeout(SOON_S):
             while b"SIGHUP" not in await process.stderr.readline():
                 pass
         async with aiohttp.ClientSession() as session, session.get(f"https://{address}/livez", ssl=trust):

@@ -5,8 +5,10 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import re
 import signal
 import socket
+import subprocess
 import sys
 from asyncio.subprocess import PIPE, Process
 from collections.abc import AsyncIterator, Mapping
@@ -126,17 +128,24 @@ async def test_shutdown_finishes_requests_in_flight(tmp_path: Path, number: int)
 
 
 @pytest.mark.slow
-async def test_an_idle_node_stays_below_60_mb(tmp_path: Path) -> None:
+async def test_an_idle_node_needs_less_than_22_mb_beyond_its_dependencies(tmp_path: Path) -> None:
+    """Python and the dependencies take about 38 MB, but that differs between their builds."""
+    program = "import aiohttp.web, apsw, msgspec, uvloop, xxhash; print(open('/proc/self/status').read())"
+    dependencies = await asyncio.to_thread(
+        subprocess.check_output, [sys.executable, "-c", program], text=True
+    )
     async with running(*here(tmp_path)) as (process, line):
         url = line.split()[3]
         async with aiohttp.ClientSession() as session:
             for _ in range(20):
                 async with session.post(f"{url}/v1/streams/s", json=EVENTS) as response:
                     assert response.status == 201
-        fields = dict(
-            each.split(":", 1) for each in Path(f"/proc/{process.pid}/status").read_text().splitlines()
-        )
-        assert int(fields["VmRSS"].split()[0]) < 60_000
+        node = Path(f"/proc/{process.pid}/status").read_text()
+    assert resident_kb(node) - resident_kb(dependencies) < 22_000
+
+
+def resident_kb(status: str) -> int:
+    return int(re.search(r"VmRSS:\s*(\d+)", status)[1])
 
 
 @pytest.mark.slow

@@ -1,10 +1,9 @@
-"""The event store is complete without its features."""
+"""The event store is complete without its features. The contract's server with small pages has none either."""
 
 from __future__ import annotations
 
 import asyncio
 import json
-import re
 import subprocess
 import sys
 from contextlib import suppress
@@ -71,23 +70,3 @@ async def test_shoald_passes_a_sample_of_the_contract_and_loads_no_feature(tmp_p
     assert "shoal.node.node" in loaded
     beyond_the_core = ("shoal.features", "shoal.firmware", "shoal.outbound", "paho")
     assert [name for name in loaded if name.startswith(beyond_the_core)] == []
-
-
-@pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_the_whole_contract_holds_without_features(tmp_path: Path) -> None:
-    # The other implementations of a store use no server, or the same one with other limits.
-    others = "[embedded or embedded] or [memory or memory] or small_pages or test_consensus.py"
-    of_features = "[alarms. or [connectors. or [host.request"
-    selection = ("-m", "not soak", "-k", f"not ({others} or {of_features})")
-    options = ("-q", "-p", WITHOUT_FEATURES, "-p", "no:cacheprovider", f"--basetemp={tmp_path}")
-    ran = subprocess.run(
-        [sys.executable, "-m", "pytest", *options, *selection, "tests/contract"],
-        cwd=ROOT,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
-    assert ran.returncode == 0, ran.stdout[-5000:] + ran.stderr
-    assert "the servers had 0 features" in ran.stdout
-    assert int(re.findall(r"(\d+) passed", ran.stdout)[-1]) > 300

@@ -25,6 +25,7 @@ from tests.support.fixtures.nodes import (
     submit,
 )
 from tests.support.simulation.seeds import quick_first
+from tests.support.waiting import TIMEOUT_S
 
 
 @pytest.fixture(autouse=True)
@@ -181,7 +182,7 @@ async def test_damage_found_by_the_writer_stops_the_node_and_the_next_start_rebu
     with pytest.raises((DatabaseCorrupt, apsw.CorruptError)):
         await node.store("main").streams.append("s0", ANY_VERSION, events(50))
         await commit(node)
-        await asyncio.wait_for(asyncio.shield(node.failed), 1)
+        await asyncio.wait_for(asyncio.shield(node.failed), TIMEOUT_S)
     await node.close()
     async with opened(small(tmp_path), inline_dependencies()) as again:
         found = await everything(again)

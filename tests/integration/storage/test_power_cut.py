@@ -87,7 +87,7 @@ def assert_coverage(outcomes: list[Outcome]) -> None:
         assert facts[decision] > len(SEEDS), f"{decision}: {facts}"
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize("mutant", MUTANTS)
 def test_a_broken_rule_is_found(pool: ProcessPoolExecutor, mutant: str) -> None:
     """Checks the power-cut test itself: it must detect each deliberate bug (mutant) in the code that writes to disk."""
@@ -105,7 +105,7 @@ def test_a_replay_of_the_whole_journal_repeats_the_original_decisions(pool: Proc
     assert not problems, "\n".join(problems)
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_the_same_seed_writes_the_same_log(pool: ProcessPoolExecutor) -> None:
     """Runs must be deterministic, so that the disk image of a failed test can be reproduced from its seed."""
     first, second = pool.map(log_shape, (1, 1))

@@ -84,7 +84,7 @@ def test_an_interrupted_install_leaves_the_old_state_or_the_new(path: Path, scen
     assert min(seen["old"], seen["new"]) >= IMAGES // 15, seen
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_start_that_finishes_an_install_may_be_interrupted_too(path: Path) -> None:
     installed = record(path, follows=False)
     rng = random.Random(FIRST_SEED + 1)
@@ -127,7 +127,7 @@ _replace = Journal._replace
 
 
 @pytest.mark.parametrize("mutant", ["names not synced", "the journal before the word", "the vote forgotten"])
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 def test_a_broken_rule_is_found(path: Path, monkeypatch: pytest.MonkeyPatch, mutant: str) -> None:
     """Injects a bug into the installation of a Raft snapshot, to prove that the power cut test detects it."""
     with monkeypatch.context() as patch:

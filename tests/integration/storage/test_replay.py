@@ -220,7 +220,7 @@ async def late_retries(node: Any) -> list[Any]:
 
 @settings(max_examples=in_soak(60))
 @given(turns, st.sampled_from([2, 100_000]))
-@pytest.mark.soak
+@pytest.mark.slow
 def test_a_killed_node_replays_to_the_same_decisions(tmp_path_factory, script, commit_rows):
     """Replay must reproduce every command's result, no matter which entries were already committed to SQLite."""
 

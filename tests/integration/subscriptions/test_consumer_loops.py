@@ -11,6 +11,7 @@ from shoal import sync
 from shoal.errors import LeaseExpired, NotFound
 from shoal.types import NO_STREAM, NewEvent
 from tests.support.fixtures.consumers import append, checkpoint, leases, positions, pull
+from tests.support.waiting import TIMEOUT_S
 
 
 @pytest.fixture
@@ -71,7 +72,7 @@ async def test_run_refuses_wrong_arguments_before_it_takes_an_event(store, handl
     await append(store, 1)
     async with store.subscriptions.subscribe("all", None, "sub") as consumer:
         with pytest.raises(TypeError, match="must be a"):
-            await asyncio.wait_for(consumer.run(handler, max_work_ms=max_work_ms), 2)
+            await asyncio.wait_for(consumer.run(handler, max_work_ms=max_work_ms), TIMEOUT_S)
     assert (await store.subscriptions.stats("sub")).delivered == 0
 
 

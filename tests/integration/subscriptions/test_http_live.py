@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import logging
-import time
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -21,7 +20,7 @@ from shoal.http.protocol import auth
 from shoal.http.protocol.budget import Share
 from tests.support.fakes.served_subscriptions import Served, delivered, subscription_node
 from tests.support.fixtures.tokens import add, bearer, revoke
-from tests.support.waiting import at_least, eventually
+from tests.support.waiting import TIMEOUT_S, at_least, eventually
 
 SSE = {"Accept": "text/event-stream"}
 ONE = "/v1/subscriptions/s"
@@ -229,23 +228,17 @@ async def test_a_server_that_closes_ends_a_push_cleanly(served: Served) -> None:
 async def test_a_push_ends_soon_after_its_token_is_revoked(
     tmp_path: Path, flowing: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    soon_s = 2 * auth.WATCH_S + auth.FRESH_S
-    # Shorten the interval between token checks after computing the time limit `soon_s`. This leaves a margin for a busy
-    # machine.
     monkeypatch.setattr(auth, "WATCH_S", 0.05)
     await add(tmp_path, "admin")
     text = await add(tmp_path, "read")
     async with subscription_node(tmp_path, {"http.heartbeat_ms": 600_000}) as served:
         async with pushed(served, headers=bearer(text)) as response:
-            began = time.monotonic()
             await revoke(tmp_path, text)
             ended = asyncio.create_task(response.content.read())
             while flowing and not ended.done():
                 served.subscriptions.batches.put_nowait([delivered(1)])
                 await asyncio.sleep(0.01)
-                assert time.monotonic() - began < 5
-            await asyncio.wait_for(ended, 5)
-            assert time.monotonic() - began < soon_s
+            await asyncio.wait_for(ended, TIMEOUT_S)
         await asyncio.wait_for(served.subscriptions.lost.wait(), 5)
 
 

@@ -288,7 +288,7 @@ async def test_deleted_subscriptions_leave_no_state_behind(node, subscriptions):
         assert await subscriptions._context.read_applied(rows_of, table) == 0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_thousands_of_subscriptions_leave_no_memory_behind(node, subscriptions):
     await append(node, 5)
     await create_and_delete(subscriptions, range(300))

@@ -7,6 +7,7 @@ import shutil
 import ssl
 import subprocess
 import sys
+import time
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from http.client import HTTPException, HTTPSConnection
@@ -16,6 +17,8 @@ from typing import Any
 from tests.support.released.build import environ_of
 
 PATIENCE_S = 45
+REUSE_S = 2
+"""How long requests share a connection. A handshake for every poll would be a fifth of a test's work."""
 
 # All boards are one machine, so each `shoald` reads its serial number below a root directory of its own.
 _SHOALD = """
@@ -51,6 +54,8 @@ class Board:
     token: str = ""
     """A token that the board accepts, if it does not know the cluster's present one."""
     process: subprocess.Popen[bytes] | None = field(default=None, repr=False)
+    _connection: HTTPSConnection | None = field(default=None, repr=False)
+    _connected_s: float = field(default=0.0, repr=False)
 
     @property
     def url(self) -> str:
@@ -98,6 +103,7 @@ class Board:
 
     def stop(self) -> None:
         """Stop `shoald` with SIGTERM."""
+        self.disconnect()
         self.process.terminate()
         code = self.process.wait(PATIENCE_S)
         self.process = None
@@ -105,6 +111,7 @@ class Board:
 
     def kill(self) -> None:
         """Kill `shoald`, if it runs."""
+        self.disconnect()
         if self.process is not None:
             self.process.kill()
             self.process.wait()
@@ -124,16 +131,24 @@ class Board:
     def get(self, path: str, token: str, ca_file: Path) -> tuple[int, Any]:
         """Return the status and the JSON of a response. Raises NotYet if the node does not respond."""
         assert self.process.poll() is None, f"{self.name} has ended:\n{self.log}"
-        context = ssl.create_default_context(cafile=self.trusts or ca_file)
-        connection = HTTPSConnection(self.host, self.port, timeout=PATIENCE_S, context=context)
+        if self._connection is None or time.monotonic() - self._connected_s > REUSE_S:
+            self.disconnect()
+            context = ssl.create_default_context(cafile=self.trusts or ca_file)
+            self._connection = HTTPSConnection(self.host, self.port, timeout=PATIENCE_S, context=context)
+            self._connected_s = time.monotonic()
         try:
-            connection.request("GET", path, headers={"Authorization": f"Bearer {token}"})
-            response = connection.getresponse()
+            self._connection.request("GET", path, headers={"Authorization": f"Bearer {token}"})
+            response = self._connection.getresponse()
             return response.status, json.loads(response.read())
         except (OSError, HTTPException) as error:
+            self._connection.close()  # The next request connects again.
             raise NotYet(f"{self.name} does not respond: {error}") from error
-        finally:
-            connection.close()
+
+    def disconnect(self) -> None:
+        """Make the next request verify the board's certificate again."""
+        if self._connection is not None:
+            self._connection.close()
+            self._connection = None
 
 
 def replace_directory(directory: Path, source: Path) -> None:

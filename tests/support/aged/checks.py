@@ -22,6 +22,8 @@ _DESTRUCTIVE_ADVICE = re.compile(r"\bwipe\b|aside|was removed|cluster recover")
 
 def check(cluster: Cluster) -> None:
     """The cluster takes events, its running members agree and lack nothing, and its advice harms none of them."""
+    for board in cluster.running:
+        board.disconnect()
     cluster.write()
     leader = settle(cluster)
     stored = [

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import copy
 import json
+import os
 import shlex
 import shutil
 import subprocess
 import sys
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import chdir, contextmanager
 from dataclasses import dataclass, field
 from pathlib import Path
 from random import Random
 from typing import Any
 
+from click.testing import CliRunner
+
 import shoal.sync
 from shoal import ANY_VERSION, NewEvent
+from shoal_host.group import main
 from shoal_host.local.cluster_layout import free_ports
 from tests.support.aged.boards import PATIENCE_S, Board, NotYet, expect
 from tests.support.released.build import environ_of
@@ -81,18 +85,26 @@ class Cluster:
 
     # -- the command line ------------------------------------------------------------------------
 
+    def _settings(self, at: Board | None) -> dict[str, str]:
+        urls = " ".join(board.url for board in ([at] if at else self.running))
+        trust = {"SHOAL_CA_FILE": str(self.ca_file)} if self.ca_file.exists() else {}
+        return {"SHOAL_URL": urls, "SHOAL_TOKEN": self.token} | trust
+
     def launch(self, line: str, *, at: Board | None = None) -> subprocess.Popen[str]:
         """Start `shoal LINE`. It talks to the board `at`, or to the members that run."""
-        urls = " ".join(board.url for board in ([at] if at else self.running))
-        environ = environ_of(self.release) | {"SHOAL_URL": urls, "SHOAL_TOKEN": self.token}
-        if self.ca_file.exists():
-            environ["SHOAL_CA_FILE"] = str(self.ca_file)
+        environ = environ_of(self.release) | self._settings(at)
         command = [sys.executable, "-m", "shoal_host.cli", *shlex.split(line)]
         pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "stderr": subprocess.PIPE}
         return subprocess.Popen(command, cwd=self.home, env=environ, text=True, **pipes)
 
     def run(self, line: str, *, at: Board | None = None, typed: str = "") -> subprocess.CompletedProcess[str]:
-        """Run `shoal LINE`, whatever its exit code is."""
+        """Run `shoal LINE`, whatever its exit code is. Today's code runs in this process, which saves its imports."""
+        if self.release is None:
+            unset = {name: None for name in os.environ if name.startswith("SHOAL_")}
+            runner = CliRunner(env=unset | self._settings(at), catch_exceptions=False)
+            with chdir(self.home):
+                result = runner.invoke(main, line, input=typed, prog_name="shoal")
+            return subprocess.CompletedProcess(line, result.exit_code, result.stdout, result.stderr)
         with self.launch(line, at=at) as process:
             try:
                 output, errors = process.communicate(typed, timeout=PATIENCE_S)

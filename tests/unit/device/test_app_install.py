@@ -124,7 +124,7 @@ def test_requirements_and_their_dependencies_are_chosen_for_the_board(packed_wit
     assert packed_with(requirements) == ["arm.py", "new.py"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize(("package", "advice"), [("RPi.GPIO", "gpiod"), ("lgpio", "adafruit-lgpio")])
 def test_a_package_without_a_usable_wheel_is_refused_with_a_replacement(packed_with, package, advice):
     with pytest.raises(Failure, match=advice):

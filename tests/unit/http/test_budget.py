@@ -10,7 +10,7 @@ from shoal.errors import TooBusy
 from shoal.http.protocol import budget as module
 from shoal.http.protocol.budget import MODEST_BYTES, RESERVE_BYTES, MemoryBudget, Share
 from shoal.types import Limits
-from tests.support.waiting import eventually
+from tests.support.waiting import TIMEOUT_S, eventually
 
 MIB = 1024 * 1024
 
@@ -90,10 +90,11 @@ async def test_a_request_that_stops_waiting_leaves_nothing_behind(
 
 async def test_only_so_many_bodies_wait(budget: MemoryBudget, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(module, "MAX_WAITING_BODIES", 1)
+    monkeypatch.setattr(module, "WAIT_S", 3_600)
     first = holding(budget, budget.capacity)
     second = await waiting(Share(budget), 5 * MIB, incoming=True)
     with pytest.raises(TooBusy):
-        async with asyncio.timeout(1):
+        async with asyncio.timeout(TIMEOUT_S):
             await Share(budget).grow(5 * MIB, incoming=True)
     first.keep(0)
     await second

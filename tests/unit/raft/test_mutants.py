@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from tests.support.simulation.seeds import FIRST_SEED
+from tests.support.simulation.seeds import FIRST_SEED, in_soak
 from tools.raft_mutants import HUNG, PACKAGE, ROOT, Mutant, read_mutants, table, try_all, verdict
 
 MUTANTS = read_mutants()
@@ -35,17 +35,17 @@ def test_a_mutant_applies_at_one_place_and_its_test_exists(mutant: Mutant) -> No
     assert f"def {name.partition('[')[0]}(" in (ROOT / path).read_text()
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_some_mutants_are_killed() -> None:
     few = [mutant for mutant in MUTANTS if mutant.name in FEW]
     assert len(few) == len(FEW)
     assert [line for line in table(try_all(few, workers=2)) if "ALIVE" in line] == []
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 def test_any_mutants_are_killed() -> None:
-    drawn = random.Random(FIRST_SEED).sample(MUTANTS, 40)
+    drawn = random.Random(FIRST_SEED).sample(MUTANTS, in_soak(40, otherwise=4))
     assert [line for line in table(try_all(drawn, workers=2)) if "ALIVE" in line] == []
 
 

@@ -268,7 +268,7 @@ def test_operations_are_read_back_as_they_were_written() -> None:
     assert msgspec.json.decode(msgspec.json.encode(operation), type=Operation) == operation
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 def test_tens_of_thousands_of_operations_are_checked_in_seconds() -> None:
     import random
 

@@ -114,7 +114,7 @@ def no_directory_sync_by_sqlite(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 @pytest.mark.parametrize("mutant", [no_sync, no_directory_sync, no_directory_sync_by_sqlite])
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 def test_a_disk_that_forgets_what_was_synced_breaks_even_full_synchronous(
     mutant: Callable[[pytest.MonkeyPatch], None], monkeypatch: pytest.MonkeyPatch, scratch: Path
 ) -> None:

@@ -11,7 +11,6 @@ import pytest
 from shoal_device.init.processes import STOP_S, Processes, Service
 from shoal_device.logs import LOG_BYTES, log_tail
 from tests.support.fixtures.firmware import board_paths
-from tests.support.waiting import eventually
 
 
 class Supervised:
@@ -23,7 +22,7 @@ class Supervised:
     def run(self, script: str | None, now_s: float, until) -> None:
         wanted = {} if script is None else {"app": Service(("sh", "-c", script))}
         self.processes.reconcile(wanted, now_s)
-        while not eventually():
+        while not until():
             for key, _ in self.selector.select(0.005):
                 key.data()
             self.processes.reconcile(wanted, now_s)

@@ -49,7 +49,6 @@ def bench(directory: Path, *arguments: str) -> subprocess.Popen[str]:
     )
 
 
-@pytest.mark.soak
 def test_quick_rows_come_as_one_document_and_leave_nothing_behind(tmp_path: Path) -> None:
     run = bench(tmp_path, "--quick", "--json", "--only", "append-1", "--only", "read-pages")
     out, err = run.communicate(timeout=100)
@@ -89,7 +88,6 @@ def test_an_unknown_scenario_is_refused_with_a_list_of_the_known_ones(tmp_path: 
     assert all(name in err for name in ("nonsense", *SCENARIOS))
 
 
-@pytest.mark.soak
 def test_a_removal_is_measured_until_its_space_is_reclaimed(tmp_path: Path) -> None:
     run = bench(tmp_path, "--quick", "--json", "--only", "removal")
     out, err = run.communicate(timeout=100)

@@ -47,7 +47,7 @@ def check(rows: list[Row], directory: Path, *names: str) -> None:
     assert list(directory.iterdir()) == []
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_latency(bench: Bench, tmp_path: Path) -> None:
     (row,) = rows = await subscriptions.latency(bench)
     check(rows, tmp_path, "subscription-latency")
@@ -55,13 +55,13 @@ async def test_latency(bench: Bench, tmp_path: Path) -> None:
     assert 0 < row.value.median <= row.details["p99_ms"].median
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_catching_up(bench: Bench, tmp_path: Path) -> None:
     name = "subscription-catch-up"
     check(await subscriptions.catch_up(bench), tmp_path, name, f"{name}-type", f"{name}-50")
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_push(bench: Bench, tmp_path: Path) -> None:
     (row,) = rows = await push.live(bench)
     check(rows, tmp_path, "subscription-live-sse")
@@ -70,14 +70,14 @@ async def test_push(bench: Bench, tmp_path: Path) -> None:
     assert row.details["acks"].high > 0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_idle_subscriptions(bench: Bench, tmp_path: Path) -> None:
     rows = await idle.idle(bench)
     check(rows, tmp_path, "subscription-idle", "subscription-idle-memory")
     assert rows[0].details["error_percent"] >= 0
 
 
-@pytest.mark.soak
+@pytest.mark.slow
 async def test_acks(bench: Bench, tmp_path: Path) -> None:
     rows = await acks.acks(bench)
     check(rows, tmp_path, *(mode.name for mode in acks.MODES))

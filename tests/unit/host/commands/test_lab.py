@@ -113,7 +113,7 @@ def test_a_directory_that_is_not_empty_is_refused_and_unchanged(tmp_path) -> Non
     assert [path.name for path in tmp_path.iterdir()] == ["mine"]
 
 
-@pytest.mark.soak
+@pytest.mark.slow_sampled
 @pytest.mark.parametrize(
     ("faults", "minutes"), [("kill", "0.09"), ("kill,pause,slow-disk,full-disk", "0.24")]
 )

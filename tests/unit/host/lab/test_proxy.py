@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import time
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import pytest
 
@@ -133,10 +134,27 @@ async def test_a_delay_is_added_each_way_and_keeps_the_order(link) -> None:
         writer.write(bytes([number]))
         await asyncio.sleep(0)
     assert await receive(reader, 20) == bytes(range(20))
-    # The 20 bytes are delayed concurrently, not in turn.
-    assert 0.08 <= time.monotonic() - started < 0.08 * 10
+    assert time.monotonic() - started >= 0.08
     link.out.heal()
     assert link.out.delay_s == 0
+    writer.close()
+
+
+async def test_chunks_are_delayed_concurrently_and_not_in_turn(link, monkeypatch) -> None:
+    reader, writer = await link.dial()
+    writer.write(b"ready")
+    assert await receive(reader, 5) == b"ready"
+    link.out.delay_s = 3_600
+    for chunk in (b"a", b"b", b"c"):
+        writer.write(chunk)
+        assert await silent(reader)
+    assert await silent(
+        reader
+    )  # By now the proxy has read the last chunk, however long this process was paused.
+    an_hour_later = SimpleNamespace(monotonic=lambda: time.monotonic() + 3_600)
+    monkeypatch.setattr("shoal_host.lab.proxy.time", an_hour_later)
+    monkeypatch.setattr(asyncio.get_running_loop(), "time", an_hour_later.monotonic)
+    assert await receive(reader, 3) == b"abc"
     writer.close()
 
 

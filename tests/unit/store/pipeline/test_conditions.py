@@ -23,6 +23,7 @@ from shoal.store.pipeline.lanes import Pending
 from shoal.store.state.memory import StoreMemory
 from shoal.types import ANY_VERSION, Condition, Query, QueryItem
 from tests.support.fakes.sequencer_harness import SequencerHarness
+from tests.support.waiting import TIMEOUT_S
 
 QUERY = Query((QueryItem(("hit",)),))
 CONDITION = Condition(QUERY)
@@ -260,7 +261,7 @@ async def test_closing_waits_for_running_searches(node, ends):
             assert isinstance(future.exception(), Timeout)
         case "cancelled":
             future.cancel()
-    async with asyncio.timeout(1):
+    async with asyncio.timeout(TIMEOUT_S):
         await closing
 
 

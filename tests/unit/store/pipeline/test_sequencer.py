@@ -32,6 +32,7 @@ from shoal.store.pipeline import sequencer
 from shoal.store.state import memory as memory_module
 from shoal.types import ANY_VERSION, NO_STREAM
 from tests.support.fakes.sequencer_harness import SequencerHarness
+from tests.support.waiting import TIMEOUT_S
 
 
 @pytest.fixture
@@ -227,7 +228,7 @@ async def test_a_storage_failure_fails_every_command_once_with_its_outcome(node,
     assert len(node.failures) == 1
     with pytest.raises(ShuttingDown):
         node.append()
-    async with asyncio.timeout(1):
+    async with asyncio.timeout(TIMEOUT_S):
         await node.sequencer.close()
     assert node.memory.state.position == 0
 
@@ -251,7 +252,7 @@ async def test_a_failure_while_closing_ends_the_wait(node):
     await node.turn()
     node.complete_fetch()
     node.sync(OSError("EIO"))
-    async with asyncio.timeout(1):
+    async with asyncio.timeout(TIMEOUT_S):
         await closing
     assert future.exception().outcome == "unknown"
 
