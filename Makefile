@@ -32,6 +32,7 @@ unexport PYTHONDONTWRITEBYTECODE
 # Stages of one environment: each stamp is newer than what it was made from.
 RUN := $(VENV)/.stamp
 TEST := $(VENV)/.stamp-test
+COMPILED := $(VENV)/.stamp-compiled
 SLOW := $(VENV)/.stamp-slow
 LINT := $(VENV)/.stamp-lint
 DEV := $(VENV)/.stamp-dev
@@ -63,7 +64,7 @@ LIBRARY_TESTS := $(QUICK_TESTS) tests/unit/libraries tests/unit/client/test_chan
 ONLY_WHEELS := --only-binary :all: --no-binary nkeys
 TEST_TOOLS := blockbuster hypothesis pytest pytest-asyncio pytest-timeout pytest-xdist
 
-# An environment with the Python of the firmware image, and quick tests of the code that runs on a board.
+# An environment with the Python of the firmware image, and quick tests of the code that runs on a board, which has no NATS.
 IMAGE_PYTHON := build/image-python
 IMAGE_PYTHON_TESTS := $(QUICK_TESTS)
 
@@ -94,11 +95,11 @@ bench: $(BENCH) native  ## Measure, and compare with fdatasync, raw SQLite and o
 ##@ Check
 
 .PHONY: test
-test: $(TEST) native  ## The quick tests, with a case of every kind of fault. ARGS goes to pytest.
+test: $(COMPILED) native  ## The quick tests, with a case of every kind of fault. ARGS goes to pytest.
 	$(BIN)/pytest $(PARALLEL) -m 'not soak and not slow' $(ARGS)
 
 .PHONY: slow-test
-slow-test: $(SLOW) native  ## The tests that take longer, or need large packages.
+slow-test: $(SLOW) $(COMPILED) native  ## The tests that take longer, or need large packages.
 	$(BIN)/pytest $(PARALLEL) -m 'slow and not soak' $(ARGS)
 
 .PHONY: root-test
@@ -219,7 +220,7 @@ highest: check-python  ## The tests of `make lowest` with the newest versions, i
 .PHONY: image-python-test
 image-python-test: $(IMAGE_PYTHON)/.stamp native  ## Quick tests of the core under the firmware image's Python, from Debian 13; needs mmdebstrap and gcc.
 	cp $(VENV)/lib/python*/site-packages/shoal_native.abi3.so $(IMAGE_PYTHON)/lib/python*/site-packages
-	$(IMAGE_PYTHON)/bin/pytest $(PARALLEL) -m 'not soak' $(IMAGE_PYTHON_TESTS) $(ARGS)
+	$(IMAGE_PYTHON)/bin/pytest $(PARALLEL) -m 'not soak' -k 'not [jetstream' $(IMAGE_PYTHON_TESTS) $(ARGS)
 
 .PHONY: cover
 cover: $(DEV) native  ## Every test under branch coverage, processes they start included.
@@ -308,6 +309,9 @@ $(RUN): pyproject.toml constraints.txt | $(BIN)/python
 $(TEST): $(RUN)
 	@echo "installing what the tests need into $(VENV) ..."
 	$(INSTALL) '.[$(PARTS),test]'
+	@touch $@
+
+$(COMPILED): $(TEST)
 	@echo "compiling the tests ..."  # once, not once in each of pytest's processes
 	-@$(BIN)/pytest --collect-only --quiet >/dev/null
 	@touch $@

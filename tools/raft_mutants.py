@@ -128,7 +128,7 @@ def verdict(code: int, output: str) -> str:
     """Return "" if pytest's result shows that the tests detected the mutant, or else describe the problem."""
     if code == 0:
         return "survives"
-    errors = re.findall(r"^\S+:\d+: (\w+)", output, re.MULTILINE)
+    errors = re.findall(r"^\S.*?\.py:\d+: (\w+)", output, re.MULTILINE)
     if code != 1 or not errors:
         return "is not killed by an assertion:\n" + output
     if set(errors) & CANNOT_RUN:

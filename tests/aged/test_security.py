@@ -52,9 +52,13 @@ def test_a_token_is_revoked_while_a_member_is_off(cluster):
     cluster.write_much()
     cluster.start(cluster["board-3"])
     check(cluster)
-    listed = [cluster.shoal(f"tokens list --json --data-dir {board.data}") for board in cluster.running]
-    ids = [sorted(each["id"] for each in json.loads(text)["tokens"]) for text in listed]
-    assert all(each == ids[0] for each in ids)
+
+    def listed():
+        texts = [cluster.shoal(f"tokens list --json --data-dir {board.data}") for board in cluster.running]
+        return [sorted(each["id"] for each in json.loads(text)["tokens"]) for text in texts]
+
+    # A node refuses a revoked token before it has rewritten the file that this command reads.
+    eventually_sync(listed, lambda ids: all(each == ids[0] for each in ids))
 
 
 def test_a_wiped_node_that_kept_its_token_file_brings_no_revoked_token_back(cluster):

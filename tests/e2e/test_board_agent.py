@@ -106,8 +106,8 @@ async def test_an_admin_manages_the_board_through_the_store(board: Board) -> Non
         await board.shoal("device", "reboot")
         assert paths.reboot_request.read_bytes() == b""
         await check_that_uploads_resume(board)
-        while not (events := (await board.get("/v1/events?types=board_measured"))["events"]):
-            pass
+        measured = partial(board.get, "/v1/events?types=board_measured")
+        events = (await eventually(measured, lambda page: page["events"]))["events"]
         assert list(events[0]["data"]["disks"]) == [str(paths.data)]
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import json
 import os
+import shlex
 import signal
 import sys
 from asyncio.subprocess import PIPE
@@ -90,7 +91,7 @@ async def test_exit_codes_against_a_real_node(node: Shoald) -> None:
 async def test_a_pipe_that_is_closed_early_is_not_an_error(node: Shoald) -> None:
     lines = b"".join(b'"%s"\n' % (b"x" * 200) for _ in range(5_000))
     await shoal("append", "s", "t", "-", "--url", node.url, stdin=lines)
-    command = " ".join((*SHOAL, "read", "s", "--count", "5000", "--url", node.url, "| head -n 1"))
+    command = f"{shlex.join(SHOAL)} read s --count 5000 --url {node.url} | head -n 1"
     process = await asyncio.create_subprocess_exec(
         "bash", "-o", "pipefail", "-c", command, stdout=PIPE, stderr=PIPE, env=clean_environ()
     )

@@ -10,6 +10,7 @@ import asyncio
 import json
 import os
 import random
+import shlex
 import signal
 import sys
 from asyncio.subprocess import PIPE, Process
@@ -360,7 +361,7 @@ async def until_acknowledged(session: aiohttp.ClientSession, node: Shoald) -> No
 @pytest.mark.slow
 async def test_a_closed_pipe_ends_the_consumer_quietly(node: Shoald, session: aiohttp.ClientSession) -> None:
     await append(session, node, "hall", [{"event_type": "wanted", "data": "x" * 4_000}] * 200)
-    command = f"{' '.join(SHOAL)} subscribe sub hall --url {node.url} | head -n 1; exit ${{PIPESTATUS[0]}}"
+    command = f"{shlex.join(SHOAL)} subscribe sub hall --url {node.url} | head -n 1; exit ${{PIPESTATUS[0]}}"
     process = await asyncio.create_subprocess_exec(
         "bash", "-c", command, stdout=PIPE, stderr=PIPE, env=clean_environ()
     )

@@ -31,7 +31,6 @@ NODE = Path(__file__).with_name("pysyncobj_node.py")
 PAGE = ROOT / "docs/design/raft.md"
 COMPACT_AT = 500
 BARRIER = 1_000_000
-_WAIT_S = 30
 
 
 class Node:

@@ -17,7 +17,7 @@ DRAWN = """() => {
 }"""
 
 
-def test_50_sensors_cost_one_screen_of_series(page, own_node) -> None:
+def test_50_sensors_cost_one_screen_of_series(own_node, page) -> None:
     with shoal.sync.connect(own_node.url, timeout_ms=60_000) as store:
         day = [(ago, {"celsius": 15 + ago % 997 / 100}) for ago in every_five_minutes(DAY)]
         for number in range(50):

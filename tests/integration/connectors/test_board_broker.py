@@ -173,7 +173,7 @@ def test_only_a_damaged_database_is_moved_away_and_that_is_reported(broker):
     assert database.exists()
     assert "has stopped (exit code 1)" in broker.problems.all()[0]
 
-    with pytest.raises(RuntimeError, match="did not start"):
+    with pytest.raises(AssertionError, match="did not start"):
         broker.run()
     append_log(broker.paths, "broker", broker.log.read_bytes() + b"shoal: broker ended (exit code 1)\n")
     broker.init.check(STOPPED)

@@ -3,6 +3,7 @@
 import asyncio
 import os
 import socket
+from functools import partial
 from random import Random
 
 import aiohttp
@@ -18,6 +19,7 @@ from shoal_device.updates.rauc import RaucEngine
 from shoal_device.updates.service import UpdateService
 from tests.support.fixtures.board_files import board_paths, publish
 from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import eventually
 
 HOST = socket.inet_ntoa(b"\x7f" + os.getpid().to_bytes(3))
 """A loopback address unique to this test process, because parallel tests all use the same fixed port."""
@@ -45,8 +47,8 @@ async def test_the_repair_port_listens_only_when_needed_and_only_to_admins(tmp_p
     assert await ask() == (401, "This board needs repair because its store does not become ready.")
     for role, streams, expected in (("append", [], 403), ("admin", ["a"], 403), ("admin", [], 200)):
         token = await asyncio.to_thread(tokens.add, role, streams=streams)
-        while (status := (await ask(token))[0]) == 401:  # Tokens are cached briefly.
-            pass
+        # Tokens are cached briefly.
+        status, *_ = await eventually(partial(ask, token), lambda response: response[0] != 401)
         assert status == expected
     await port.update(publish(paths), 100)
     with pytest.raises(aiohttp.ClientConnectorError):

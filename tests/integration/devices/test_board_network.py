@@ -24,6 +24,7 @@ from shoal_device.logs import log_tail
 from shoal_device.paths import BoardPaths
 from shoal_host.image.sources import SOURCES
 from tests.support import ROOT
+from tests.support.waiting import eventually_sync
 
 APPLETS = (
     "arping",
@@ -94,20 +95,23 @@ class Network:
         router.wait()
         sh(f"ip -n routers link set to-{name} down; ip -n routers address flush dev to-{name}")
 
-    def until(self, condition: Callable[[], object]) -> None:
+    def supervise_until(self, condition: Callable[[], object]) -> None:
         """Supervise the network script as init does, until `condition` holds."""
-        settings, deadline_s = Provisioning("a", wifi=Wifi("barn", "DE", None)), time.monotonic() + 30
+        settings = Provisioning("a", wifi=Wifi("barn", "DE", None))
         command = (str(SOURCES / "overlay/usr/lib/shoal/network"), "start")
-        while not condition():
-            assert time.monotonic() < deadline_s, sh("ip address") + log_tail(self.paths, "network-eth0")
+
+        def supervise() -> object:
             wanted = {
                 name: replace(each, command=command, env={**each.env, "PATH": str(self.root / "bin")})
                 for name, each in network_services(self.paths, settings).items()
                 if name.startswith("network-")
             }
             self.processes.reconcile(wanted, time.monotonic())
-            for key, _ in self.selector.select(0.05):
+            for key, _ in self.selector.select(0):
                 key.data()
+            return condition()
+
+        eventually_sync(supervise, details=lambda: sh("ip address") + log_tail(self.paths, "network-eth0"))
 
 
 def resolver() -> list[str]:
@@ -116,23 +120,23 @@ def resolver() -> list[str]:
 
 def follow_the_cable(network: Network) -> None:
     router = network.plug("eth0", "192.0.2", (50, 50), "domain barn.example")
-    network.until(lambda: "search barn.example" in resolver())
+    network.supervise_until(lambda: "search barn.example" in resolver())
     network.plug("wlan0", "198.51.100", (50, 50), "search a.example b.example")
-    network.until(lambda: "search barn.example a.example b.example" in resolver())
+    network.supervise_until(lambda: "search barn.example a.example b.example" in resolver())
     assert resolver()[:2] == ["nameserver 192.0.2.1", "nameserver 198.51.100.1"]
     assert (network.root / "iw-arguments").read_text() == "dev wlan0 set power_save off\n"
     assert "dev eth0" in sh("ip route get 203.0.113.200")
 
     network.unplug("eth0", router)
-    network.until(lambda: "dev wlan0" in sh("ip route get 203.0.113.200"))
+    network.supervise_until(lambda: "dev wlan0" in sh("ip route get 203.0.113.200"))
 
     router = network.plug("eth0", "192.0.2", (10, 200), "domain same.example")
-    network.until(lambda: "same.example" in resolver()[-1])
+    network.supervise_until(lambda: "same.example" in resolver()[-1])
     assert " 192.0.2.50/24 " in sh("ip address show eth0")
 
     network.unplug("eth0", router)
     network.plug("eth0", "203.0.113", (50, 50), "domain other.example")
-    network.until(lambda: "other.example" in resolver()[-1])
+    network.supervise_until(lambda: "other.example" in resolver()[-1])
     assert " 203.0.113.50/24 " in sh("ip address show eth0")
     assert "192.0.2." not in sh("ip address; ip route; cat /run/shoal/resolv.conf")
 

@@ -25,12 +25,13 @@ def test_days_of_readings_and_their_summaries_add_up_to_what_was_measured(tmp_pa
     assert [(month.day, month.readings) for month in months] == [(1, 288), (2, 576)]
 
 
-@pytest.mark.slow
+@pytest.mark.slow_sampled
 @pytest.mark.timeout(600)
-def test_files_stay_within_what_retention_leaves_and_no_total_changes(tmp_path: Path) -> None:
+@pytest.mark.parametrize("scale", [5, 1])
+def test_files_stay_within_what_retention_leaves_and_no_total_changes(tmp_path: Path, scale: int) -> None:
     months: list[Month] = []
-    plan = Plan(days=60, interval_s=300, month_days=15, kept_bytes=5_000_000)
+    plan = Plan(days=12 * scale, interval_s=300, month_days=3 * scale, kept_bytes=1_000_000 * scale)
     live(plan, tmp_path / "data", months.append)
-    assert months[-1].readings_kept < 10_000
-    assert months[-1].minutes_kept < 5_000
+    assert months[-1].readings_kept < 2_000 * scale
+    assert months[-1].minutes_kept < 1_000 * scale
     assert max(month.files_bytes for month in months) < 2 * plan.kept_bytes + FIXED_BYTES

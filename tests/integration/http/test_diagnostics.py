@@ -7,6 +7,7 @@ import hashlib
 import os
 import signal
 import ssl
+from functools import partial
 from pathlib import Path
 
 import aiohttp
@@ -21,6 +22,7 @@ from tests.support.fixtures.cluster import in_process_cluster
 from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.fixtures.tokens import add, bearer
 from tests.support.processes.shoald import Shoald
+from tests.support.waiting import eventually
 
 
 async def test_a_token_can_query_its_own_rights(tmp_path: Path) -> None:
@@ -87,8 +89,8 @@ async def test_a_process_shows_its_log_and_loads_no_cryptography_without_certifi
             ready = (await node.call("GET", "/v1/log")).json["lines"][-1]
             assert ready["message"].startswith(f"shoald ready on {process.url}")
             os.kill(process.pid, signal.SIGHUP)
-            while not (lines := (await node.call("GET", f"/v1/log?after={ready['number']}")).json["lines"]):
-                pass
+            log = partial(node.call, "GET", f"/v1/log?after={ready['number']}")
+            lines = (await eventually(log, lambda reply: reply.json["lines"])).json["lines"]
             assert lines[0]["message"].startswith("SIGHUP")
             assert (await node.call("GET", "/v1/board")).status == 200
         assert "/cryptography/" not in await asyncio.to_thread(Path(f"/proc/{process.pid}/maps").read_text)

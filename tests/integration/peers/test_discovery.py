@@ -28,6 +28,7 @@ from shoal.system.node_files import PEERS_FILE
 from shoal.testing.clock import FakeClock
 from shoal_host.local.cluster_layout import free_ports, issue_identities
 from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import eventually
 
 SECRET = b"correct horse battery"
 GROUP = "239.255.77.1"
@@ -166,9 +167,8 @@ async def test_cluster_nodes_list_the_peers_that_they_discovered(tmp_path):
     )
     other_values = values | {"tls_dir": keys["b"], "peer_listen": "127.0.0.1:0", "bootstrap_expect": 0}
     async with first as one, running_node(tmp_path / "b", other_values) as other:
-        async with asyncio.timeout(20):
-            while not (peers := (await other.call("GET", "/v1/info")).json["peers"]):
-                pass
+        info = await eventually(lambda: other.call("GET", "/v1/info"), lambda reply: reply.json["peers"])
+        peers = info.json["peers"]
         assert (peers[0]["node_id"], peers[0]["addresses"]) == ("a", [f"127.0.0.1:{port}"])
         assert (await one.call("GET", "/v1/info")).json["node"]["mode"] == "cluster"
 

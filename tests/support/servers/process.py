@@ -17,6 +17,8 @@ from typing import Any
 
 import psutil
 
+from tests.support.waiting import eventually_sync
+
 START_TIMEOUT_S = 90
 
 
@@ -38,12 +40,18 @@ class ServerProcess:
         """Start the server, and wait until it accepts requests."""
         with self.log.open("ab") as log:
             self.process = subprocess.Popen(command, stdout=log, stderr=log, **self.options)
-        deadline = time.monotonic() + START_TIMEOUT_S
-        while not is_ready():
-            if self.process.poll() is not None or time.monotonic() > deadline:
-                self.kill()
-                raise RuntimeError(f"{command[0]} did not start:\n{self.log.read_text()[-2000:]}")
-            time.sleep(0.02)
+        try:
+            eventually_sync(
+                lambda: self.process.poll() is not None or is_ready(),
+                timeout_s=START_TIMEOUT_S,
+                details=self.log.read_text,
+            )
+            assert self.process.returncode is None, (
+                f"{command[0]} did not start:\n{self.log.read_text()[-2000:]}"
+            )
+        except AssertionError:
+            self.kill()
+            raise
 
     def kill(self) -> None:
         """End the server and its child processes with SIGKILL."""

@@ -54,6 +54,7 @@ def test_any_mutants_are_killed() -> None:
     [
         (0, "1 passed", "survives"),
         (1, "/x/test_a.py:7: AssertionError: assert 1 == 2\n", ""),
+        (1, "/my shoal/test_a.py:7: AssertionError: assert 1 == 2\n", ""),
         (1, "/x/election.py:7: shoal.raft.errors.ProtocolViolation: two\n", ""),
         (1, "E   Failed: DID NOT RAISE\n/x/test_a.py:7: Failed: DID NOT RAISE\n", ""),
         (1, "/x/a.py:7: NameError: name 'x' is not defined\n", "cannot run"),

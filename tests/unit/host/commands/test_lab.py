@@ -2,12 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
 import json
 from pathlib import Path
 
 import psutil
 import pytest
 
+from shoal_host.lab.cluster import LabNode
 from shoal_host.lab.recorder import (
     FaultRecord,
     FinalEventRecord,
@@ -19,6 +21,7 @@ from shoal_host.lab.recorder import (
 )
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.histories import append, read_all, stored
+from tests.support.waiting import containing, eventually
 
 A = ("a", 0, 1)
 
@@ -117,9 +120,22 @@ def test_a_directory_that_is_not_empty_is_refused_and_unchanged(tmp_path) -> Non
 @pytest.mark.parametrize(
     ("faults", "minutes"), [("kill", "0.09"), ("kill,pause,slow-disk,full-disk", "0.24")]
 )
-def test_a_real_node_under_faults_keeps_its_promises(tmp_path: Path, faults: str, minutes: str) -> None:
+def test_a_real_node_under_faults_keeps_its_promises(
+    tmp_path: Path, faults: str, minutes: str, monkeypatch
+) -> None:
     """An end-to-end run of the fault-injection lab, with real processes."""
     directory = tmp_path / "lab"
+    set_disk_faults = LabNode.set_disk_faults
+
+    async def until_it_shows(node, disk):
+        """Keep the disk full until an append is refused. On a busy machine, the allocated space lasts long."""
+        await set_disk_faults(node, disk)
+        if disk.full:
+            await eventually(
+                lambda: asyncio.to_thread((directory / "history.ndjson").read_bytes), containing(b"disk-full")
+            )
+
+    monkeypatch.setattr(LabNode, "set_disk_faults", until_it_shows)
     result = run(
         *("lab", "--nodes", "1", "--faults", faults, "--minutes", minutes, "--seed", "4", "--clients", "20"),
         *("--data-dir", str(directory), "--json"),

@@ -19,7 +19,6 @@ from shoal_host.terminal.exits import Failure
 from tests.support.fixtures import cli
 
 PORT = 4590
-TIMEOUT_S = 5
 SHORT_S = 0.2
 """How long to wait for a datagram that must not arrive."""
 
@@ -147,7 +146,7 @@ def test_consumers_and_programs_begin_with_a_token_that_every_node_accepts(tmp_p
     """Nodes need tokens only here, because they do not listen on loopback."""
     shoal = f"{shlex.quote(sys.executable)} -m shoal_host.cli"
     result = cli.run(
-        *("lab", "--network", "namespaces", "--faults", "pause", "--minutes", "0.05", "--seed", "1"),
+        *("lab", "--network", "namespaces", "--faults", "pause", "--minutes", "0.09", "--seed", "1"),
         *("--clients", "2", "--data-dir", str(tmp_path), "--json"),
         *("--run", f"{shoal} append own tried 1"),
     )
