@@ -27,7 +27,7 @@ def test_days_of_readings_and_their_summaries_add_up_to_what_was_measured(tmp_pa
 
 @pytest.mark.slow_sampled
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("scale", [5, 1])
+@pytest.mark.parametrize("scale", [5, 2])
 def test_files_stay_within_what_retention_leaves_and_no_total_changes(tmp_path: Path, scale: int) -> None:
     months: list[Month] = []
     plan = Plan(days=12 * scale, interval_s=300, month_days=3 * scale, kept_bytes=1_000_000 * scale)

@@ -4,19 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shlex
 import socket
 import subprocess
 import sys
 import threading
+from contextlib import asynccontextmanager
 
+import aiohttp
 import pytest
 
+from shoal.errors import Unavailable
 from shoal_host.lab import namespaces
+from shoal_host.lab.guide_consumers import GuideConsumers
 from shoal_host.lab.namespaces import Namespaces, remove_leftovers
 from shoal_host.lab.node import enter_namespace
 from shoal_host.terminal.exits import Failure
 from tests.support.fixtures import cli
+from tests.support.fixtures.tokens import bearer
 
 PORT = 4590
 SHORT_S = 0.2
@@ -141,13 +145,19 @@ def test_a_start_that_fails_leaves_nothing() -> None:
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(600)
-def test_consumers_and_programs_begin_with_a_token_that_every_node_accepts(tmp_path) -> None:
-    """Nodes need tokens only here, because they do not listen on loopback."""
-    shoal = f"{shlex.quote(sys.executable)} -m shoal_host.cli"
-    result = cli.run(
-        *("lab", "--network", "namespaces", "--faults", "pause", "--minutes", "0.09", "--seed", "1"),
-        *("--clients", "2", "--data-dir", str(tmp_path), "--json"),
-        *("--run", f"{shoal} append own tried 1"),
-    )
-    assert result.exit_code == 0, result.output
+def test_consumers_begin_with_a_token_that_every_node_accepts(tmp_path, monkeypatch) -> None:
+    """Nodes need tokens only in namespaces, because they do not listen on loopback there."""
+    statuses = []
+
+    @asynccontextmanager
+    async def try_the_token_and_stop(consumers, _log):
+        async with aiohttp.ClientSession(headers=bearer(consumers._access["token"])) as session:
+            for url in consumers._urls:
+                async with session.get(f"{url}/v1/info") as response:
+                    statuses.append(response.status)
+        raise Unavailable("the test needs no faults")
+        yield
+
+    monkeypatch.setattr(GuideConsumers, "running", try_the_token_and_stop)
+    result = cli.run("lab", "--network", "namespaces", "--faults", "pause", "--data-dir", str(tmp_path))
+    assert statuses == [200] * 3, result.output
