@@ -3,14 +3,16 @@
 from __future__ import annotations
 
 import pytest
+from msgspec.structs import replace
 
 import shoal
-from shoal.base.clock import SystemClock
 from shoal.errors import NoLeader
 from shoal.features.alarms.probes import Probe
 from shoal.model.machine.commands import SaveSnapshot
 from tests.support.fixtures.alarms import HOT, accept_from_now_on, hurry, measure, set_alarm, shown, webhook
 from tests.support.fixtures.cluster import in_process_cluster
+
+HOUR_MS = 3_600_000
 
 
 @pytest.mark.slow
@@ -45,22 +47,23 @@ async def test_a_new_leader_neither_loses_nor_repeats_notifications(tmp_path, mo
 
 @pytest.mark.slow
 async def test_a_new_leader_continues_a_wait(tmp_path, monkeypatch):
+    monkeypatch.setattr("shoal.features.alarms.running_alarm.UNSTORED_WAIT_MS", 0)
     hurry(monkeypatch)
     async with in_process_cluster(tmp_path, monkeypatch) as cluster:
         await cluster.grow(4)
         node = cluster.up["n3"].http
-        await set_alarm(node, "down", {"kind": "away"}, for_ms=5_000)
+        await set_alarm(node, "down", {"kind": "away"}, for_ms=HOUR_MS)
         await set_alarm(node, "sooner", {"kind": "away"}, for_ms=4_000)
         await cluster.stop("n4")
         await shown(node, "sooner", "firing")
-        # The alarms of the new leader get less than the whole wait on their clock, however slow the machine is.
-        stop_ms, start = SystemClock().monotonic_ms() + 4_000, Probe.__init__
+        start = Probe.__init__
 
-        def start_with_a_clock_that_stops(probe, *arguments):
-            start(probe, *arguments)
-            probe._now_ms = lambda: min(SystemClock().monotonic_ms(), stop_ms)
+        def start_an_hour_later(probe, condition, state, sources):
+            pending = {subject: at_us - 1_000 * HOUR_MS for subject, at_us in state.pending.items()}
+            start(probe, condition, replace(state, pending=pending), sources)
 
-        monkeypatch.setattr(Probe, "__init__", start_with_a_clock_that_stops)
+        # Only a leader that continues the stored wait can fire within the time of this test.
+        monkeypatch.setattr(Probe, "__init__", start_an_hour_later)
         await cluster.restore_leader("n2")
         assert [each["subject"] for each in await shown(node, "down", "firing")] == ["n4"]
 

@@ -27,11 +27,11 @@ def test_days_of_readings_and_their_summaries_add_up_to_what_was_measured(tmp_pa
 
 @pytest.mark.slow_sampled
 @pytest.mark.timeout(600)
-@pytest.mark.parametrize("scale", [5, 2])
-def test_files_stay_within_what_retention_leaves_and_no_total_changes(tmp_path: Path, scale: int) -> None:
+@pytest.mark.parametrize("days", [60, 40])
+def test_files_stay_within_what_retention_leaves_and_no_total_changes(tmp_path: Path, days: int) -> None:
     months: list[Month] = []
-    plan = Plan(days=12 * scale, interval_s=300, month_days=3 * scale, kept_bytes=1_000_000 * scale)
+    plan = Plan(days=days, interval_s=300, month_days=15, kept_bytes=5_000_000)
     live(plan, tmp_path / "data", months.append)
-    assert months[-1].readings_kept < 2_000 * scale
-    assert months[-1].minutes_kept < 1_000 * scale
+    assert months[-1].readings_kept < 10_000
+    assert months[-1].minutes_kept < 5_000
     assert max(month.files_bytes for month in months) < 2 * plan.kept_bytes + FIXED_BYTES

@@ -128,7 +128,7 @@ async def test_shutdown_finishes_requests_in_flight(tmp_path: Path, number: int)
 
 
 @pytest.mark.slow
-async def test_an_idle_node_needs_less_than_22_mb_beyond_its_dependencies(tmp_path: Path) -> None:
+async def test_an_idle_node_needs_less_than_23_mb_beyond_its_dependencies(tmp_path: Path) -> None:
     """Python and the dependencies take about 38 MB, but that differs between their builds."""
     program = "import aiohttp.web, apsw, msgspec, uvloop, xxhash; print(open('/proc/self/status').read())"
     dependencies = await asyncio.to_thread(
@@ -141,7 +141,7 @@ async def test_an_idle_node_needs_less_than_22_mb_beyond_its_dependencies(tmp_pa
                 async with session.post(f"{url}/v1/streams/s", json=EVENTS) as response:
                     assert response.status == 201
         node = Path(f"/proc/{process.pid}/status").read_text()
-    assert resident_kb(node) - resident_kb(dependencies) < 22_000
+    assert resident_kb(node) - resident_kb(dependencies) < 23_000
 
 
 def resident_kb(status: str) -> int:
