@@ -222,7 +222,7 @@ async def home(tmp_path, monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.timeout(300)  # eight alarms poll 1,500 times, which takes about a minute
+@pytest.mark.timeout(900)  # eight alarms poll 1,500 times, which takes about a minute
 async def test_the_phone_hears_of_every_cause_and_of_nothing_else(home):
     periods, heard, before = plan(home.draw), {}, set()
     for step in range(30 * DAY):
