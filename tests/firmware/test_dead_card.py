@@ -81,8 +81,6 @@ def test_a_new_card_gets_all_that_a_dead_one_recorded(image: Path, tmp_path: Pat
     old.power_on(virt_arguments(old.card, 1, old.ports) + usb.arguments)
     with old.machine, ExitStack() as later:
         old.expect("READY")
-        new.power_on()  # this early, because booting is slow
-        later.enter_context(new.machine)
         patiently(lambda: old.ssh("ls /run/shoal").split(), containing("agent"))
         usb.plug(stick)
         (disk,) = patiently(
@@ -112,6 +110,8 @@ def test_a_new_card_gets_all_that_a_dead_one_recorded(image: Path, tmp_path: Pat
         recorded = events_and_chart(old)
         old.machine.cut_power()
         old.card.unlink()
+        new.power_on()  # Not earlier, because a boot would take the processor from the other board.
+        later.enter_context(new.machine)
         assert clone.read_bytes() == untouched
 
         # The cut may have torn the draft of the next backup. A restore does not read that, but mcopy would.
