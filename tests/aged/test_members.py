@@ -45,6 +45,7 @@ def test_the_leader_is_wiped_and_added_with_the_same_key(cluster):
 def test_the_removed_founder_is_refused_with_its_data_and_added_without_it(cluster):
     founder = cluster.removed.pop()
     founder.release = None  # It missed the upgrade, and could not follow the present leader.
+    (founder.card / "log").unlink()  # It may have logged its removal, which was true of its former data.
     cluster.start(founder)
     assert "only an empty node can be added" in cluster.refused("cluster add board-1")
     founder.stop()
@@ -221,6 +222,7 @@ def test_the_events_of_a_single_node_are_adopted(cluster):
 def test_adopting_the_removed_founder_brings_back_no_event_that_retention_has_removed(cluster):
     founder = cluster.removed.pop()
     founder.release = None  # It missed the upgrade, and could not follow the present leader.
+    (founder.card / "log").unlink()  # It may have logged its removal, which was true of its former data.
     with cluster.launch(f"cluster add board-1 --adopt {founder.data}") as adopting:
         try:
             lines = []
