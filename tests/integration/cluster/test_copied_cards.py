@@ -64,7 +64,7 @@ async def test_copies_of_a_card_report_each_other_until_they_are_renamed(
         assert "shoal ca rename" in message
         assert (await server.call("GET", "/v1/cluster")).json["conflict"] == message
         assert (await server.call("GET", "/v1/health")).json["conflict"] == message
-        await eventually(lambda message=message: message in caplog.text)  # type: ignore[misc] # default argument
+        await eventually(lambda message=message: message in caplog.text)
     doctor = await asyncio.to_thread(run, "doctor", "--url", server.url, "--json")
     steps = {step["step"]: step for step in json.loads(doctor.stdout)["steps"]}
     assert (steps["identity"]["result"], "shoal ca rename" in steps["identity"]["do"]) == ("FAILS", True)
@@ -108,12 +108,12 @@ async def test_a_copy_of_a_running_member_does_not_replace_it(cluster: InProcess
     seeds = [cluster.peer_address("n1"), cluster.peer_address("n2")]
     for _ in range(2):
         copy = await cluster.start("copy", seeds=seeds)
-        await eventually(lambda copy=copy: address in str(copy.node.why_unavailable()))  # type: ignore[misc] # default argument
+        await eventually(lambda copy=copy: address in str(copy.node.why_unavailable()))
         await eventually(lambda: first.node.view()["conflict"], containing(address))
         message = str(copy.node.why_unavailable())
         assert f"another node, at {address}, has the same identity as n3, which is at" in message
         assert "shoal ca rename" in message
-        await eventually(lambda copy=copy: copy.node.stale_members.instance.forgot)  # type: ignore[misc] # default argument
+        await eventually(lambda copy=copy: copy.node.stale_members.instance.forgot)
         await cluster.stop("copy")
     assert first.node.members.addresses_to_dial()["n3"][0] == original
     assert third.node.why_unavailable() is None

@@ -91,7 +91,7 @@ async def test_nodes_that_restart_with_new_keys_form_a_cluster_again(cluster: In
         await cluster.start(node_id)
     leader = await cluster.leader()
     for node_id, before in old.items():
-        await eventually(lambda node_id=node_id, before=before: retired(leader, node_id, before.key_hash))  # type: ignore[misc] # default argument
+        await eventually(lambda node_id=node_id, before=before: retired(leader, node_id, before.key_hash))
 
 
 @pytest.mark.slow

@@ -55,7 +55,7 @@ async def test_the_last_of_three_recovers_and_others_are_added(cluster: InProces
         await cluster.ready(node_id)
     await eventually(lambda: voters(last), equal_to(3))
     for node_id in ("n1", "n2", "n4"):
-        await eventually(lambda node_id=node_id: cluster.up[node_id].node.node.store("main").head == 6)  # type: ignore[misc] # default argument
+        await eventually(lambda node_id=node_id: cluster.up[node_id].node.node.store("main").head == 6)
         read = await cluster.up[node_id].http.call("GET", "/v1/streams/s?consistency=local")
         assert [event["data"] for event in read.json["events"]] == list(range(6))
 

@@ -182,7 +182,7 @@ async def test_a_witness_that_is_far_behind_receives_no_databases(cluster: InPro
     for member in (first, second):
         node = member.node.node
         await node.hold(node._engine.make_durable)
-        await eventually(lambda node=node: node.driver.commit_index == node.sequencer.decider.applied_index)  # type: ignore[misc] # default argument
+        await eventually(lambda node=node: node.driver.commit_index == node.sequencer.decider.applied_index)
         drop(member)
     await eventually(lambda: first.node._driver.core.log.first_index > held + 1)
     witness = await cluster.start("w", **WITNESS)

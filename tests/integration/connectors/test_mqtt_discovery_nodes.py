@@ -10,7 +10,7 @@ import pytest
 
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from tests.integration.connectors.test_mqtt import broker  # noqa: F401 - a fixture
-from tests.integration.connectors.test_mqtt_discovery import described, short_waits, source  # noqa: F401
+from tests.integration.connectors.test_mqtt_discovery import described, short_waits, source  # noqa: F401 - fixtures
 from tests.released.test_alarms_of_releases import released_node
 from tests.released.test_connectors_of_releases import OLD_LISTING
 from tests.support.fixtures.cluster import in_process_cluster

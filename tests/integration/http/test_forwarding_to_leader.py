@@ -127,7 +127,7 @@ async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: InProcessClus
         # Start 20 pulls at a time. Both nodes share this event loop, and a larger burst could delay their heartbeats.
         for begun in range(20, count + 1, 20):
             waits += [asyncio.create_task(wait(str(begun - number))) for number in range(20)]
-            await eventually(lambda begun=begun: forwarded_to(leader) >= begun)  # type: ignore[misc] # bind the loop variable
+            await eventually(lambda begun=begun: forwarded_to(leader) >= begun)
         acked = await asyncio.wait_for(
             node.call("POST", f"{ONE}/ack", {"leases": leases(pulled)}), timeout=10
         )

@@ -146,7 +146,7 @@ async def test_the_time_that_is_set_on_one_node_spreads_to_the_others(
         sent = {"from_position": 1, "to_position": 1, "shift_us": late_us}  # any node accepts it
         assert (await second.http.call("POST", "/v1/corrections", sent)).status == 200
         for member in (second, first):
-            await eventually(lambda member=member: member.node.node.store("main").corrections.all)  # type: ignore[misc]
+            await eventually(lambda member=member: member.node.node.store("main").corrections.all)
             assert off_us((await member.http.call("GET", "/v1/streams/s/0")).json) < 10 * NEAR_US
 
 

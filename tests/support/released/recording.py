@@ -271,7 +271,9 @@ async def _keep_sites(commit: str, environ: Mapping[str, str], folder: Path) -> 
 
 async def _keep_forked(commit: str, environ: Mapping[str, str], folder: Path) -> None:
     """Records a node that runs on an old image of its disk, and has learnt from its backups that it has forked."""
-    data_dir, image, backups = folder / "forked", folder / "image", folder / "forked-backups"
+    data_dir = folder / "forked"
+    image = folder / "image"
+    backups = folder / "forked-backups"
     backups.mkdir()
 
     async def append_and_back_up(mark: str) -> None:

@@ -199,8 +199,8 @@ class Simulation:
         healed_s = self.loop.time()
         client = Client(self.client_network, "last")
         for node in self.nodes:
-            await self._eventually(lambda node=node: client.append(node), RECOVERY_S)  # type: ignore[misc]
-            await self._eventually(lambda node=node: client.read_all(node, "linearizable"), RECOVERY_S)  # type: ignore[misc]
+            await self._eventually(lambda node=node: client.append(node), RECOVERY_S)
+            await self._eventually(lambda node=node: client.read_all(node, "linearizable"), RECOVERY_S)
         self.trace(f"works again {self.loop.time() - healed_s:.1f} s after all faults were healed")
         await asyncio.sleep(1)
         self._quiet = self.consumers.careful = True
