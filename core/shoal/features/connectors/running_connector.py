@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import threading
 import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
@@ -44,8 +43,6 @@ RETRY_FIRST_S: Final = 1.0
 RETRY_MAX_S: Final = 30.0
 NOT_RESTORED: Final = "backups omit the credentials: set it again with the full URL and login"
 
-_ONE_AT_A_TIME: Final = threading.Lock()
-"""Connectors decode their saved state, and msgspec can crash if two threads first decode one type at the same time."""
 _log = logging.getLogger("shoal.connectors")
 
 
@@ -54,14 +51,13 @@ def create(definition: Definition, context: ConnectorContext) -> Connector:
 
     The import is slow, so call this function in a thread.
     """
-    with _ONE_AT_A_TIME:
-        if isinstance(definition, InputDefinition):
-            from shoal.features.connectors.mqtt.input import MqttInput
+    if isinstance(definition, InputDefinition):
+        from shoal.features.connectors.mqtt.input import MqttInput
 
-            return MqttInput(definition, context)
-        from shoal.features.connectors.outputs import engine
+        return MqttInput(definition, context)
+    from shoal.features.connectors.outputs import engine
 
-        return engine.Output(definition, context)
+    return engine.Output(definition, context)
 
 
 class RunningConnector:
