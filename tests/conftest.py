@@ -136,9 +136,9 @@ def late_connections_are_closed() -> Iterator[None]:
     hand_over = BaseSelectorEventLoop._accept_connection2
 
     @wraps(hand_over)
-    async def unless_closed(loop, factory, connection, extra, tls, server, *more):
+    async def unless_closed(loop, factory, connection, extra, tls, server, *more, **named):
         if server.is_serving():
-            await hand_over(loop, factory, connection, extra, tls, server, *more)
+            await hand_over(loop, factory, connection, extra, tls, server, *more, **named)
         else:
             connection.close()
 
