@@ -25,6 +25,7 @@ from tests.support.processes.shoald import (
     family,
     free_port,
     gone,
+    kill_family,
     line_of,
     number,
     up,
@@ -111,10 +112,7 @@ async def test_a_node_survives_unwritable_output_and_sighup_under_nohup(tmp_path
         process.terminate()
         assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
     finally:
-        if process.returncode is None:
-            for one in family(process):
-                one.kill()
-            await process.wait()
+        await kill_family(process)
 
 
 @pytest.mark.slow

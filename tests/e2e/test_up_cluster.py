@@ -23,7 +23,16 @@ import pytest
 
 from shoal.security.tokens import TokenFile
 from shoal_host.local.cluster_layout import free_ports
-from tests.support.processes.shoald import PATIENCE_S, clean_environ, family, gone, line_of, number, up
+from tests.support.processes.shoald import (
+    PATIENCE_S,
+    clean_environ,
+    family,
+    gone,
+    kill_family,
+    line_of,
+    number,
+    up,
+)
 from tests.support.servers.nats import require_nats
 from tests.support.simulation.seeds import quick_first
 from tests.support.waiting import equal_to, eventually
@@ -150,8 +159,7 @@ async def test_three_nodes_share_one_store_and_keep_it_across_restarts(tmp_path:
             assert await running.append(node, f"again {node['id']}")
         for process in family(running.process)[1:]:
             process.kill()
-        running.process.kill()
-        await running.process.wait()
+        await kill_family(running.process)
     async with cluster(tmp_path / "data", listen) as running:
         for node in running.nodes:
             assert (await running.stored(node))[3:] == ["again n1", "again n2", "again n3"]
@@ -238,9 +246,7 @@ async def terminal(data_dir: Path, *options: str) -> AsyncIterator[Terminal]:
     try:
         yield Terminal(process, ours)
     finally:
-        for one in family(process) if process.returncode is None else []:
-            one.kill()
-        await process.wait()
+        await kill_family(process)
         os.close(ours)
 
 

@@ -17,6 +17,8 @@ from importlib import import_module
 from pathlib import Path
 from typing import Any, Final, Self
 
+import psutil
+
 from shoal.errors import ConfigError, Unavailable
 from shoal_host.local.children import tied_to_parent
 from shoal_host.local.cluster_layout import NATS_DIR, Place, free_ports, jetstream_options
@@ -104,6 +106,9 @@ class NatsServer:
     def pause(self) -> None:
         """Freeze the server with SIGSTOP. Its connections stay open."""
         self._signal(signal.SIGSTOP)
+        # On a busy machine, the server's other threads keep serving until one of them has taken the signal.
+        while self.process is not None and self.process.poll() is None and not _is_frozen(self.process.pid):
+            time.sleep(_POLL_S)
 
     def resume(self) -> None:
         """Let a paused server continue."""
@@ -141,6 +146,10 @@ class NatsServer:
     def _signal(self, number: signal.Signals) -> None:
         if self.process is not None:
             self.process.send_signal(number)
+
+
+def _is_frozen(pid: int) -> bool:
+    return psutil.Process(pid).status() == psutil.STATUS_STOPPED
 
 
 class NatsServers:

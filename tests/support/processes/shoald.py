@@ -190,10 +190,16 @@ async def up(
     try:
         yield process
     finally:
-        children = family(process) if process.returncode is None else []
-        for one in children:
-            one.kill()
-        await process.wait()
+        await kill_family(process)
+
+
+async def kill_family(process: Process) -> None:
+    """Kill the process and its descendants. Each may end by itself meanwhile, as children do with their parent."""
+    with suppress(psutil.NoSuchProcess):
+        for one in family(process) if process.returncode is None else []:
+            with suppress(psutil.NoSuchProcess):
+                one.kill()
+    await process.wait()
 
 
 def family(process: Process) -> list[psutil.Process]:
