@@ -109,10 +109,8 @@ def _check(raw: bytes, limits: Limits, pointer: str, decode: Callable[[bytes, in
         value, keys = decode(raw, limits.depth)
     except RecursionError:
         raise _refusal("nested too deeply", pointer) from None
-    except UnicodeDecodeError:
-        raise _refusal("not UTF-8", pointer) from None
     except msgspec.MsgspecError as error:
-        raise _refusal(str(error), pointer) from None
+        raise _refusal("not UTF-8" if "UTF-8" in str(error) else str(error), pointer) from None
     if keys < 0:
         raise _refusal("nested too deeply", pointer)
     if keys != raw.count(b":") and keys != _most_keys(raw):
