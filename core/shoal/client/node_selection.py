@@ -56,6 +56,8 @@ class NodePool:
         self._max_backoff_ms = max_backoff_ms
         self._turn = 0
         self._leader_id: str | None = None
+        self.were_reached = False
+        """Whether a node has ever responded, which shows that the addresses are right."""
 
     def __len__(self) -> int:
         return len(self._nodes)
@@ -131,6 +133,7 @@ class NodePool:
 
     def responded(self, node: Endpoint, node_id: str | None = None, role: str | None = None) -> None:
         """Mark `node` as available after a response, and record the node id and role if the response included them."""
+        self.were_reached = True
         node.failures = 0
         node.avoid_until_ms = 0
         if node_id is None:

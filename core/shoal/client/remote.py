@@ -260,7 +260,7 @@ def connect(
     attempt_ms: int = 750,
     connect_timeout_ms: int | None = None,
     heartbeat_timeout_ms: int = 45_000,
-    retry: RetryPolicy = RetryPolicy(),  # noqa: B008 - a frozen value
+    retry: RetryPolicy | None = None,
     clock: Clock | None = None,
     sleep: Callable[[float], Awaitable[None]] = asyncio.sleep,
     random: Callable[[], float] = chance.random,
@@ -280,12 +280,14 @@ def connect(
     - `token`: the bearer token that is sent with every request.
     - `ca_file`: the CA certificates that verify `https` nodes, such as the cluster's `ca.pem`. Alternatively, `tls`
       takes a complete TLS context. By default, the system's certificates are used.
-    - `timeout_ms`: the time limit of a call, including retries. A write that may or may not have been applied raises
-      OutcomeUnknown. By default, failures are retried for 5 s, and a response may take 30 s (a series: 3 minutes).
+    - `timeout_ms`: for how long a call keeps trying, as during a restart of its node. This includes the start of a tail
+      or a consumer. A write that may or may not have been applied raises OutcomeUnknown. By default, failures are
+      retried for 5 s, or for about a second if no node has ever responded, and a response may take 30 s (a series:
+      3 minutes).
     - `attempt_ms`: if a node has not responded after this time, the request is also sent to another node.
     - `connect_timeout_ms`: the time limit for connecting. By default, 1 s, or 10 s if no other node is left to try.
     - `heartbeat_timeout_ms`: a live read (`tail`) reconnects if it receives nothing for this long.
-    - `retry`: the policy for retrying failed requests.
+    - `retry`: limits the number of attempts too, and sets the pauses between them.
     - `on_tail`: called with the error when a tail or a consumer loses its node, and with None once it has reconnected.
     - `clock`, `sleep`, `random`: replace time and randomness in tests.
     """
@@ -311,7 +313,8 @@ def connect(
         attempt_ms=attempt_ms,
         connect_timeout_ms=connect_timeout_ms,
         heartbeat_timeout_ms=heartbeat_timeout_ms,
-        retry=retry,
+        retry=retry or RetryPolicy(),
+        is_retry_given=retry is not None,
         clock=clock,
         sleep=sleep,
         random=random,

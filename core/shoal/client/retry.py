@@ -41,7 +41,7 @@ class RetryPolicy(msgspec.Struct, frozen=True):
 
     There are up to `attempts` rounds, and each round tries every node once. The pause between rounds is random. Its
     upper limit starts at `base_ms`, and doubles with each round up to `max_ms`. While there is no leader, the client
-    retries until the call times out.
+    retries until the call times out. A client without a policy has these pauses, and no limit on the rounds.
     """
 
     attempts: int = 5

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
 
-from shoal.base import timeouts
 from shoal.client import wire
-from shoal.client.node_selection import Endpoint
+from shoal.client.node_selection import Endpoint, NodePool
 from shoal.client.problems import error_of
+from shoal.client.retry import awaits_election
 from shoal.client.selections import filter_params, fits_parameters, require_int, stream_path, time_params
 from shoal.client.sse import Message, Parser
-from shoal.client.transport import HttpTransport
+from shoal.client.transport import HttpTransport, Options
 from shoal.errors import ShoalError, Unreachable
 from shoal.model import event_json
 from shoal.model.reads.query import Matches, compile_filter, compile_within_stream
@@ -43,10 +43,6 @@ class RemoteTail:
         self._position = 0
         self._caught_up = False
         self._lost = False
-        self._waited_for: set[Endpoint] = set()
-        """The nodes that have had the long limit for the first connection."""
-        self._connecting_ms = 0
-        """The time spent on first connections that timed out."""
 
     def run(self, after: int | None) -> BatchedTail:
         """Yield the events after position `after`, or only new events if `after` is None.
@@ -65,17 +61,15 @@ class RemoteTail:
             self._span.history = self._span.history or self._transport.history
         self._position = require_int(after, "after")
         options, nodes = self._transport.options, self._transport.nodes
-        connected, failures = False, 0
+        start: _Start | None = _Start(nodes, options)
+        failures = 0
         while True:
-            began_ms = options.clock.monotonic_ms()
-            node = nodes.pick(began_ms, busy=() if connected else self._waited_for)
-            if not connected and nodes.has_no_alternative:
-                self._waited_for.add(node)
+            node = start.pick() if start else nodes.pick(options.clock.monotonic_ms())
             try:
                 async with self._transport.listen(
                     node, self._path, self._params, str(self._position), self._span.history
                 ) as (self._span.history, chunks):
-                    connected = True
+                    start = None
                     self._notify(None)
                     parser = Parser()
                     async for chunk in chunks:
@@ -90,38 +84,26 @@ class RemoteTail:
                                 yield batch
                 broken: ShoalError = Unreachable(f"{node.url} ended the stream")
             except ShoalError as error:
-                if not error.retryable or (not connected and self._gives_up(error, failures + 1, began_ms)):
+                if not error.retryable:
                     raise
                 broken = error
             failures += 1
-            if connected:
+            now_ms = options.clock.monotonic_ms()
+            nodes.failed(node, now_ms)
+            has_untried = nodes.has_untried(now_ms, ())
+            if start:
+                pause_ms = start.pause_ms(broken, 0 if has_untried else failures)
+            else:
                 self._notify(broken)
-            await self._pause(node, failures)
-
-    def _gives_up(self, error: ShoalError, failures: int, began_ms: int) -> bool:
-        """Record a failure of the first connection, and return whether it is the last one."""
-        nodes, options = self._transport.nodes, self._transport.options
-        attempts = options.retry.attempts
-        if isinstance(error, Unreachable) and timeouts.is_late(error) and options.connect_timeout_ms is None:
-            self._connecting_ms += options.clock.monotonic_ms() - began_ms
-        if self._connecting_ms and not self._waited_for.issuperset(nodes):
-            return failures >= attempts * len(nodes)
-        # One long wait stands for several short ones.
-        return max(failures, self._connecting_ms // timeouts.SHORT.connect_ms) >= attempts
+                pause_ms = 0 if has_untried else options.retry.pause_ms(failures, options.random)
+            if pause_ms:
+                await options.sleep(pause_ms / 1000)
 
     def _notify(self, broken: ShoalError | None) -> None:
         """Call the `on_tail` callback when the connection is lost or restored, but not for each failed reconnect."""
         if self._lost is (broken is None):
             self._lost = broken is not None
             self._transport.options.on_tail(broken)
-
-    async def _pause(self, node: Endpoint, failures: int) -> None:
-        """Mark `node` as failed, and sleep before reconnecting if no other node is available."""
-        options = self._transport.options
-        now_ms = options.clock.monotonic_ms()
-        self._transport.nodes.failed(node, now_ms)
-        if not self._transport.nodes.has_untried(now_ms, ()):
-            await options.sleep(options.retry.pause_ms(failures, options.random) / 1000)
 
     def _take(self, message: Message) -> Event | CaughtUp | None:
         """Decode a message into an event or CaughtUp. Return None if there is nothing new to yield."""
@@ -149,6 +131,39 @@ class RemoteTail:
             or self._matches(event.stream_id, event.event_type, event.tags)
             else None
         )
+
+
+class _Start:
+    """The attempts at a tail's first connection, which end as those of a call do. Later ones never end."""
+
+    def __init__(self, nodes: NodePool, options: Options) -> None:
+        self._nodes = nodes
+        self._options = options
+        self._deadline_ms = options.clock.monotonic_ms() + options.retry_ms
+        self._attempts = 0
+        self._waited_for: set[Endpoint] = set()
+        """The nodes that have had the long limit for connecting."""
+
+    def pick(self) -> Endpoint:
+        """Choose the node for the next attempt."""
+        node = self._nodes.pick(self._options.clock.monotonic_ms(), busy=self._waited_for)
+        if self._nodes.has_no_alternative:
+            self._waited_for.add(node)
+        return node
+
+    def pause_ms(self, error: ShoalError, rounds: int) -> int:
+        """Return the pause after a failure, which is none for 0 `rounds`. Raises `error` after the last attempt."""
+        nodes, options = self._nodes, self._options
+        if not awaits_election(error):
+            self._attempts += 1
+        if options.counts_attempts(nodes) and self._attempts >= options.retry.attempts * len(nodes):
+            raise error
+        left_ms = self._deadline_ms - options.clock.monotonic_ms()
+        pause_ms = options.pause_ms(error, rounds, left_ms) if rounds else 0
+        may_be_slow = options.timeout_ms is None and not self._waited_for.issuperset(nodes)
+        if pause_ms >= left_ms and not may_be_slow:
+            raise error
+        return pause_ms
 
 
 def _params(selection: EventFilter) -> dict[str, str]:

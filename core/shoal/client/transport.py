@@ -39,6 +39,7 @@ from shoal.errors import (
 )
 from shoal.model import append_frames
 from shoal.model.capabilities import CHECK_HASHES
+from shoal.store.common.brief_calls import BRIEF
 from shoal.store.common.checks import check_history
 from shoal.store.common.copying import COPYING
 from shoal.store.common.spans import SPAN, span_history
@@ -62,6 +63,7 @@ class Options(msgspec.Struct, frozen=True):
     connect_timeout_ms: int | None
     heartbeat_timeout_ms: int
     retry: RetryPolicy
+    is_retry_given: bool
     clock: Clock
     sleep: Callable[[float], Awaitable[None]]
     random: Callable[[], float]
@@ -75,6 +77,19 @@ class Options(msgspec.Struct, frozen=True):
     def retry_ms(self) -> int:
         """For how long a call that fails is repeated."""
         return self.call_ms(timeouts.RETRY_MS)
+
+    def counts_attempts(self, nodes: NodePool) -> bool:
+        """Return whether a call ends after `retry.attempts` rounds. Otherwise only its time limit ends it."""
+        may_be_misaddressed = self.timeout_ms is None and not nodes.were_reached
+        return self.is_retry_given or may_be_misaddressed or BRIEF.get()
+
+    def pause_ms(self, error: ShoalError, rounds: int, left_ms: int) -> int:
+        """Return the pause after `rounds` failed rounds of a call that may be repeated for another `left_ms`."""
+        policy = self.retry
+        if not self.is_retry_given:
+            # A long pause must not end the call early, so the pauses shrink again towards its end.
+            policy = RetryPolicy(max_ms=min(policy.max_ms, max(policy.base_ms, left_ms // 2)))
+        return policy.pause_after(error, rounds, self.random)
 
 
 class Request(NamedTuple):
@@ -143,6 +158,7 @@ class HttpTransport:
         child.seen_position, child.history = self.seen_position, self.history
         child.latest_history, child.appended = self.latest_history, self.appended
         child.members.known_id = self.members.known_id
+        child.nodes.were_reached = self.nodes.were_reached
         return child
 
     async def close(self) -> None:
@@ -524,14 +540,18 @@ class _Attempts:
 
     def _exhausted(self, pause_ms: int = 0) -> bool:
         """Return whether no further attempt may begin after a pause."""
+        options, nodes = self._options, self._nodes
+        if options.counts_attempts(nodes) and self._attempt_count >= options.retry.attempts * len(nodes):
+            return True
+        return pause_ms >= self._left_ms()
+
+    def _left_ms(self) -> int:
+        """Return the time in which further attempts may begin."""
         may_be_slow = any(each.sending.connected for each in self._open.values()) or (
             not self._has_connected and len(self._waited_for) < len(self._nodes)
         )
         until_ms = self._deadline_ms - (0 if may_be_slow else self._grace_ms)
-        return (
-            self._attempt_count >= self._options.retry.attempts * len(self._nodes)
-            or self._options.clock.monotonic_ms() + pause_ms >= until_ms
-        )
+        return until_ms - self._options.clock.monotonic_ms()
 
     def _mark_unresponsive(self) -> None:
         """Mark the nodes that have not responded to this call as failed, so that other calls avoid them."""
@@ -602,8 +622,7 @@ class _Attempts:
         """
         if not isinstance(error, TooBusy) and self._nodes.has_untried(now_ms, self._tried):
             return 0
-        options, rounds = self._options, max(1, self._failures // len(self._nodes))
-        return options.retry.pause_after(error, rounds, options.random)
+        return self._options.pause_ms(error, max(1, self._failures // len(self._nodes)), self._left_ms())
 
     async def _pause(self, pause_ms: int) -> None:
         """Sleep for `pause_ms`, or until an attempt in flight finishes."""

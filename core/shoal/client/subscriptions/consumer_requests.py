@@ -13,6 +13,7 @@ import asyncio
 import logging
 from collections import ChainMap
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 from uuid import uuid4
@@ -24,6 +25,7 @@ from shoal.client.transport import HttpTransport, Request
 from shoal.errors import AlreadyExists, ShoalError
 from shoal.model import response_json
 from shoal.model.capabilities import ACTIVE_CONSUMER, PULL_ID
+from shoal.store.common.brief_calls import briefly
 from shoal.types import Delivered
 
 FIRST_KEEP_ALIVE_MS: Final = 1_000
@@ -127,7 +129,7 @@ class ConsumerRequests:
                 "POST", path, Effect.KEYED, body=body, wait_ms=wait_ms, headers=known.headers, lingers=True
             )
             try:
-                active = (await transport.fetch(request, response_json.Attended)).active
+                active = (await briefly(partial(transport.fetch, request, response_json.Attended))).active
             except ShoalError as error:
                 # Either the node is too old for keep-alives, or the next pull reports the error.
                 await asyncio.sleep((FIRST_KEEP_ALIVE_MS if error.retryable else wait_ms) / 1_000)

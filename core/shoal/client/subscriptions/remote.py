@@ -31,6 +31,7 @@ from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import subscription_differs
 from shoal.store.api import Consumer, Subscriptions
 from shoal.store.common.arguments import plain_arguments
+from shoal.store.common.brief_calls import briefly
 from shoal.store.common.checks import check_busy_streams, check_events, check_range
 from shoal.store.common.spans import Span, one_history
 from shoal.store.common.subscription_warnings import warn_of_removed, warn_of_selector, warn_of_unknown_stream
@@ -328,7 +329,7 @@ class RemoteSubscriptions(Subscriptions):
                 # The limit keeps the retries of one request from outlasting the caller's timeout by much.
                 async with asyncio.timeout((left_ms + options.attempt_ms) / 1_000):
                     with one_history(span):
-                        found = await self._processed(name, position, slice_ms, stream_id)
+                        found = await briefly(partial(self._processed, name, position, slice_ms, stream_id))
                 if found.unknown_stream:
                     warn_of_unknown_stream(stream_id)
                 if found.processed:

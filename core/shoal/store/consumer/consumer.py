@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import logging
 import secrets
 import socket
 from collections import deque
@@ -14,8 +15,10 @@ from typing import Any, Literal, Self, TypeVar
 
 from msgspec.structs import replace
 
+from shoal.base import timeouts
 from shoal.base.futures import cancel_and_wait, resolve
 from shoal.base.processes import Home
+from shoal.base.text import escape_controls
 from shoal.errors import (
     LeaseExpired,
     NoLeader,
@@ -27,6 +30,7 @@ from shoal.errors import (
     Unreachable,
 )
 from shoal.store.api import MAX_WORK_MS, Consumer, Subscriptions
+from shoal.store.common.brief_calls import briefly
 from shoal.store.common.spans import Span, one_history
 from shoal.store.consumer.acks import WAITING_ACKS, Acks, LostLeases
 from shoal.store.consumer.worker_pool import Handler, Pool, nack_reason
@@ -46,6 +50,7 @@ KeepAlive = Callable[[str, str], Coroutine[Any, Any, None]]
 """A function that takes a subscription name and a consumer name, and sends keep-alives until cancelled."""
 T = TypeVar("T")
 _LEFT = "this consumer was left when its `async with` block ended; call subscribe again"
+_log = logging.getLogger(__name__)
 
 
 def unique_consumer_name() -> str:
@@ -200,15 +205,29 @@ class PullingConsumer(Consumer):
                 # crashed.
                 steps.push_async_callback(cancel_and_wait, self._keep_alive_task)
             steps.push_async_callback(
-                _unless_gone, partial(self._subscriptions.leave, self.name, self.consumer)
+                self._tell_node, partial(self._subscriptions.leave, self.name, self.consumer)
             )
             # The body of `async with` raised while processing the current event, so nack that event for a retry.
             if failure is not None and self._current is not None:
                 nack = partial(self._subscriptions.nack, self.name, [self._current.lease], "retry", None)
-                steps.push_async_callback(_unless_gone, partial(nack, nack_reason(failure)))
+                steps.push_async_callback(self._tell_node, partial(nack, nack_reason(failure)))
             steps.push_async_callback(_unless_gone, self._send_acks)
             if self._pulling is not None:
                 await cancel_and_wait(self._pulling)
+
+    async def _tell_node(self, call: Callable[[], Awaitable[object]]) -> None:
+        """Make a last call that only speeds up a redelivery, so an outage must neither delay nor fail the exit."""
+        try:
+            async with asyncio.timeout(timeouts.RETRY_MS / 1_000):
+                await _unless_gone(partial(briefly, call))
+        except (ShoalError, TimeoutError) as error:
+            if isinstance(error, ShoalError) and not error.retryable:
+                raise
+            _log.warning(
+                "subscription %r: the consumer stops without telling its node, which will redeliver what was not "
+                "acknowledged: %s",
+                *(self.name, escape_controls(str(error)) or "no leader responded"),
+            )
 
     # -- iterating -------------------------------------------------------------------------------
 
@@ -265,6 +284,10 @@ class PullingConsumer(Consumer):
                 # Either the node is too old to extend leases, or the subscription was deleted. Treat the leases as
                 # lost. If the subscription was deleted, the next pull will raise.
                 lost = set(leases)
+            except ShoalError as error:
+                if not (self.is_stopped and error.retryable):
+                    raise
+                lost = set(leases)  # They would not be handed out anyway.
             self._revoked |= lost
         self._buffer = deque(event for event in self._buffer if event.lease not in self._revoked)
         self._revoked.clear()
@@ -289,6 +312,8 @@ class PullingConsumer(Consumer):
             if self.is_stopped:
                 return
             await self._woken
+        if self.is_stopped and not self._pulling.cancelled():
+            return  # The pull may have ended with an outage, which no longer concerns the program.
         done, self._pulling = self._pulling, None
         if done.cancelled():  # another task has closed the consumer
             raise RuntimeError(_LEFT)
@@ -308,7 +333,7 @@ class PullingConsumer(Consumer):
         pull = partial(self._subscriptions.pull, self.name, count, wait_ms, self.consumer)
         if busy_streams:
             pull = partial(pull, busy_streams=busy_streams)
-        return await self._retrying(pull, is_pull=True), self._now_ms()
+        return await self._retrying(partial(briefly, pull), is_pull=True), self._now_ms()
 
     async def _retrying(
         self,
@@ -324,8 +349,7 @@ class PullingConsumer(Consumer):
                 with one_history(self._span):
                     result = await call()
             except ShoalError as error:
-                ending = self._state == "left" or self.is_stopped
-                if self._on_attempt is None or not is_temporary(error) or ending:
+                if self._on_attempt is None or not is_temporary(error) or self._is_ending:
                     raise
                 is_work = False
                 await self._on_attempt(error)
@@ -336,9 +360,23 @@ class PullingConsumer(Consumer):
             finally:  # A program that holds an event while it waits for the next one has chosen to do so.
                 self._lost.waited_ms += 0 if is_work else self._now_ms() - began_ms
 
+    @property
+    def _is_ending(self) -> bool:
+        return self._state == "left" or self.is_stopped
+
+    async def _settling(self, call: Callable[[], Awaitable[T]]) -> T:
+        """Retry an ack or a nack. Once the consumer is ending, the call gets the client's usual time limit."""
+        if not self._is_ending:
+            try:
+                return await self._retrying(partial(briefly, call))
+            except ShoalError as error:
+                if self._on_attempt is None or not error.retryable:
+                    raise
+        return await self._retrying(call)
+
     async def _ack_leases(self, leases: list[str]) -> int:
         try:
-            checkpoint = await self._retrying(partial(self._subscriptions.ack_leases, self.name, leases))
+            checkpoint = await self._settling(partial(self._subscriptions.ack_leases, self.name, leases))
         except LeaseExpired:
             self._refusals += 1
             raise
@@ -374,7 +412,7 @@ class PullingConsumer(Consumer):
         # before sending the nack. Afterwards, the buffer may also hold valid redeliveries of those events.
         held = self._held_back_by(event) if self._options.ordered and action != "skip" else set()
         try:
-            await self._retrying(
+            await self._settling(
                 partial(self._subscriptions.nack, self.name, [event.lease], action, delay_ms, reason)
             )
         except LeaseExpired:
@@ -431,7 +469,7 @@ class PullingConsumer(Consumer):
         kept, lost = list(leases), set[str]()
         while kept:
             try:
-                await self._retrying(partial(self._subscriptions.extend, self.name, kept))
+                await self._retrying(partial(briefly, partial(self._subscriptions.extend, self.name, kept)))
             except LeaseExpired as error:
                 lost |= set(error.facts.get("leases") or kept)
                 kept = [lease for lease in kept if lease not in lost]
