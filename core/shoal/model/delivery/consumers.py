@@ -6,6 +6,7 @@ a standby, because the active consumer is busy. So consumers say whom they have 
 
 from __future__ import annotations
 
+from collections import deque
 from collections.abc import Container, Iterable
 
 from shoal.errors import AlreadyExists, TooBusy
@@ -15,10 +16,12 @@ from shoal.types import SubscriptionOptions
 MAX_CONSUMERS = 1_000
 RETURN_MS = 4_000
 """How long a new leader keeps the turn for a consumer that has not called it yet."""
+REMEMBERED_PULLS = 128
+"""How many of a consumer's pulls are recognised when a copy arrives late, as it may from a node that was paused."""
 
 
 class _Consumer:
-    __slots__ = ("busy", "grant", "is_awaited", "last_activity", "leased", "seen_ms", "waited_for")
+    __slots__ = ("busy", "grant", "is_awaited", "last_activity", "leased", "pulls", "seen_ms", "waited_for")
 
     def __init__(self) -> None:
         self.busy = False
@@ -27,6 +30,8 @@ class _Consumer:
         self.grant = NO_GRANT
         self.last_activity = (0, 0)
         self.leased: set[int] = set()
+        self.pulls = deque[int](maxlen=REMEMBERED_PULLS)
+        """The hashes of the keys of the latest pulls that leased events. A key itself may be long."""
         self.waited_for = ""
 
     @property
@@ -119,9 +124,19 @@ class Consumers:
         if (consumer := self._known.get(self._former)) is not None:
             consumer.seen_ms = now_ms
 
-    def latest_grant(self, name: str) -> Grant:
-        """Return the grant of the consumer's latest call, or NO_GRANT."""
-        return self._known[name].grant if name in self._known else NO_GRANT
+    def remember_pull(self, name: str, key: str) -> None:
+        """Record that the pull `key` of a registered consumer has leased events."""
+        if key:
+            self._known[name].pulls.append(hash(key))
+
+    def forget_pull(self, grant: Grant) -> None:
+        """Let a repeat of the pull for `grant` count as a new one, because its events were not sent."""
+        if self.has_pulled(grant.consumer, grant.key):
+            self._known[grant.consumer].pulls.remove(hash(grant.key))
+
+    def has_pulled(self, name: str, key: str) -> bool:
+        """Return whether an earlier copy of the consumer's pull `key` has leased events."""
+        return name in self._known and hash(key) in self._known[name].pulls
 
     def positions(self, name: str) -> list[int]:
         """Return the positions of the events that are leased to a registered consumer."""
@@ -238,7 +253,7 @@ class Consumers:
             again = new._known[name] = _Consumer()
             again.busy, again.seen_ms = consumer.busy, consumer.seen_ms
             again.is_awaited, again.grant = consumer.is_awaited, Grant(name, pushed=consumer.grant.pushed)
-            again.grant.key = consumer.grant.key
+            again.grant.key, again.pulls = consumer.grant.key, consumer.pulls
         return new
 
     # -- time ------------------------------------------------------------------------------------

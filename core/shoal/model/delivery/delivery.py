@@ -383,13 +383,19 @@ class Delivery:
         """Make the events of these leases ready again. Leases that are no longer current are ignored."""
         self._split_ranges()
         given = {lease: lease.position for lease in leases}
-        self.release(item for item in self._window.at(given.values()) if self.lease_of(item) in given)
+        items = [item for item in self._window.at(given.values()) if self.lease_of(item) in given]
+        if items:
+            self.consumers.forget_pull(items[0].grant)
+        self.release(items)
 
-    def return_grant(self, grant: Grant) -> None:
-        """Make the events ready again that are still leased under `grant`, whose consumer is registered."""
+    def leased_by_pull(self, consumer: str, key: str, now_ms: int) -> list[Item]:
+        """Return the events that are still leased by the consumer's pull `key`, and restart their ack timeout."""
         self._split_ranges()
-        leased = self._window.at(self.consumers.positions(grant.consumer))
-        self.release(item for item in leased if item.grant is grant)
+        leased = self._window.at(self.consumers.positions(consumer))
+        items = [item for item in leased if item.grant.key == key]
+        if items:
+            self.consumers.record_activity(items[0].grant, now_ms)
+        return items
 
     def drop_deleted(self, items: Iterable[Item]) -> None:
         """Mark these leased events as done, because they were deleted or are no longer selected."""

@@ -87,6 +87,11 @@ class Batches:
             batch = await self._load_batch(delivery, items)
         return batch
 
+    async def again(self, consumer: str, key: str) -> list[Delivered]:
+        """Return the events that are still leased by the consumer's pull `key`."""
+        items = self._delivery.leased_by_pull(consumer, key, self._context.now_ms())
+        return await self._load_batch(self._delivery, items) if items else []
+
     async def _lease_next(
         self, delivery: Delivery, consumer: str, count: int, busy: frozenset[str]
     ) -> tuple[list[Delivered], list[Item]]:

@@ -102,16 +102,20 @@ class Dispatcher:
     async def pull(
         self, consumer: str, count: int, wait_ms: int, key: str, busy_streams: Sequence[str], former: str
     ) -> list[Delivered]:
-        """Lease up to `count` events, waiting up to `wait_ms` for the first. Returns [] if the consumer has left."""
-        previous = self.delivery.consumers.latest_grant(consumer)
+        """Lease up to `count` events, waiting up to `wait_ms` for the first. Returns [] if the consumer has left.
+
+        If an earlier pull with the same `key` has leased events, this one leases no others. It may be a late copy,
+        whose response nobody reads.
+        """
         call = self._enter(consumer, former)
         call.busy_streams = frozenset(busy_streams)
         try:
-            self.delivery.consumers.latest_grant(consumer).key = key
-            if key and key == previous.key:  # The response to the previous pull was lost.
-                self.delivery.return_grant(previous)
-                self._wake()
-            return await self._take(call, count, wait_ms)
+            self.delivery.consumers.grant(consumer).key = key
+            if self.delivery.consumers.has_pulled(consumer, key):
+                return await self._repeat(call, key)
+            if batch := await self._take(call, count, wait_ms):
+                self.delivery.consumers.remember_pull(consumer, key)
+            return batch  # noqa: TRY300 - a cancellation concerns each of these steps
         except asyncio.CancelledError:
             if not call.left and not self.delivery.consumers.leased(consumer):
                 self._keep_alives.broke(consumer, proves_exit=not former)  # a client abandons hedged pulls
@@ -219,6 +223,12 @@ class Dispatcher:
                 return batch
             if not await self._wait(call, deadline_ms, listen=True):
                 return []
+
+    async def _repeat(self, call: OpenCall, key: str) -> list[Delivered]:
+        async with self._lock:
+            batch = [] if call.left else await self._batches.again(call.consumer, key)
+        self._require_running()
+        return [] if call.left else batch
 
     async def _lease(self, consumer: str, count: int, busy: frozenset[str]) -> list[Delivered]:
         async with self._lock:
