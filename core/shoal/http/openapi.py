@@ -49,7 +49,7 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
         "The expected version of the stream in quotes, or `*` for any stream that exists.",
         {"type": "string", "pattern": r'^(\*|"(0|[1-9][0-9]{0,15})")$'},
     ),
-    NONE_MATCH: ("`*`: the stream must not exist.", {"type": "string", "const": "*"}),
+    NONE_MATCH: ("`*`: the stream must not exist.", {"type": "string", "enum": ["*"]}),
     KEPT_SNAPSHOTS: (
         "The versions of the snapshots that were kept, separated by commas.",
         {"type": "string"},
@@ -110,7 +110,7 @@ def document(routes: Sequence[Route[Any]], limits: Limits, *described: Operation
                 method: {"operationId": _operation_id(method, path), **operation}
                 for method, operation in operations.items()
             }
-    _open_objects([paths, schemas.components])
+    _suit_generators([paths, schemas.components])
     encoded = msgspec.json.encode(
         {
             "openapi": "3.1.0",
@@ -133,14 +133,18 @@ def document(routes: Sequence[Route[Any]], limits: Limits, *described: Operation
     return _RENAMED.sub(lambda name: _SCHEMA_NAMES[name[0]], encoded)
 
 
-def _open_objects(part: object) -> None:
-    """Say that an object without declared properties may have any. Generators would allow it none."""
+def _suit_generators(part: object) -> None:
+    """Rewrite the schemas that generators of clients get wrong, without changing their meaning."""
     if isinstance(part, dict):
+        # Some would allow no properties in an object that declares none.
         if part.get("type") in ("object", ["object", "null"]) and "properties" not in part:
             part.setdefault("additionalProperties", True)
+        # Some refuse the whole document for this end of a tuple, which `maxItems` states too.
+        if part.get("items") is False:
+            del part["items"]
         part = [*part.values()]
     for inner in part if isinstance(part, list) else ():
-        _open_objects(inner)
+        _suit_generators(inner)
 
 
 class _Schemas:

@@ -26,7 +26,7 @@ from shoal.errors import (
 )
 from shoal.http.formats.ndjson import one_line
 from shoal.http.formats.subscription_bodies import delivered
-from shoal.http.protocol import cancellation, negotiation, problems
+from shoal.http.protocol import cancellation, event_source, negotiation, problems
 from shoal.http.protocol.connections import Connection
 from shoal.http.protocol.context import HISTORY, Call
 from shoal.http.protocol.live_writer import LiveWriter
@@ -168,7 +168,7 @@ async def _deliver(
             raise
         if sends_end or is_damage:
             writer.abort_if_partial()
-            await response.write(b"event: end\ndata: %b\n\n" % problems.encode(error))
+            await response.write(event_source.end_block(problems.encode(error)))
         # NotFound means that the store was dropped, which the client learns when it reconnects.
         elif not isinstance(error, NotFound):
             raise

@@ -23,7 +23,7 @@ from aiohttp import StreamReader, web
 
 from shoal import errors
 from shoal.base.transports import abort
-from shoal.http.protocol import problems
+from shoal.http.protocol import event_source, problems
 from shoal.system.aiohttp_private import Handler, RawRequestMessage, RequestLoop
 
 _LINGER_S: Final = 1.0
@@ -31,6 +31,8 @@ _STALL_S: Final = 30.0
 _SKIP_PAUSE_S: Final = 0.0005
 """The time between two reads of refused bodies, on all connections together, so that other requests get their turn."""
 _HEAD_BYTES: Final = 64 * 1024
+_WAITING_REFUSALS: Final = 32
+"""How many connections beyond the limit may stay open for `_LINGER_S`, until their request shows who sent it."""
 _LIVE_BUFFER_BYTES: Final = 16 * 1024
 """A streaming response, such as a live tail, pauses when this many bytes are waiting to be sent.
 
@@ -82,6 +84,7 @@ class Connections(web.Server):
         self.header_timeout_s = header_timeout_s
         self.stall_s = stall_s
         self.open = 0
+        self.refusals: set[_Refusal] = set()
         self.skipping = 0
         """How many connections are dropping a refused body."""
         self._in_flight = 0
@@ -101,6 +104,8 @@ class Connections(web.Server):
                 while self._in_flight:
                     self._drained.clear()
                     await self._drained.wait()
+        for refusal in [*self.refusals]:
+            refusal.respond()
         await self.shutdown(_LINGER_S)
 
     async def try_shortcut(
@@ -225,7 +230,7 @@ class Connection(RequestLoop):
         factory many times before the first of those connections is counted as open.
         """
         if self._server.open >= self._server.limit:
-            _refuse(transport, self._server.limit)
+            _Refusal(self._server, transport)
             return
         super().connection_made(transport)
         self._plain = None if transport.get_extra_info("sslcontext") else self.transport
@@ -428,15 +433,43 @@ def limit_unsent(transport: asyncio.Transport) -> None:
             sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _LIVE_UNSENT_BYTES)
 
 
-def _refuse(transport: asyncio.BaseTransport, limit: int) -> None:
-    """Send 503 and close the connection without reading from it, because the connection limit is reached."""
-    error = errors.Unavailable(f"{limit} connections are open, the most that http.max_connections allows")
-    body = problems.encode(error)
-    head = (
-        f"HTTP/1.1 503 Service Unavailable\r\nContent-Type: {problems.PROBLEM_TYPE}\r\n"
-        f"Content-Length: {len(body)}\r\nRetry-After: {problems.RETRY_AFTER_S}\r\nConnection: close\r\n\r\n"
-    )
-    transport.set_protocol(asyncio.Protocol())
-    # uvloop's transport implements WriteTransport without subclassing it.
-    cast("asyncio.WriteTransport", transport).write(head.encode() + body)
-    transport.close()
+class _Refusal(asyncio.Protocol):
+    """Ends a connection beyond the limit with 503. An `EventSource` gets no response, so that it tries again."""
+
+    def __init__(self, server: Connections, transport: asyncio.BaseTransport) -> None:
+        # uvloop's transport implements WriteTransport without subclassing it.
+        self._server, self._transport = server, cast("asyncio.WriteTransport", transport)
+        self._timer = asyncio.get_running_loop().call_later(_LINGER_S, self.respond)
+        transport.set_protocol(self)
+        server.refusals.add(self)
+        if len(server.refusals) > _WAITING_REFUSALS:
+            self.respond()
+
+    def data_received(self, data: bytes) -> None:
+        lines = (line.partition(":") for line in data[:_HEAD_BYTES].decode("latin-1").split("\r\n"))
+        if event_source.may_have_sent({name.lower(): value.strip() for name, _, value in lines}):
+            self._close()
+        else:
+            self.respond()
+
+    def connection_lost(self, _exc: BaseException | None) -> None:
+        self._close()
+
+    def respond(self) -> None:
+        """Send 503 without waiting any longer for the request."""
+        limit = self._server.limit
+        error = errors.Unavailable(f"{limit} connections are open, the most that http.max_connections allows")
+        body = problems.encode(error)
+        head = (
+            f"HTTP/1.1 503 Service Unavailable\r\nContent-Type: {problems.PROBLEM_TYPE}\r\n"
+            f"Content-Length: {len(body)}\r\nRetry-After: {problems.RETRY_AFTER_S}\r\nConnection: close\r\n\r\n"
+        )
+        self._transport.write(head.encode() + body)
+        self._close()
+
+    def _close(self) -> None:
+        if self in self._server.refusals:
+            self._server.refusals.remove(self)
+            self._timer.cancel()
+            self._transport.set_protocol(asyncio.Protocol())
+            self._transport.close()

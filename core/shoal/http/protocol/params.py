@@ -91,7 +91,7 @@ NO_NUL: Final = {"pattern": "^[^\\u0000]*$"}
 """A pattern that forbids NUL characters. It is only for the OpenAPI document; other code enforces the rule."""
 Text = Annotated[str, Meta(min_length=1, extra_json_schema=NO_NUL)]
 Pattern = Annotated[Text, Meta(description="`*` matches any characters, `?` exactly one.")]
-Texts = Annotated[tuple[Text, ...], Meta(min_length=1, description="Separated by commas.")]
+Texts = Annotated[tuple[Text, ...], Meta(min_length=1, description="Separated by commas, or repeated.")]
 
 NO_EXACT_VERSION: Final = -3
 """-3 is not a valid expected version, although it lies between the special values -1, -2 and -4."""
@@ -141,13 +141,15 @@ def parse(struct: type[Q], query: str) -> Q:
         if reader is None:
             known = ", ".join(readers) or "no parameters"
             raise InvalidRequest(f"{name!r} is not a parameter; this resource takes {known}", pointer=name)
-        if name in values:
+        earlier = values.get(name)
+        if not isinstance(earlier, tuple | None):
             raise InvalidRequest(f"the parameter {name!r} is given twice", pointer=name)
         if not equals or not raw_value:
             raise InvalidRequest(
                 f"the parameter {name!r} is empty: give it a value or leave it out", pointer=name
             )
-        values[name] = reader(name, unquote(raw_value, name) if escaped else raw_value)
+        value = reader(name, unquote(raw_value, name) if escaped else raw_value)
+        values[name] = value if earlier is None else earlier + value
     for name, _ in _time_fields(struct):
         if name in values:
             # URL decoding turns the unescaped `+` of a time zone offset into a space.

@@ -38,6 +38,7 @@ class Feed {
 		const live = await this.#fetch(`${url}?consistency=local&after=${head}`, {
 			...headers,
 			Accept: "text/event-stream",
+			"Shoal-Request-Id": "page", // or the node would report its errors with the status 200, as for an EventSource
 		});
 		this.#send(true);
 		const reader = live.body.pipeThrough(new TextDecoderStream()).getReader();

@@ -1,0 +1,50 @@
+"""Keeps a browser's `EventSource` connecting. Any status but 200 closes it for good, whereas an end does not."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+import msgspec
+from aiohttp import web
+
+from shoal.errors import AlreadyExists
+from shoal.http.protocol.negotiation import SSE
+from shoal.http.protocol.problems import PROBLEM_TYPE, Problem
+from shoal.system.aiohttp_private import REQUEST_ID
+
+
+def may_have_sent(headers: Mapping[str, str]) -> bool:
+    """Whether a request may be from an `EventSource`. `headers` must find names in lower case.
+
+    An `EventSource` has no header of its own, so this recognises shoal's clients, which need the status to choose
+    another node. Releases before 0.6 send no request id, and differ only in the name of their HTTP library.
+    """
+    is_shoal = REQUEST_ID.lower() in headers or "aiohttp/" in headers.get("user-agent", "")
+    return headers.get("accept") == SSE and not is_shoal
+
+
+def end_block(problem: bytes) -> bytes:
+    """Return the server-sent event that tells with a problem document why the response ends."""
+    return b"event: end\ndata: %b\n\n" % problem
+
+
+def adapted(request: web.BaseRequest, response: web.StreamResponse) -> web.StreamResponse:
+    """Return `response`, unless it would close an `EventSource` because of an error that passes."""
+    if not (
+        may_have_sent(request.headers)
+        and isinstance(response, web.Response)
+        and isinstance(response.body, bytes)
+        and response.content_type == PROBLEM_TYPE
+    ):
+        return response
+    problem = msgspec.json.decode(response.body, type=Problem)
+    last_id = request.headers.get("Last-Event-ID", "")
+    resumes = last_id.isascii() and last_id.isdigit()
+    # A connection that a power cut has broken keeps its consumer's name until the leader notices.
+    if not (problem.retryable or (resumes and problem.code == AlreadyExists.code)):
+        return response
+    # By the standard, a block without an id would make the reader forget where it was.
+    same_id = f"id: {last_id}\n".encode() if resumes else b""
+    return web.Response(
+        body=same_id + end_block(response.body), content_type=SSE, headers={"Cache-Control": "no-store"}
+    )
