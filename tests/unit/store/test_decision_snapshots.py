@@ -1,26 +1,23 @@
 """A snapshot is used only by a class that would compute the same state."""
 
 import os
-import random
 import subprocess
 import sys
-import time
 from collections import namedtuple
 from dataclasses import dataclass, field, make_dataclass
-from datetime import date
+from datetime import UTC, date, datetime, timedelta
 from datetime import time as time_of_day
 from enum import Enum
 from functools import partial
 from itertools import count
 from typing import Annotated, Generic, NamedTuple, NewType, TypeVar
-from uuid import uuid4
+from uuid import UUID, uuid4
 
 import msgspec
 import pydantic
 import pytest
 
 from shoal.errors import BeginningRemoved
-from shoal.store.api.decisions.definitions import definition_of
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
 from tests.support.bank import ONE, Account, book, fill, saved_versions
@@ -120,7 +117,7 @@ CHANGES = {
     "set": lambda value: account(("codes", set[int], lambda: {value})),
     "beside an id": lambda value: account(("terms", tuple[str, int], lambda: (uuid4().hex, value))),
     "beside the date": beside_the_date,
-    "time of day": lambda value: account(("opens", time_of_day, lambda: time_of_day(value))),
+    "duration": lambda value: account(("term", timedelta, timedelta(value))),
     "hook": lambda value: account(
         ("limit", int, 0), __post_init__=lambda self: setattr(self, "limit", self.limit or value)
     ),
@@ -134,43 +131,69 @@ async def test_defaults_count_wherever_they_stand(store, change, value):
     assert await uses_the_snapshot(store, CHANGES[change](1), CHANGES[change](value)) == (value == 1)
 
 
-def this_minute():
-    return int(time.time() // 60)
-
-
 @pytest.mark.parametrize("form", FORMS)
-@pytest.mark.parametrize(
-    "factory",
-    [
-        lambda: uuid4().int,
-        partial(next, count()),
-        lambda: this_minute() + 1,
-        lambda: date.today().toordinal(),  # noqa: DTZ011 - as users write it
-        partial(random.randrange, 2),
-    ],
-    ids=["id", "counter", "minute", "day", "chance"],
-)
-async def test_a_default_that_differs_from_call_to_call_changes_nothing(store, monkeypatch, form, factory):
+@pytest.mark.parametrize("factory", [lambda: uuid4().int, partial(next, count())], ids=["id", "counter"])
+async def test_a_default_that_differs_from_call_to_call_changes_nothing(store, form, factory):
     before, after = (account(("stamp", int, factory), form=form) for _ in range(2))
-    definition_of(before)
-    later = time.time() + 86_400
-    monkeypatch.setattr(time, "time", lambda: later)
     assert await uses_the_snapshot(store, before, after)
 
 
-async def test_a_date_from_a_hook_and_a_factory_that_needs_a_request_change_nothing(store, monkeypatch):
-    def release():
+MOMENTS = {
+    "datetime": lambda n: (datetime, datetime(2026, 1, n, tzinfo=UTC)),
+    "date": lambda n: (date, date(2026, 1, n)),
+    "time": lambda n: (time_of_day, time_of_day(n)),
+    "uuid": lambda n: (UUID, UUID(int=n)),
+    "factory": lambda n: (date, lambda: date(2026, 1, n)),
+    "item": lambda n: (list[date], lambda: [date(2026, 1, n)]),
+    "member": lambda n: (frozenset[UUID], frozenset([UUID(int=n)])),
+    "key": lambda n: (dict[date, int], lambda: {date(2026, 1, n): 0}),
+}
+
+
+@pytest.mark.parametrize("form", FORMS)
+@pytest.mark.parametrize("moment", MOMENTS)
+async def test_dates_times_and_uuids_do_not_count_as_defaults(store, caplog, form, moment):
+    before, after = (account(("stamp", *MOMENTS[moment](n)), form=form) for n in (1, 2))
+    assert await uses_the_snapshot(store, before, after)
+    assert caplog.messages == []
+
+
+async def test_a_date_from_a_hook_and_a_factory_that_needs_a_request_change_nothing(store):
+    def release(day):
         line = record("dataclass", "Line", [("user", str, lambda: {}["no request"])])
         return account(
             ("lines", list[line], list),
-            ("minute", int, 0),
-            __post_init__=lambda self: setattr(self, "minute", self.minute or this_minute()),
+            ("day", date | None, None),
+            __post_init__=lambda self: setattr(self, "day", self.day or date(2026, 1, day)),
         )
 
-    definition_of(before := release())
-    later = time.time() + 86_400
-    monkeypatch.setattr(time, "time", lambda: later)
-    assert await uses_the_snapshot(store, before, release())
+    assert await uses_the_snapshot(store, release(1), release(2))
+
+
+@pytest.mark.parametrize(
+    ("after", "reason"),
+    [
+        (account(("stamp", int, 2)), "its defaults have changed"),
+        (account(("stamp", int, 1), snapshot_revision=2), "the class is now Account/2"),
+        (account(("other", int, 1)), "it was saved by Account/1(cents,stamp)"),
+        (account(("stamp", int, 1), form="array"), "the order or the stored names"),
+        (account(("stamp", str, 1)), "a field has changed its type"),
+    ],
+)
+async def test_a_class_says_once_why_it_rejects_its_snapshots(store, caplog, after, reason):
+    for stream_id in "ab":
+        await store.decide(stream_id, account(("stamp", int, 1)), lambda _: [ONE])
+    for stream_id in "aab":
+        await store.load(stream_id, after)
+    (message,) = caplog.messages
+    assert reason in message
+
+
+async def test_the_snapshot_of_another_class_is_no_reason_to_warn(store, caplog):
+    await book(store, 1)
+    other = record("dataclass", "Other", [("cents", int, 0)], snapshot_revision=1, apply=Account.apply)
+    assert (await store.load("a", other)).cents == 1
+    assert caplog.messages == []
 
 
 @pytest.mark.slow

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import dataclasses
-import dis
 import re
 from collections.abc import Iterator
+from datetime import date, time
 from enum import Enum
-from functools import lru_cache, partial
+from functools import lru_cache
 from hashlib import sha256
-from inspect import isfunction, ismodule
 from typing import Any, Final, get_args, get_origin
+from uuid import UUID
 
 import msgspec
 
@@ -22,7 +22,8 @@ DEFAULTS: Final = "$defaults"
 LAYOUT: Final = "$layout"
 """The metadata's key for the fields that are not stored by their names. With another layout, it would be misread."""
 
-_NOW: Final = frozenset({"now", "utcnow", "today"})
+_OF_THE_MOMENT: Final = (date, time, UUID)
+"""Such a default is usually computed, as `datetime.now()` is at import, and then differs in every process."""
 
 
 @lru_cache(maxsize=256)
@@ -75,37 +76,19 @@ def _declared(cls: Any) -> dict[str, tuple[object, Any]]:
 def _default(value: object, factory: Any) -> object:
     """Describe a default without the parts that differ from call to call."""
     try:
-        if not callable(factory):
-            return _common(value, value)
-        return None if _varies(factory, []) else _common(factory(), factory())
+        return _common(factory(), factory()) if callable(factory) else _common(value, value)
     except Exception:  # noqa: BLE001 - a factory that works only in some calls, as in a web request, differs too
         return None
 
 
 def _common(one: object, other: object) -> object:
     """Describe what two values have in common, without their addresses and the order of their hashes."""
-    cls, parts, others = type(one), parts_of(one), parts_of(other)
-    if any(_varies(getattr(cls, hook, None), []) for hook in ("__post_init__", "model_post_init")):
+    if isinstance(one, _OF_THE_MOMENT):
         return None
-    if parts:
-        varying = {name for name, (_, factory) in _declared(cls).items() if _varies(factory, [])}
-        names = (parts.keys() & others.keys()) - varying
-        return sorted(f"{name!r}={_common(parts[name], others[name])}" for name in names)
+    if parts := parts_of(one):
+        others = parts_of(other)
+        names = parts.keys() & others.keys()
+        return sorted(f"{_common(name, name)}={_common(parts[name], others[name])}" for name in names)
     if isinstance(one, (set, frozenset)) and isinstance(other, (set, frozenset)):
         return {"set": sorted(str(_common(each, each)) for each in one & other)}
     return re.sub(r" at 0x\w+", "", repr(one)) if repr(one) == repr(other) else None
-
-
-def _varies(used: Any, seen: list[object]) -> bool:
-    """Return whether a function uses a clock or chance. Two calls may not show that, as with `date.today`."""
-    used = used.func if isinstance(used, partial) else used
-    if isinstance(used, type) or not (callable(used) or ismodule(used)) or used in seen:
-        return False
-    seen.append(used)
-    if {getattr(used, "__name__", None), getattr(used, "__module__", None)} & {"time", "random", *_NOW}:
-        return True
-    if not isfunction(used):
-        return False
-    names = [each.argval for each in dis.get_instructions(used) if each.opname == "LOAD_GLOBAL"]
-    others = [*map(used.__globals__.get, names), *(cell.cell_contents for cell in used.__closure__ or ())]
-    return not _NOW.isdisjoint(used.__code__.co_names) or any(_varies(each, seen) for each in others)

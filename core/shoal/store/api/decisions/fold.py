@@ -12,6 +12,7 @@ from itertools import count
 from typing import Any, Final, Generic, Protocol, TypeVar
 
 from shoal.base.caller_warnings import warn_caller
+from shoal.base.text import escape_controls
 from shoal.errors import (
     BeginningRemoved,
     EventsLost,
@@ -36,7 +37,16 @@ T = TypeVar("T")
 PAGE: Final = 1_000
 SNAPSHOT_EVERY: Final = 200
 
+_DIFFERENCES: Final = {
+    LAYOUT: "the order or the stored names of its fields have changed",
+    DEFAULTS: "its defaults have changed. If one of them comes from a clock or from chance, make it a constant",
+}
+
 _log = logging.getLogger("shoal.decisions")
+
+
+class _Rejected(Exception):
+    """A snapshot does not fit a class. The message continues a sentence after "because"."""
 
 
 class Run(Protocol):
@@ -106,22 +116,25 @@ class Fold(Generic[S]):
     async def _load_stream(self, stream_id: str) -> None:
         """Start from a snapshot of this class, or else from the first event, or else from one of an earlier class."""
         run, snapshots = self.calls.run, self.calls.snapshots
+        saved: list[Snapshot] = []
         if self._kind is not None:
             with suppress(NotFound):
                 if await self._resume([await run(snapshots.load(stream_id))], self._own):
                     return
-                if await self._resume(await run(snapshots.list(stream_id)), self._own):
+                if await self._resume(saved := await run(snapshots.list(stream_id)), self._own):
                     return
         self._begin()
         gap = None
         try:
             if await self._read_stream(stream_id):
+                self._log_rejection(saved)
                 return
         except EventsLost as error:
             gap = error
         if await self._upgrade(stream_id):
             self._snapshot_due = 0
             return
+        self._log_rejection(saved)
         if not self._allow_removed:
             raise gap or self._uncovered(stream_id)
         self._begin()
@@ -136,20 +149,44 @@ class Fold(Generic[S]):
         if await self._resume(saved, partial(self._own, same=(LAYOUT,))):
             return True
         # Another state may have the same fields with another meaning, so it is offered only as a last resort.
-        earlier = [each for each in saved if (kind_of(each) or "").startswith(f"{cls.__name__}/")]
         return converts and await self._resume(
-            earlier or [each for each in saved if kind_of(each) != AGGREGATE], cls.upgrade
+            self._of_this_name(saved) or [each for each in saved if kind_of(each) != AGGREGATE], cls.upgrade
         )
 
+    def _of_this_name(self, saved: list[Snapshot]) -> list[Snapshot]:
+        return [each for each in saved if (kind_of(each) or "").startswith(f"{self._cls.__name__}/")]
+
     def _own(self, snapshot: Snapshot, same: Sequence[str] = (LAYOUT, DEFAULTS)) -> S | None:
+        with suppress(_Rejected):
+            return self._state_in(snapshot, same)
+        return None
+
+    def _state_in(self, snapshot: Snapshot, same: Sequence[str] = (LAYOUT, DEFAULTS)) -> S:
+        """Return the saved state. Raises _Rejected unless its kind and its metadata `same` fit the class."""
         if self._kind is None or kind_of(snapshot) != self._kind:
-            return None
+            raise _Rejected(f"it was saved by {kind_of(snapshot)}, and the class is now {self._kind}")
         ours = definition_of(self._cls)
         theirs = ours | snapshot.metadata  # The snapshots of earlier releases have only a kind.
+        for key in same:
+            if theirs[key] != ours[key]:
+                raise _Rejected(_DIFFERENCES[key])
         try:
-            return snapshot.data_as(self._cls) if all(theirs[key] == ours[key] for key in same) else None
-        except InvalidRequest:  # A field has changed its type, so this is a snapshot of an earlier class.
-            return None
+            return snapshot.data_as(self._cls)
+        except InvalidRequest as error:
+            raise _Rejected(f"a field has changed its type: {error}") from error
+
+    def _log_rejection(self, saved: list[Snapshot]) -> None:
+        """Say once why the class does not use its latest snapshot. Otherwise its loads would be slow in silence."""
+        for snapshot in self._of_this_name(saved)[-1:]:
+            try:
+                self._state_in(snapshot)
+            except _Rejected as why:
+                if next(_failures(self._cls, _Rejected)) == 0:
+                    _log.warning(
+                        "%s reads the events of %r instead of its snapshot, until a decision saves a new one, "
+                        "because %s",
+                        *(self._cls.__name__, snapshot.stream_id, escape_controls(str(why))),
+                    )
 
     async def _resume(self, snapshots: list[Snapshot], convert: Callable[[Snapshot], S | None]) -> bool:
         """Continue from the latest of these snapshots that fits. Returns whether there was one."""
