@@ -1,4 +1,4 @@
-"""Reads every node's events after all faults are healed, compares them, and asks the nodes for forks."""
+"""Reads every node's events after all faults are healed, compares them, and asks for forks and subscriptions."""
 
 from __future__ import annotations
 
@@ -6,13 +6,14 @@ import asyncio
 from collections.abc import Sequence
 from contextlib import suppress
 from typing import Any, Final
+from urllib.parse import quote
 
 from shoal.config import DEFAULT_STORE
 from shoal.errors import Unavailable
 from shoal.testing.history import HistoryEvent
 from shoal_host.lab.calls import placed_event
 from shoal_host.lab.cluster import LabNode
-from shoal_host.lab.recorder import Recorder, ViolationRecord
+from shoal_host.lab.recorder import Recorder, SubscriptionRecord, ViolationRecord
 from shoal_host.local.children import poll
 
 CONVERGE_S: Final = 60.0
@@ -31,6 +32,21 @@ async def read_final(
         if store != stores[0]:
             found.append(_difference(nodes[0], stores[0], node, store))
     return stores[0], found
+
+
+async def read_subscriptions(node: LabNode, own_store: str) -> list[SubscriptionRecord]:
+    """Return what is left in the subscriptions of all stores but the lab's own. Raises Unavailable."""
+    found = []
+    for store in sorted({each["name"] for each in (await _page(node, "/v1/stores"))["stores"]} - {own_store}):
+        for listed in (await _page(node, f"/v1/stores/{store}/subscription-stats"))["subscriptions"]:
+            path = f"/v1/stores/{store}/subscriptions/{quote(listed['name'], safe='')}"
+            stats = listed
+            while stats.get("uncounted"):  # Each request counts more of a large backlog.
+                stats = await _page(node, f"{path}/stats")
+            parked = (await _page(node, f"{path}/parked?limit=1"))["events"]
+            reason = parked[0]["reason"] if parked else ""
+            found.append(SubscriptionRecord(store, stats["name"], stats["parked"], stats["lag"], reason))
+    return found
 
 
 async def note_forks(nodes: Sequence[LabNode], recorder: Recorder) -> None:
@@ -80,7 +96,7 @@ async def _page(node: LabNode, path: str) -> dict[str, Any]:
     """Retry a request until the node responds. Raises Unavailable."""
     with suppress(TimeoutError):
         return await asyncio.wait_for(poll(lambda: node.get_json(path), _POLL_S), CONVERGE_S)
-    raise Unavailable(f"{node.node_id} does not return its events, although all faults are healed")
+    raise Unavailable(f"{node.node_id} does not respond to GET {path}, although all faults are healed")
 
 
 def _difference(

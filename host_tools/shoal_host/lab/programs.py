@@ -16,6 +16,7 @@ import psutil
 
 from shoal.base.futures import cancel_and_wait
 from shoal_host.lab.cluster import LabNode
+from shoal_host.lab.recorder import ProgramRecord
 from shoal_host.local.children import spawn
 
 STOP_S: Final = 5.0
@@ -39,32 +40,47 @@ def environ_for(nodes: Sequence[LabNode], environ: Mapping[str, str]) -> dict[st
 
 @asynccontextmanager
 async def running_program(
-    command: str, environ: Mapping[str, str], log: Path, ended: Callable[[int, list[str]], None]
+    command: str,
+    environ: Mapping[str, str],
+    log: Path,
+    ended: Callable[[int, list[str]], None],
+    record: Callable[[ProgramRecord], None],
 ) -> AsyncIterator[None]:
     """Run `command` in the shell during the block, and then stop it and its children.
 
     Its first `LOG_BYTES` of output go into the file `log`. If it ends by itself, `ended` gets its exit code, which is
-    negative for a signal, and its last lines.
+    negative for a signal, and its last lines. `record` learns after the block how it has ended, in either way.
     """
     mark, tail = secrets.token_hex(8), bytearray()
-    process = await spawn("/bin/sh", "-c", command, stdout=PIPE, stderr=STDOUT, env={**environ, _MARK: mark})
+    # Without the trap, the shell itself would die of SIGTERM, and hide the exit code of the program that it waits for.
+    script = f"trap 'exit $?' TERM; {command}"
+    process = await spawn("/bin/sh", "-c", script, stdout=PIPE, stderr=STDOUT, env={**environ, _MARK: mark})
     reading = asyncio.create_task(_read(process, log, tail))
 
     async def watch() -> None:
-        # `process.wait` would also wait for the children that have inherited the pipe.
-        while process.returncode is None:  # noqa: ASYNC110 - so the exit is polled
-            await asyncio.sleep(_POLL_S)
+        code = await _exit_code(process)
         await asyncio.wait([reading], timeout=0.5)
-        ended(process.returncode, tail.decode(errors="replace").splitlines()[-_LAST_LINES:])
+        ended(code, tail.decode(errors="replace").splitlines()[-_LAST_LINES:])
 
     watching = asyncio.create_task(watch())
     try:
         yield
     finally:
-        await (cancel_and_wait(watching) if process.returncode is None else watching)
+        stopped = process.returncode is None
+        await (cancel_and_wait(watching) if stopped else watching)
         await _stop(process.pid, mark)
         await asyncio.wait([reading], timeout=1)
         await cancel_and_wait(reading)
+        with suppress(TimeoutError):  # The lab may not signal another user's process.
+            await asyncio.wait_for(_exit_code(process), STOP_S)
+        record(ProgramRecord(command, process.returncode, stopped, str(log)))
+
+
+async def _exit_code(process: Process) -> int:
+    # `process.wait` would also wait for the children that have inherited the pipe.
+    while process.returncode is None:  # noqa: ASYNC110 - so the exit is polled
+        await asyncio.sleep(_POLL_S)
+    return process.returncode
 
 
 async def _read(process: Process, log: Path, tail: bytearray) -> None:

@@ -72,7 +72,38 @@ class ViolationRecord(msgspec.Struct, frozen=True, tag_field="line", tag="found"
     fatal: bool = False
 
 
-Line = RunRecord | OperationRecord | FaultRecord | ReplacementRecord | FinalEventRecord | ViolationRecord
+class ProgramRecord(msgspec.Struct, frozen=True, tag_field="line", tag="program"):
+    """How one of the user's programs has ended, by itself or `stopped` by the lab.
+
+    `exit_code` is negative for a signal, and None if the program could not be stopped.
+    """
+
+    command: str
+    exit_code: int | None
+    stopped: bool
+    log: str
+
+
+class SubscriptionRecord(msgspec.Struct, frozen=True, tag_field="line", tag="subscription"):
+    """What the user's programs have left in a subscription. `reason` says why its first parked event failed."""
+
+    store: str
+    name: str
+    parked: int
+    unprocessed: int
+    reason: str = ""
+
+
+Line = (
+    RunRecord
+    | ProgramRecord
+    | SubscriptionRecord
+    | OperationRecord
+    | FaultRecord
+    | ReplacementRecord
+    | FinalEventRecord
+    | ViolationRecord
+)
 
 
 class Recorder:

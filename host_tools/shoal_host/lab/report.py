@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import signal
 from bisect import bisect_left
 from collections import Counter
 from collections.abc import Iterable, Sequence
@@ -17,8 +18,10 @@ from shoal_host.lab.recorder import (
     FinalEventRecord,
     Line,
     OperationRecord,
+    ProgramRecord,
     ReplacementRecord,
     RunRecord,
+    SubscriptionRecord,
     ViolationRecord,
 )
 from shoal_host.lab.schedule import NATS_KINDS, NONE
@@ -27,6 +30,8 @@ MIN_TOLERANT_NODES: Final = 3
 """The smallest cluster size that stays available while one node is faulty."""
 ELECTION_LIMIT_MS: Final = 10_000
 """The time in which the healthy nodes must elect a leader during a fault: twice the longest election timeout."""
+_CLEAN_ENDS: Final = (0, -signal.SIGTERM, 128 + signal.SIGTERM)
+"""The exit codes of a program that has obeyed SIGTERM. A shell adds 128 to the signal that has ended its child."""
 
 
 class FaultRow(msgspec.Struct, frozen=True):
@@ -54,6 +59,8 @@ class Report(msgspec.Struct, frozen=True):
     - `seconds` is the planned time, and `ran_ms` the time for which the clients really ran.
     - `longest_outage_ms` is the longest time without an acknowledged append, and `longest_outage_at` its fault.
     - `is_complete` is false if the run could not continue, so that its history was not checked.
+    - `program_ends` and `subscriptions` are about the user's programs. What they leave is no violation, because a
+      program may park an event on purpose, and is stopped in the middle of its work.
     """
 
     seed: int
@@ -75,6 +82,8 @@ class Report(msgspec.Struct, frozen=True):
     longest_outage_ms: int = 0
     longest_outage_at: str = ""
     is_complete: bool = True
+    program_ends: tuple[ProgramRecord, ...] = ()
+    subscriptions: tuple[SubscriptionRecord, ...] = ()
 
 
 def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: str = "") -> Report:
@@ -109,6 +118,9 @@ def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: st
         longest_outage_ms=outage_us // 1_000,
         longest_outage_at=outage_at,
         is_complete=is_complete,
+        # The programs are stopped in the reverse order of their start.
+        program_ends=tuple(line for line in reversed(lines) if isinstance(line, ProgramRecord)),
+        subscriptions=tuple(line for line in lines if isinstance(line, SubscriptionRecord)),
     )
 
 
@@ -200,6 +212,8 @@ def verdict(report: Report) -> list[str]:
     """Return the sentences with which the report begins: the result, what was checked, and the longest outage."""
     count = len(report.violations)
     result = f"Failed: {_counted(count, 'violation')}" if count else "Passed: no violations"
+    warnings = sum(map(_stopped_badly, report.program_ends)) + sum(map(_has_leftovers, report.subscriptions))
+    advice = f" See the {_counted(warnings, 'warning')} about your programs." if warnings else ""
     faults = _counted(sum(row.times for row in report.faults if row.fault != NONE), "fault")
     checked = [
         f"whether {report.acked:,} acknowledged appends are stored exactly once, and all nodes agree",
@@ -207,10 +221,10 @@ def verdict(report: Report) -> list[str]:
     ]
     if report.consumers:
         checked.append(f"whether consumers ({', '.join(report.consumers)}) keep running and get every event")
-    checked += [f"whether `{command}` runs without an error" for command in report.programs]
+    checked += [f"whether `{command}` avoids ending with an error" for command in report.programs]
     during = f", during {report.longest_outage_at}" if report.longest_outage_at else ""
     return [
-        f"{result} in {report.ran_ms / 1_000:.0f} s, with {faults} on {_counted(report.nodes, 'node')}.",
+        f"{result} in {report.ran_ms / 1_000:.0f} s, with {faults} on {_counted(report.nodes, 'node')}.{advice}",
         *(
             ["The lab checked:", *(f"- {each}" for each in checked)]
             if report.is_complete
@@ -218,6 +232,42 @@ def verdict(report: Report) -> list[str]:
         ),
         f"The longest outage was {report.longest_outage_ms / 1_000:.1f} s without an acknowledged append{during}.",
     ]
+
+
+def describe_programs(report: Report) -> list[str]:
+    """Return a line for each of the user's programs, and for each of their subscriptions."""
+    return [*map(_program_line, report.program_ends), *map(_subscription_line, report.subscriptions)]
+
+
+def how_it_ended(code: int) -> str:
+    """Put a program's exit code, which is negative for a signal, into words."""
+    return f"signal {-code}" if code < 0 else f"exit code {code}"
+
+
+def _stopped_badly(program: ProgramRecord) -> bool:
+    return program.stopped and program.exit_code not in _CLEAN_ENDS
+
+
+def _has_leftovers(subscription: SubscriptionRecord) -> bool:
+    return subscription.parked + subscription.unprocessed > 0
+
+
+def _program_line(program: ProgramRecord) -> str:
+    end = "could not be stopped"
+    if program.exit_code is not None:
+        when = "after the lab's SIGTERM" if program.stopped else "by itself"
+        end = f"ended {when} with {how_it_ended(program.exit_code)}"
+    mark = "WARNING: " if _stopped_badly(program) else ""
+    return f"{mark}The program `{program.command}` {end}. Its log is {program.log}"
+
+
+def _subscription_line(each: SubscriptionRecord) -> str:
+    mark = "WARNING: " if _has_leftovers(each) else ""
+    why = f" The first was parked for: {each.reason}" if each.reason else ""
+    return (
+        f"{mark}The subscription {each.name!r} of the store {each.store} has {each.parked:,} parked and "
+        f"{each.unprocessed:,} unprocessed events.{why}"
+    )
 
 
 def _counted(count: int, noun: str) -> str:

@@ -18,14 +18,14 @@ from shoal.security.certificates import Authority, make_ca
 from shoal.security.identity import issue
 from shoal_host.lab import namespaces
 from shoal_host.lab.cluster import LabCluster
-from shoal_host.lab.final import note_forks, read_final
+from shoal_host.lab.final import note_forks, read_final, read_subscriptions
 from shoal_host.lab.guide_consumers import KINDS, GuideConsumers
 from shoal_host.lab.injector import Injector
 from shoal_host.lab.network import Network, Proxies
 from shoal_host.lab.programs import environ_for, running_program
 from shoal_host.lab.recorder import FaultRecord, FinalEventRecord, Recorder, RunRecord, ViolationRecord
 from shoal_host.lab.replacement import Replacer, watch_removals
-from shoal_host.lab.report import Report, evaluate
+from shoal_host.lab.report import Report, evaluate, how_it_ended
 from shoal_host.lab.schedule import NONE, Episode, Kind, make_schedule
 from shoal_host.lab.workload import Workload, drain_all
 from shoal_host.local.cluster_layout import Place, free_ports
@@ -145,8 +145,7 @@ class _Run:
         )
 
     def _program_ended(self, command: str, code: int, last_lines: list[str]) -> None:
-        how = f"signal {-code}" if code < 0 else f"exit code {code}"
-        what = f"the program `{command}` ended with {how}"
+        what = f"the program `{command}` ended with {how_it_ended(code)}"
         if code:
             self._ended(what, last_lines)
         else:
@@ -176,7 +175,7 @@ class _Run:
             for number, command in enumerate(plan.programs, 1):
                 log, ended = plan.data_dir / f"program-{number}.log", partial(self._program_ended, command)
                 await running.enter_async_context(
-                    running_program(command, environ_for(nodes, os.environ), log, ended)
+                    running_program(command, environ_for(nodes, os.environ), log, ended, recorder.add)
                 )
             await running.enter_async_context(workload)
             begin_us = recorder.now_us()
@@ -213,6 +212,9 @@ class _Run:
         self._injector.last = "the final kill of all nodes"
         await _restart_all(self._cluster)
         final, found = await read_final(nodes, STORE)
+        if self._plan.programs:
+            for subscription in await read_subscriptions(nodes[0], STORE):
+                recorder.add(subscription)
         self._log("waiting until the consumers have handled all events")
         try:
             await drain_all(self._plan.seed, nodes, recorder, STORE)

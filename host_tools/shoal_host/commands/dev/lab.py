@@ -122,7 +122,8 @@ def lab(
 
     The shell starts each command of --run once the nodes are ready. The store `main` is empty, and only these programs
     use it. A program may end with exit code 0. Otherwise it must run until the lab stops it and its children, which
-    happens before all nodes are killed.
+    happens before all nodes are killed. The report gives each program's exit code and its log, which is always kept,
+    and warns of parked and unprocessed events in their subscriptions.
 
     The report begins with the verdict. For each fault it then shows which traffic it hit, and the longest time without
     an acknowledgement while it was the only fault. The exit code is 1 if a check fails or a fault hit no traffic. The
@@ -229,9 +230,17 @@ def _test_own_nodes(
                 note(f"shoal: the files of this run are kept in {directory}")
             raise
         if data_dir is None and not report.violations:
-            shutil.rmtree(directory)
+            _remove_all_but(directory, {Path(each.log).name for each in report.program_ends})
     with exiting_with(ERROR if report.violations else 0):
         _show(report, as_json=as_json)
+
+
+def _remove_all_but(directory: Path, kept: set[str]) -> None:
+    for path in directory.iterdir() if kept else [directory]:
+        if path.is_dir():
+            shutil.rmtree(path)
+        elif path.name not in kept:
+            path.unlink()
 
 
 def _log(what: str) -> None:
@@ -244,12 +253,12 @@ def _gap(gap_ms: int) -> str:
 
 
 def _show(report: Report, *, as_json: bool) -> None:
-    from shoal_host.lab.report import describe_replacements, fields, verdict
+    from shoal_host.lab.report import describe_programs, describe_replacements, fields, verdict
 
     if as_json:
         print_json(fields(report))
         return
-    for line in verdict(report):
+    for line in verdict(report) + describe_programs(report):
         click.echo(one_line(line))
     for violation in report.violations:
         click.echo("\n    ".join(map(one_line, f"WRONG: {violation}".splitlines())))

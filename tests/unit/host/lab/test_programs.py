@@ -10,6 +10,7 @@ import pytest
 
 from shoal_host.lab import programs
 from shoal_host.lab.programs import environ_for, running_program
+from shoal_host.lab.recorder import ProgramRecord
 from tests.support.fixtures.lab import StubNode
 from tests.support.waiting import eventually
 
@@ -33,7 +34,9 @@ def is_running(pid: int) -> bool:
 )
 async def test_the_end_of_a_program_is_reported_with_its_last_lines(tmp_path, command, code, lines) -> None:
     ended = []
-    async with running_program(command, os.environ, tmp_path / "log", lambda *end: ended.append(end)):
+    async with running_program(
+        command, os.environ, tmp_path / "log", lambda *end: ended.append(end), [].append
+    ):
         await eventually(lambda: ended)
     assert ended == [(code, lines)]
 
@@ -52,18 +55,30 @@ async def test_the_end_of_a_program_is_reported_with_its_last_lines(tmp_path, co
 async def test_stopping_a_program_ends_its_children_and_is_no_failure(tmp_path, monkeypatch, command) -> None:
     monkeypatch.setattr(programs, "STOP_S", 0.5)
     ended, log = [], tmp_path / "log"
-    async with running_program(command, os.environ, log, lambda *end: ended.append(end)):
+    async with running_program(command, os.environ, log, lambda *end: ended.append(end), [].append):
         said = await eventually(lambda: asyncio.to_thread(log.read_text), ignoring=FileNotFoundError)
         assert await asyncio.to_thread(is_running, int(said))
     assert not await asyncio.to_thread(is_running, int(said))
     assert ended == []
 
 
+@pytest.mark.sampled
+@pytest.mark.parametrize(("handler", "code"), [("-", 143), ("exit 0", 0), ("exit 6", 6)])
+async def test_the_shell_does_not_hide_the_exit_code_of_a_stopped_program(tmp_path, handler, code) -> None:
+    command = f"""cd / && sh -c 'trap "{handler}" TERM; echo ready; while :; do sleep 1; done'"""
+    records, log = [], tmp_path / "log"
+    async with running_program(command, os.environ, log, pytest.fail, records.append):
+        await eventually(lambda: asyncio.to_thread(log.read_text), ignoring=FileNotFoundError)
+    assert records == [ProgramRecord(command, code, stopped=True, log=str(log))]
+
+
 @pytest.mark.slow
 async def test_the_log_of_a_program_has_a_limit(tmp_path, monkeypatch) -> None:
     monkeypatch.setattr(programs, "LOG_BYTES", 1_000)
     ended, log = [], tmp_path / "log"
-    async with running_program("seq 300000; exit 1", os.environ, log, lambda *end: ended.append(end)):
+    async with running_program(
+        "seq 300000; exit 1", os.environ, log, lambda *end: ended.append(end), [].append
+    ):
         await eventually(lambda: ended)
     kept = await asyncio.to_thread(log.read_text)
     assert (len(kept) < 70_000, kept.endswith("is left out\n")) == (True, True)

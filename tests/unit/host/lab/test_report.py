@@ -9,12 +9,14 @@ from shoal_host.lab.recorder import (
     FaultRecord,
     FinalEventRecord,
     OperationRecord,
+    ProgramRecord,
     Recorder,
     RunRecord,
+    SubscriptionRecord,
     ViolationRecord,
     read_lines,
 )
-from shoal_host.lab.report import evaluate, fields, verdict
+from shoal_host.lab.report import describe_programs, evaluate, fields, verdict
 from tests.support.fixtures.histories import append, conflict, read_all, stored
 
 SECOND = 1_000_000
@@ -69,7 +71,7 @@ def test_the_verdict_claims_only_the_checks_that_were_made() -> None:
 
     assert "consumers" not in said()
     assert "consumers (loop) keep running" in said(consumers=("loop",))
-    assert "`true` runs without an error" in said(programs=("true",))
+    assert "`true` avoids ending with an error" in said(programs=("true",))
     assert "The lab checked" not in said(ViolationRecord("no leader", fatal=True))
 
 
@@ -166,3 +168,22 @@ def test_a_file_that_is_not_a_history_is_refused(tmp_path, text) -> None:
     path.write_bytes(b'{"line":"found","what":"x"}\n' + text.encode("latin-1") + b"\n")
     with pytest.raises(ConfigError, match="line 2 is not a history record"):
         read_lines(path)
+
+
+@pytest.mark.parametrize(
+    ("record", "words", "warns"),
+    [
+        (ProgramRecord("a", 143, stopped=True, log="a.log"), "exit code 143. Its log is a.log", False),
+        (ProgramRecord("a", 0, stopped=False, log=""), "by itself with exit code 0", False),
+        (ProgramRecord("a", 3, stopped=True, log=""), "SIGTERM with exit code 3", True),
+        (ProgramRecord("a", -9, stopped=True, log=""), "signal 9", True),
+        (SubscriptionRecord("main", "mails", 0, 0), "0 parked and 0 unprocessed", False),
+        (SubscriptionRecord("main", "mails", 0, 4), "0 parked and 4 unprocessed", True),
+        (SubscriptionRecord("main", "mails", 2, 0, "KeyError"), "parked for: KeyError", True),
+    ],
+)
+def test_the_verdict_points_to_what_programs_have_left(record, words, warns) -> None:
+    report = evaluate([*lines(), record])
+    (line,) = describe_programs(report)
+    assert words in line
+    assert line.startswith("WARNING") == ("1 warning" in verdict(report)[0]) == warns
