@@ -37,7 +37,7 @@ SLOW := $(VENV)/.stamp-slow
 LINT := $(VENV)/.stamp-lint
 DEV := $(VENV)/.stamp-dev
 BENCH := $(VENV)/.stamp-bench
-COMPARED := build/compared/7f06faf
+COMPARED := build/compared/0ed3285
 JETSTREAM := $(VENV)/.stamp-jetstream
 PAGE := $(VENV)/.stamp-page
 ON_JETSTREAM = $(filter --jetstream,$(ARGS))
@@ -75,8 +75,12 @@ run: native $(if $(ON_JETSTREAM),$(JETSTREAM))  ## Start a node, or a cluster of
 	@exec $(BIN)/shoal up --from-make --agent --nodes $(NODES) --data-dir ./shoal-data$(patsubst %,-%,$(filter-out 1,$(NODES)))$(if $(ON_JETSTREAM),-jetstream) $(ARGS)
 
 .PHONY: demo
-demo: $(RUN)  ## Serve a simulated home with a week of history, live readings and an alarm. It keeps no data.
+demo: $(RUN)  ## Serve a simulated home with a week of history, live readings and an alarm, and a shop. It keeps no data.
 	@exec $(BIN)/python -m tools.demo
+
+.PHONY: shop
+shop: $(RUN)  ## Run examples/shop, a small event-sourced service, with its files in ./shop-data. ARGS=--help lists its options.
+	@exec $(BIN)/python -m examples.shop $(ARGS)
 
 .PHONY: image
 image: $(RUN)  ## Build the image of an SD card, such as BOARD=rpi4. It says which Debian packages it needs.
@@ -283,7 +287,7 @@ pins: check-python  ## Renew constraints.txt with the newest versions. Run `make
 .PHONY: clean
 clean:  ## Remove all that was made here, but no data directory.
 	rm -rf $(VENV) build dist .coverage .coverage.* .hypothesis .mypy_cache .pytest_cache .ruff_cache .import_linter_cache
-	find core device host_tools tests -name __pycache__ -type d -prune -exec rm -rf {} +
+	find core device examples host_tools tests -name __pycache__ -type d -prune -exec rm -rf {} +
 
 .PHONY: help
 help:  ## This list.

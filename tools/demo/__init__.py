@@ -1,1 +1,1 @@
-"""`make demo`: a node with the simulated home, which keeps nothing when it ends."""
+"""`make demo`: a node with the simulated home and the example shop, which keeps nothing when it ends."""

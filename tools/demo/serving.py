@@ -1,4 +1,4 @@
-"""Serves the simulated home from a temporary directory.
+"""Serves the simulated home from a temporary directory, and the example shop in a second store.
 
 Only an embedded store accepts descriptions without a broker, so the past is written through one. A node then opens the
 same directory in this process, and gets the live readings over HTTP.
@@ -11,18 +11,21 @@ import math
 import signal
 import sys
 import time
-from contextlib import suppress
+from collections.abc import AsyncIterator
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from tempfile import TemporaryDirectory
 from typing import Final
 
+from examples.shop.service import running
+from examples.shop.simulation import simulate, visit
 from msgspec.structs import replace
 
 import shoal
 from shoal.alarms.rules import AlarmRule, ValueCondition
 from shoal.base.portable.signals import forget_signal, on_signal
 from shoal.client import RemoteStore
-from shoal.config import Config, DiscoveryConfig
+from shoal.config import Config, DiscoveryConfig, StoreConfig
 from shoal.errors import ShoalError
 from shoal.features.connectors.mqtt.discovery.catalogue import Catalogue
 from shoal.server.shoald import Shoald
@@ -35,6 +38,8 @@ TICK_S: Final = 5
 FIRST_LEAK_S: Final = 20
 LEAK_S: Final = 30
 LEAK_EVERY_S: Final = 180
+SHOP: Final = "shop"
+EARLIER_ORDERS: Final = 120
 
 
 async def record_past(home: Home, config: Config, stop: asyncio.Event) -> None:
@@ -77,23 +82,42 @@ async def report(home: Home, store: RemoteStore, reported: dict[Sensor, float]) 
             reported[sensor] = now
 
 
-async def serve(data_dir: Path, stop: asyncio.Event) -> None:
-    """Serve the home until `stop` is set, or the terminal is closed."""
+@asynccontextmanager
+async def open_shop(url: str, directory: Path) -> AsyncIterator[None]:
+    """Run the example shop during the block. It begins with enough orders for the page to look like a shop's."""
+    async with shoal.connect(url, store=SHOP, timeout_ms=60_000) as store:
+        await asyncio.gather(*(visit(store) for _ in range(EARLIER_ORDERS)))
+        async with running(store, directory) as projection, asyncio.TaskGroup() as tasks:
+            simulating = tasks.create_task(simulate(store, projection, TICK_S))
+            yield
+            simulating.cancel()
+
+
+async def serve(directory: Path, stop: asyncio.Event) -> None:
+    """Serve the home and the shop until `stop` is set, or the terminal is closed."""
     had_terminal = sys.stdout.isatty()
     # No SHOAL_ variable applies. The port is a free one, so that nothing meant for a real node ends up here.
     config = Config(
-        data_dir=data_dir, listen="127.0.0.1:0", node_id="demo", discovery=DiscoveryConfig(device_port=0)
+        data_dir=directory / "node",
+        listen="127.0.0.1:0",
+        node_id="demo",
+        discovery=DiscoveryConfig(device_port=0),
+        stores=(StoreConfig("main"), StoreConfig(SHOP)),
     )
     leak_at = math.inf
     home = Home(
         time.time(), cellar_is_wet=lambda at: at >= leak_at and (at - leak_at) % LEAK_EVERY_S < LEAK_S
     )
-    say(f"Recording a week of readings in {data_dir} ...")
+    say(f"Recording a week of readings in {directory} ...")
     await record_past(home, config, stop)
     if stop.is_set():
         return
-    say("Starting the node ...")
-    async with Shoald(config) as node, shoal.connect(node.urls[0], timeout_ms=60_000) as store:
+    say("Starting the node and the shop ...")
+    async with (
+        Shoald(config) as node,
+        shoal.connect(node.urls[0], timeout_ms=60_000) as store,
+        open_shop(node.urls[0], directory / SHOP),
+    ):
         reported: dict[Sensor, float] = {}
         await report(home, store, reported)
         await store.alarms.set("leak", AlarmRule(ValueCondition("water_leak", equals="wet")))
@@ -101,6 +125,7 @@ async def serve(data_dir: Path, stop: asyncio.Event) -> None:
             return
         leak_at = time.time() + FIRST_LEAK_S
         say(f"Open {node.urls[0]} in a browser. Ctrl-C ends the demo and removes its data.")
+        say(f"The orders of examples/shop are at {node.urls[0]}/?store={SHOP}")
         say(f"The cellar gets wet in {FIRST_LEAK_S} seconds, and then every {LEAK_EVERY_S // 60} minutes.")
         # Under `ssh -t HOST make demo`, a closed terminal sends SIGHUP only to make, which does not pass it on.
         while not stop.is_set() and sys.stdout.isatty() == had_terminal:
@@ -122,7 +147,10 @@ async def run() -> None:
     try:
         with TemporaryDirectory(prefix="shoal-demo-") as directory:
             await serve(Path(directory), stop)
-    except (ShoalError, OSError) as error:
+    except* (ShoalError, OSError) as errors:
+        error = errors
+        while isinstance(error, ExceptionGroup):  # The shop's task groups are nested.
+            error = error.exceptions[0]
         raise SystemExit(f"The demo has failed: {error}\nTo keep its data elsewhere, set TMPDIR.") from error
     finally:
         # A signal that came while the loop closes would print a traceback.

@@ -1,0 +1,1 @@
+"""Programs to start from. They use only the public API of shoal."""

@@ -1,0 +1,87 @@
+"""examples/shop as its README runs it: alone, and under the lab's faults."""
+
+from __future__ import annotations
+
+import json
+import shlex
+import signal
+import sqlite3
+import subprocess
+import sys
+import tempfile
+from contextlib import closing
+from pathlib import Path
+
+import pytest
+
+import shoal.sync
+from tests.support.fixtures.cli import run
+from tests.support.processes.shoald import clean_environ
+from tests.support.waiting import at_least, eventually_sync
+
+ROOT = Path(__file__).parents[2]
+FAILING_CONSUMER = """
+import shoal.sync
+with shoal.sync.connect(timeout_ms=60_000) as store:
+    store.streams.append("bills", -1, [shoal.NewEvent("due", {})] * 5)
+    with store.subscriptions.subscribe("stream", "bills", "invoices", max_retries=0) as consumer:
+        consumer.run(lambda event: event.data["cents"])
+"""
+
+pytestmark = pytest.mark.slow
+
+
+def mailed(directory: Path) -> set[str]:
+    return {each.stem for each in directory.glob("mails/*")}
+
+
+def projected(directory: Path) -> tuple[int, set[str]]:
+    """Return the projection's position, and the events that it has applied."""
+    with closing(sqlite3.connect(directory / "orders.db")) as database:
+        rows = database.execute("SELECT id, version FROM orders").fetchall()
+        (position,) = database.execute("SELECT position FROM checkpoint").fetchone()
+    return position, {f"{name}@{at}" for name, version in rows for at in range(version + 1)}
+
+
+def test_the_shop_continues_after_a_kill_and_closes_at_ctrl_c(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "examples.shop", "--dir", tmp_path, "--pause", "0.05"]
+    for number, code in ((signal.SIGKILL, -9), (signal.SIGINT, 0)):
+        wanted = len(mailed(tmp_path)) + 20
+        with subprocess.Popen(command, cwd=ROOT, env=clean_environ()) as shop:
+            try:
+                eventually_sync(lambda: len(mailed(tmp_path)), at_least(wanted))
+            finally:
+                shop.send_signal(number)
+        assert shop.returncode == code
+    with shoal.sync.open(data_dir=tmp_path / "store") as store:
+        events = store.streams.read_events(shoal.EventFilter(), 0, None).events
+        sent = store.subscriptions.get("mails").checkpoint
+    keys = [f"{event.stream_id}@{event.version}" for event in events]
+    position, applied = projected(tmp_path)
+    assert applied == {*keys[:position]} != set()
+    assert {*keys[:sent]} <= mailed(tmp_path) <= {*keys}
+
+
+@pytest.mark.timeout(600)
+def test_the_shop_survives_the_lab_which_reports_a_failing_consumer_beside_it(tmp_path, monkeypatch) -> None:
+    monkeypatch.chdir(ROOT)
+    monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
+    result = run(
+        *("lab", "--faults", "kill,pause", "--minutes", "0.3", "--seed", "1", "--clients", "2"),
+        *("--run", shlex.join([sys.executable, "-m", "examples.shop", "--connect", "--dir", str(tmp_path)])),
+        *("--run", shlex.join([sys.executable, "-c", FAILING_CONSUMER]), "--network", "proxies", "--json"),
+    )
+    assert result.exit_code == 0, result.output
+    report = json.loads(result.stdout)
+    shop, failing = report["program_ends"]
+    assert (shop["stopped"], shop["exit_code"]) == (True, 0), Path(shop["log"]).read_text()
+    left = {each["name"]: each for each in report["subscriptions"]}
+    assert left["mails"]["parked"] == 0
+    position, applied = projected(tmp_path)
+    assert position - 5 <= len(applied) <= position
+    assert applied & mailed(tmp_path)
+    assert len(applied - mailed(tmp_path)) <= left["mails"]["unprocessed"]
+
+    assert left["invoices"]["parked"] + left["invoices"]["unprocessed"] == 5
+    assert "KeyError" in Path(failing["log"]).read_text()
+    assert {each.name for each in Path(shop["log"]).parent.iterdir()} == {"program-1.log", "program-2.log"}
