@@ -6,6 +6,8 @@ import asyncio
 import csv
 import errno
 import json
+import subprocess
+import sys
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from decimal import Decimal
@@ -29,11 +31,12 @@ from shoal.storage.disk.marked import MARKER
 from shoal.storage.transfer.archive_files import ArchiveDirectory
 from shoal.store.api import Store
 from shoal.store.common.archives import Archived
-from shoal.store.transfer import exporting, importing
+from shoal.store.transfer import export_file, exporting, importing, stream_records
 from shoal.store.transfer.export_file import Header, Reader, Writer
-from shoal.types import EventFilter
+from shoal.types import EventFilter, StreamWrite
 from shoal_host.group import main
 from tests.support.fixtures.http_node import HttpNode
+from tests.support.released import build as released
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 
@@ -340,26 +343,101 @@ async def test_an_export_is_one_cut_and_fails_if_a_removal_overtakes_it(
 ) -> None:
     monkeypatch.setattr(exporting, "PAGE", 2)
     await old.count_to("s", 6)
-    exports = [exporting.Export(old.store, EventFilter()) for _ in range(4)]
+    exports = [exporting.Export(old.store, EventFilter()) for _ in range(3)]
     pages = [export.pages() for export in exports]
     for export, each in zip(exports, pages, strict=True):
         await export.start()
         await anext(each)
     await old.count_to("s", 2)
     assert [item.version async for page in pages[0] for item in page] == [2, 3, 4, 5]
-    for each, before in zip(pages[1:], (3, 7, None), strict=True):
-        if before is None:
-            await old.store.streams.delete("s")
-        else:
-            await old.store.streams.scavenge("s", before_version=before, require_snapshot=False)
+    for each, before in zip(pages[1:], (3, 7), strict=True):
+        await old.store.streams.scavenge("s", before_version=before, require_snapshot=False)
         with pytest.raises(Unavailable, match="were removed during the export"):
             [page async for page in each]
+
+
+DELETED = ["a-whole", "again", "erased", "half", "z-unreached"]
+
+
+@pytest_asyncio.fixture(loop_scope="module")
+async def deleting(old: Board, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Fills the store, and changes it when an export has read six events."""
+    for name in ["a-whole", "grown", *["half", "again", "erased", "kept"] * 2, "z-unreached"]:
+        await old.count_to(name, 1)
+    next_page = exporting.Export._next_page
+
+    async def interrupted(self):
+        if self.position == 6:
+            for name in DELETED:
+                await self._store.streams.delete(name, hard=name == "erased")
+            for name in ("again", "grown", "b-new"):
+                await self._store.streams.append(name, ANY_VERSION, [NewEvent("t", {})])
+        async for items in next_page(self):
+            yield items
+
+    monkeypatch.setattr(exporting, "PAGE", 2)
+    monkeypatch.setattr(exporting.Export, "_next_page", interrupted)
+
+
+@pytest.mark.usefixtures("deleting")
+async def test_streams_that_are_deleted_during_an_export_are_named(
+    old: Board, new: Board, file: Path
+) -> None:
+    assert ", ".join(DELETED) in await old.shoal("export", file)
+    assert json.loads(file.read_text().splitlines()[-1])["deleted_streams"] == DELETED
+    assert ", ".join(DELETED) in await new.shoal("import", file)
+    assert len(await new.store.streams.read("kept")) == 2
+
+
+@pytest.mark.sampled
+@pytest.mark.usefixtures("deleting")
+@pytest.mark.parametrize("options", [("a.csv",), ("a.jsonl.lz4", "--type", "t")])
+async def test_tables_and_selections_name_deleted_streams_too(old: Board, tmp_path: Path, options) -> None:
+    output = await old.shoal("export", tmp_path / options[0], *options[1:], "--json")
+    assert json.loads(output.splitlines()[-1])["deleted_streams"] == DELETED
+
+
+@pytest.mark.usefixtures("deleting")
+async def test_the_end_line_counts_the_names_for_which_it_has_no_room(old, shared_node, monkeypatch) -> None:
+    monkeypatch.setattr(export_file, "DELETED_CHARACTERS", 12)
+    reader = Reader(BytesIO((await shared_node.call("GET", f"/v1/stores/{old.store.name}/export")).body))
+    assert len([*reader]) == 7
+    assert (reader.deleted.names, reader.deleted.unnamed) == (DELETED[:2], 3)
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("deleting")
+@pytest.mark.parametrize("commit", ["99698b2", "0ed3285"])
+async def test_releases_accept_a_file_that_names_deleted_streams(old: Board, file: Path, commit: str) -> None:
+    await old.shoal("export", file)
+    environ = released.environ_of(await asyncio.to_thread(released.build, commit))
+    command = [Path(sys.executable).with_name("shoal"), "verify", file]
+    assert b"is complete" in await asyncio.to_thread(subprocess.check_output, command, env=environ)
+
+
+@pytest.mark.parametrize("types", [(), ("paid",)])
+async def test_an_export_lists_twice_and_reads_no_stream_by_itself(old, monkeypatch, types) -> None:
+    for kind in ("placed", "paid"):
+        await old.store.streams.append_many(
+            [StreamWrite(f"o-{n}", ANY_VERSION, [NewEvent(kind, {})]) for n in range(25)]
+        )
+    list_page, listed = old.store.streams.list_page, []
+    monkeypatch.setattr(exporting, "PAGE", 10)
+    monkeypatch.setattr(stream_records, "LISTING_MEMORY_BYTES", 1)
+    monkeypatch.setattr(old.store.streams, "read_page", None)
+    monkeypatch.setattr(
+        old.store.streams, "list_page", lambda *a, **k: listed.append(a) or list_page(*a, **k)
+    )
+    export = exporting.Export(old.store, EventFilter(types))
+    await export.start()
+    assert sum([len(page) async for page in export.pages()]) == (25 if types else 50)
+    assert (len(listed), export.deleted.names) == (6, [])
 
 
 async def test_a_failed_export_leaves_no_file_and_replaces_none(
     old: Board, file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def full(_: Writer) -> bytes:
+    def full(*_: object) -> bytes:
         raise OSError(errno.ENOSPC, "No space left on device")
 
     with monkeypatch.context() as patch:
@@ -434,7 +512,7 @@ async def test_a_failure_midway_breaks_off_the_response(
     async def fail(_: exporting.Export) -> None:
         raise Unavailable("removed")
 
-    monkeypatch.setattr(exporting.Export, "_forget_streams", fail)
+    monkeypatch.setattr(exporting.Export, "_compare_listings", fail)
     await old.count_to("s", 1)
     with pytest.raises(ClientPayloadError):
         await shared_node.call("GET", f"/v1/stores/{old.store.name}/export")

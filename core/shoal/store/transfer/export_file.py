@@ -28,6 +28,8 @@ LINE_BYTES: Final = 32 * 1024 * 1024
 """The maximum length of a line in an export file. The largest snapshot fits, even in base64."""
 FILE_BYTES: Final = 64 * 10**9
 """The default limit for the size of a file after decompression."""
+DELETED_CHARACTERS: Final = 2_000_000
+"""The most characters of all names in the end line. Even with escapes, they fit into `LINE_BYTES`."""
 SUFFIXES: Final[dict[str, Compression | None]] = {".jsonl": None, ".jsonl.zst": "zstd", ".jsonl.lz4": "lz4"}
 
 COMPRESSION_MAGIC: Final[dict[bytes, Compression]] = {b"\x28\xb5\x2f\xfd": "zstd", b"\x04\x22\x4d\x18": "lz4"}
@@ -71,8 +73,32 @@ class _Beginning(msgspec.Struct, tag_field="shoal", tag="beginning"):
     snapshot: event_json.ReadSnapshot | None
 
 
-class _End(msgspec.Struct, tag_field="shoal", tag="end"):
+class DeletedStreams:
+    """The streams that were deleted while an export ran. The file may have all, some or none of their events.
+
+    `unnamed` counts those for which the end line has no room.
+    """
+
+    def __init__(self, names: Iterable[str] = (), unnamed: int = 0) -> None:
+        self.names: list[str] = []
+        self.unnamed = unnamed
+        self._characters = 0
+        for name in names:
+            self.add(name)
+
+    def add(self, name: str) -> None:
+        """Name or count one more stream."""
+        self._characters += len(name)
+        if self._characters <= DELETED_CHARACTERS:
+            self.names.append(name)
+        else:
+            self.unnamed += 1
+
+
+class _End(msgspec.Struct, tag_field="shoal", tag="end", omit_defaults=True):
     events: int
+    deleted_streams: list[str] = []
+    more_deleted_streams: int = 0
 
 
 _encode: Final = msgspec.json.Encoder().encode
@@ -121,12 +147,13 @@ class Writer:
         except archive.MissingLibrary as error:
             raise InvalidRequest(str(error), pointer="format") from error
 
-    def end(self) -> bytes:
+    def end(self, deleted: DeletedStreams | None = None) -> bytes:
         """Return the file's final bytes, which include the end line.
 
         Without them, readers refuse the file as truncated.
         """
-        self._add_line(_End(self.events))
+        deleted = deleted or DeletedStreams()
+        self._add_line(_End(self.events, deleted.names, deleted.unnamed))
         return self.encode(())
 
     def _add_line(self, value: object) -> None:
@@ -166,6 +193,8 @@ class Reader:
         """The number of the line that was read last."""
         self.size = 0
         """The size in bytes of the lines read so far."""
+        self.deleted = DeletedStreams()
+        """What the end line says, once the iteration has ended."""
         self._check = 0
         self._lines = self._split(file, max_bytes)
         first = next(self._lines, b"").removeprefix(b"\xef\xbb\xbf")
@@ -191,6 +220,7 @@ class Reader:
             elif isinstance(item, Header):
                 raise self._damaged("is a second header: pass each file separately")
             elif not any(map(bytes.strip, self._lines)):
+                self.deleted = DeletedStreams(item.deleted_streams, item.more_deleted_streams)
                 return
             else:
                 raise self._damaged("follows the end line: remove it, or pass each file separately")

@@ -2,32 +2,48 @@
 
 from __future__ import annotations
 
-from collections.abc import AsyncGenerator
-from contextlib import aclosing
+from collections.abc import AsyncGenerator, Callable
+from contextlib import aclosing, suppress
 from typing import Final
 
 from shoal.base.wildcard import compile_wildcard
-from shoal.errors import InvalidRequest, StreamNotFound, StreamTombstoned, Unavailable
+from shoal.errors import (
+    DatabaseCorrupt,
+    Forbidden,
+    InvalidRequest,
+    NotFound,
+    StreamNotFound,
+    StreamTombstoned,
+    Unavailable,
+)
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.reads.query import scope_of
 from shoal.model.reads.snapshot_kinds import serves_aggregate
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store
 from shoal.store.common.copying import copying
-from shoal.store.transfer.export_file import Beginning, Header
-from shoal.types import Consistency, Event, EventFilter, Snapshot, timestamp
+from shoal.store.transfer.export_file import Beginning, DeletedStreams, Header
+from shoal.store.transfer.stream_records import LastVersions, SavedListing
+from shoal.types import (
+    Consistency,
+    Event,
+    EventFilter,
+    Query,
+    QueryItem,
+    Snapshot,
+    StreamInfo,
+    StreamPage,
+    timestamp,
+)
 
 PAGE: Final = 1_000
-STREAMS_REMEMBERED: Final = 50_000
-"""The most streams for which an export remembers the last exported version.
-
-At this limit the export forgets all of them, to bound its memory use. A forgotten stream costs one more read if it
-appears again.
-"""
 
 
 class Export:
-    """One export of the events that `selection` selects. Events that are appended meanwhile are left out."""
+    """One export of the events that `selection` selects. Events that are appended meanwhile are left out.
+
+    The streams are listed before and after the events are read, which shows those that were deleted meanwhile.
+    """
 
     def __init__(self, store: Store, selection: EventFilter, consistency: Consistency | None = None) -> None:
         if (selection.stream_pattern or "").startswith(SYSTEM_PREFIX):
@@ -45,19 +61,32 @@ class Export:
         """The number of streams so far whose export begins right after removed events."""
         self.snapshots = 0
         """The number of snapshots so far that replace those removed events."""
+        self.deleted = DeletedStreams()
+        """It is complete once `pages` has ended."""
         self._store = store
         self._selection = selection
         self._consistency = consistency
         self._whole_streams = not selection.types and selection.since is None and selection.until is None
+        self._may_lack_beginnings = True
         self._history: str | None = None
-        self._last_versions: dict[str, int] = {}
+        self._last_versions = LastVersions()
+        self._listed_at_start = SavedListing()
 
-    async def start(self) -> Header:
-        """Record the store's current head as the end of the export, and return the export file's header."""
+    async def start(self, progress: Callable[[int], object] = lambda _count: None) -> Header:
+        """Record the store's current head as the end of the export, and return the export file's header.
+
+        `progress` gets the number of streams in each page of the listing.
+        """
         store, selection = self._store, self._selection
         self.head = (await store.streams.read_events(selection, None, 1, consistency=self._consistency)).head
         self._history = store.history or None
-        self.roll_ups_left_out = await self._count_rolled_up()
+        after: str | None = ""
+        while after is not None:
+            streams, after = await self._list(after)
+            self.roll_ups_left_out += sum(each.has_roll_ups for each in streams)
+            await self._listed_at_start.add(streams)
+            progress(len(streams))
+        self._may_lack_beginnings = self._whole_streams or await self._has_removals()
         times = {"since": selection.since, "until": selection.until}
         origin = {
             "store": store.name,
@@ -69,28 +98,34 @@ class Export:
         } | {name: timestamp(parse_timestamp(at, name)) for name, at in times.items() if at is not None}
         return Header("export", {name: value for name, value in origin.items() if value})
 
-    async def _count_rolled_up(self) -> int:
-        selection, count, after = self._selection, 0, None
-        granted = [*map(compile_wildcard, scope_of(selection) or ("*",))]
-        while True:
-            page = await self._store.streams.list_page(
-                "", selection.stream_pattern, after, PAGE, consistency=self._consistency
-            )
-            rolled_up = (each.stream_id for each in page.streams if each.has_roll_ups)
-            count += sum(any(matches(stream_id) for matches in granted) for stream_id in rolled_up)
-            if (after := page.next) is None:
-                return count
+    async def _has_removals(self) -> bool:
+        """Whether the store may have removed any event. If not, a filtered export need not ask for each stream."""
+        with suppress(DatabaseCorrupt, Forbidden):  # The query reads an event that the export may not need.
+            page = await self._store.streams.query(Query((QueryItem(),)), 0, 1, consistency=self._consistency)
+            return page.removed_through != 0
+        return True
+
+    async def _list(self, after: str) -> tuple[list[StreamInfo], str | None]:
+        """Return a page of the selected streams, and the `after` of the next page if there is one."""
+        page = await self._store.streams.list_page(
+            "", self._selection.stream_pattern, after or None, PAGE, consistency=self._consistency
+        )
+        granted = [*map(compile_wildcard, scope_of(self._selection) or ("*",))]
+        return [
+            each for each in page.streams if any(matches(each.stream_id) for matches in granted)
+        ], page.next
 
     async def pages(self) -> AsyncGenerator[list[Event | Beginning], None]:
         """Yield the items to export, one page at a time.
 
-        Raises Unavailable if a removal or deletion during the export would leave a stream incomplete.
+        Raises Unavailable if retention or scavenging has removed the rest of a stream that was partly exported.
         """
         while self.position < self.head:
             async with aclosing(self._next_page()) as parts:
                 async for items in parts:
                     yield items
                     del items  # Otherwise the events would stay in memory while the next page is read.
+        await self._compare_listings()
 
     async def _next_page(self) -> AsyncGenerator[list[Event | Beginning], None]:
         with copying():
@@ -105,36 +140,41 @@ class Export:
                 if event.lost:  # the lost event could have been in any of the exported streams
                     items.append(event)
                 continue
-            last = self._last_versions.get(event.stream_id)
+            last = self._last_versions.swap(event.stream_id, event.version)
             if last is None and event.version > 0 and (beginning := await self._beginning(event)):
                 self.beginnings_removed += 1
-                self.snapshots += beginning.snapshot is not None
-                yield [*items, beginning]  # `beginning` may hold large snapshots, so end the page here
-                items = []
+                items.append(beginning)
+                if beginning.snapshot is not None:  # It may be large, so it ends the page.
+                    self.snapshots += 1
+                    yield items
+                    items = []
             elif last is not None and self._whole_streams and event.version != last + 1:
                 raise _removed(event.stream_id)
-            self._last_versions[event.stream_id] = event.version
             items.append(event)
         self.position = min(page.next, self.head)
-        if self.position == self.head or len(self._last_versions) > STREAMS_REMEMBERED:
-            await self._forget_streams()
         yield items
 
     async def _beginning(self, event: Event) -> Beginning | None:
-        """Return a `Beginning` if `event` is the oldest event that a removal left in its stream, and otherwise None."""
-        try:
-            page = await self._store.streams.read_page(
-                event.stream_id, None, 1, consistency=self._consistency
-            )
-        except (StreamNotFound, StreamTombstoned):
-            raise _removed(event.stream_id) from None
-        if any(first.version > event.version for first in page.events):
-            raise _removed(event.stream_id)
-        if page.begins_at != event.version:
+        """Return a `Beginning` if all events before `event` were removed from its stream, and otherwise None."""
+        page = await self._first_page(event.stream_id) if self._may_lack_beginnings else None
+        if page is None or page.begins_at is None or page.begins_at < event.version:
             return None
+        if page.begins_at > event.version:
+            raise _removed(event.stream_id)
         # A filtered export may omit the stream's later events, so the exported snapshot must not cover those events.
         last = page.version if self._whole_streams else event.version
-        return Beginning(event.stream_id, event.version, await self._covering_snapshot(event, last))
+        snapshot = None
+        with suppress(
+            NotFound, StreamNotFound, StreamTombstoned
+        ):  # `_compare_listings` finds out what has happened.
+            snapshot = await self._covering_snapshot(event, last)
+        return Beginning(event.stream_id, event.version, snapshot)
+
+    async def _first_page(self, stream_id: str) -> StreamPage | None:
+        """Return a page with the stream's first event, or None if the stream was deleted."""
+        with suppress(StreamNotFound, StreamTombstoned):
+            return await self._store.streams.read_page(stream_id, None, 1, consistency=self._consistency)
+        return None
 
     async def _covering_snapshot(self, first: Event, last: int) -> Snapshot | None:
         """Return the latest snapshot that includes all events before `first`, and none after version `last`.
@@ -156,34 +196,33 @@ class Export:
                     return snapshot
         return None
 
-    async def _forget_streams(self) -> None:
-        """Clear the record of the last exported version of each stream.
+    async def _compare_listings(self) -> None:
+        """Examine the streams that are gone or have changed since the start. Both listings are sorted by id."""
+        versions: dict[str, int] = {}
+        after: str | None = ""
+        async with aclosing(self._listed_at_start.streams()) as streams:
+            async for before in streams:
+                while after is not None and after < before.stream_id:
+                    page, after = await self._list(after)
+                    versions = {each.stream_id: each.version for each in page}
+                if before.stream_id in versions:
+                    await self._examine(before, versions[before.stream_id])
+                else:
+                    self.deleted.add(before.stream_id)
 
-        Raises Unavailable if one of these streams no longer exists. At the end of an export of whole streams, also
-        raises Unavailable if a stream's next event was removed before it could be exported.
-        """
-        unseen, self._last_versions = self._last_versions, {}
-        after = None
-        while unseen:
-            page = await self._store.streams.list_page(
-                "", self._selection.stream_pattern, after, PAGE, consistency=self._consistency
-            )
-            for stream in page.streams:
-                last = unseen.pop(stream.stream_id, stream.version)
-                if self._whole_streams and self.position == self.head and last < stream.version:
-                    await self._require_next(stream.stream_id, last + 1)
-            after = page.next
-            if unseen and after is None:
-                raise _removed(min(unseen))
-
-    async def _require_next(self, stream_id: str, version: int) -> None:
-        """Raise Unavailable if the stream's event at `version` was removed before it could be exported.
-
-        If the event exists, the export skipped it only because it lies after `head`, where the export ends.
-        """
-        page = await self._store.streams.read_page(stream_id, version, 1, consistency=self._consistency)
-        if any(event.version != version for event in page.events):
-            raise _removed(stream_id)
+    async def _examine(self, before: StreamInfo, version: int) -> None:
+        """Note a stream that was deleted and begun again. Raises Unavailable if a removal has cut its export short."""
+        last = self._last_versions.get(before.stream_id) if self._whole_streams else None
+        missing = last + 1 if last is not None and last < before.version else None
+        if version == before.version and missing is None:
+            return
+        page = await self._first_page(before.stream_id)
+        # Versions continue after a delete, so a stream that was begun again lacks its earlier ones.
+        if page is None or (page.begins_at is None and any(e.version > before.version for e in page.events)):
+            self.deleted.add(before.stream_id)
+        # If the missing event is still there, it was left out only because it lies after `head`.
+        elif missing is not None and missing < (page.begins_at or 0):
+            raise _removed(before.stream_id)
 
 
 def _removed(stream_id: str) -> Unavailable:

@@ -30,7 +30,7 @@ from shoal.model.reads.snapshot_kinds import serves_aggregate
 from shoal.model.time.timestamps import Exact
 from shoal.store.api import Store
 from shoal.store.transfer.duplicates import Duplicates
-from shoal.store.transfer.export_file import Beginning, Reader
+from shoal.store.transfer.export_file import Beginning, DeletedStreams, Reader
 from shoal.types import ANY_VERSION, MAX_VERSION, Event, Limits, NewEvent, Snapshot, StreamWrite
 
 BATCH_EVENTS: Final = 1_000
@@ -70,6 +70,8 @@ class Import:
         """Maps the id of each stream that could not be imported to the reason."""
         self.awaiting_snapshot: dict[str, Snapshot] = {}
         """Snapshots, by stream id, that wait to be saved until the event at their version has been imported."""
+        self.deleted = DeletedStreams()
+        """The streams that were deleted while the files were exported."""
         self.in_flight = False
         """Whether an append was sent whose result is not known."""
         self._store = store
@@ -100,6 +102,9 @@ class Import:
             progress()
             if len(self.refused) >= REFUSALS:
                 raise InvalidRequest(f"the import stopped after it had refused {len(self.refused):,} streams")
+        self.deleted = DeletedStreams(
+            [*self.deleted.names, *reader.deleted.names], self.deleted.unnamed + reader.deleted.unnamed
+        )
 
     async def _take(self, event: Event) -> None:
         stream_id, batch = event.stream_id, self._batch

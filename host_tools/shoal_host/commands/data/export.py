@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import aclosing, closing, suppress
 from importlib.util import find_spec
 from pathlib import Path
-from typing import BinaryIO, Final
+from typing import BinaryIO, Final, NamedTuple
 from urllib.parse import quote
 
 import click
@@ -17,7 +17,7 @@ from shoal.base.text import counted
 from shoal.client.support import lacks_route
 from shoal.errors import Forbidden, ShoalError
 from shoal.store.api import Store
-from shoal.store.transfer.export_file import SUFFIXES, Beginning, Compression, Writer
+from shoal.store.transfer.export_file import SUFFIXES, Beginning, Compression, DeletedStreams, Header, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.types import Event, EventFilter
 from shoal_host.arguments.csv_format import bom_option
@@ -25,6 +25,7 @@ from shoal_host.arguments.options import Target, environment, examples, target_o
 from shoal_host.arguments.selection import pattern_option, type_option
 from shoal_host.arguments.times import since_option, until_option, warn_if_reversed
 from shoal_host.event_files.csv_export import LOST_COLUMN, OWN_COLUMNS, EventTable
+from shoal_host.event_files.deleted_streams import deleted_fields, deleted_notes
 from shoal_host.terminal.atomic_file import new_file
 from shoal_host.terminal.exits import USAGE, Failure, one_line
 from shoal_host.terminal.output import note, print_json
@@ -33,6 +34,12 @@ from shoal_host.terminal.signals import run_until_signalled
 
 _SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
 _OMITTED: Final = (("override", " (edited tiles)"), ("snapshot", ""), ("tombstone", " (hard deletes)"))
+
+
+class _Written(NamedTuple):
+    events: int
+    notes: list[str]
+    deleted: DeletedStreams
 
 
 @click.command(
@@ -82,9 +89,10 @@ def export(
 
     The suffix chooses the format. .jsonl, .jsonl.zst and .jsonl.lz4 are lossless, and `shoal import` reads them. .csv
     and .parquet have a column for each field of the data. System streams (`$...`) are left out, and so are roll-ups
-    and the events that are appended during the export. Notes on stderr name what else the file lacks.
+    and the events that are appended during the export. Notes on stderr name what else the file lacks, and the
+    streams that were deleted meanwhile.
 
-    With --json it prints one document: {"file", "events", "bytes", "signature"?, "public_key"?}.
+    With --json it prints one document: {"file", "events", "bytes", "signature"?, "public_key"?, "deleted_streams"?}.
     """
     from shoal_host.event_files import signatures
 
@@ -103,16 +111,16 @@ def export(
     selection = EventFilter(types=types, stream_pattern=pattern, since=since, until=until)
     # The export is moved to FILE only after the signature is written, so FILE never exists unsigned.
     with new_file(file) as content:
-        events, notes = _write(target, selection, file, content, doubles, bom=bom)
+        events, notes, deleted = _write(target, selection, file, content, doubles, bom=bom)
         size = content.tell()
         if key is not None:
             with new_file(signature) as signed:
                 signed.write(key.sign(signatures.digest_of(content)))
-    for text in notes:
+    for text in notes + deleted_notes(deleted, "so the file has all, some or none of their events"):
         note(f"shoal: {text}")
     extra = {} if key is None else {"signature": str(signature), "public_key": signatures.public_text(key)}
     if as_json:
-        print_json({"file": str(file), "events": events, "bytes": size} | extra)
+        print_json({"file": str(file), "events": events, "bytes": size} | extra | deleted_fields(deleted))
         return
     click.echo(one_line(f"{file}: {events:,} events, {size:,} bytes"))
     if extra:
@@ -152,13 +160,13 @@ def _write(
     doubles: tuple[str, ...],
     *,
     bom: bool,
-) -> tuple[int, list[str]]:
-    """Write the selected events to `file`, the draft of `path`. Return their number, and notes for the user."""
+) -> _Written:
+    """Write the selected events to `file`, the draft of `path`."""
     suffix = _suffix(path)
     if suffix in SUFFIXES:
         return run_until_signalled(_write_lines(target, selection, SUFFIXES[suffix], file))
     with closing(EventTable(path)) as table:
-        events, left_out = run_until_signalled(_fill_table(target, selection, table))
+        events, left_out, deleted = run_until_signalled(_fill_table(target, selection, table))
         with ProgressBar("writing the table", total=events) as work:
             if suffix == ".csv":
                 notes = table.write(lambda text: file.write(text.encode()), work.advance, bom=bom)
@@ -170,28 +178,29 @@ def _write(
             notes.append(
                 f"some rows stand for lost events and have no data: the column {LOST_COLUMN} marks them"
             )
-        return events, notes + left_out
+        return _Written(events, notes + left_out, deleted)
 
 
 async def _write_lines(
     target: Target, selection: EventFilter, compression: Compression | None, file: BinaryIO
-) -> tuple[int, list[str]]:
+) -> _Written:
     async with environment().connect(target) as store:
         source = Export(store, selection)
-        writer = Writer(await source.start(), compression)
+        writer = Writer(await _start(source), compression)
         await _read(source, lambda items: file.write(writer.encode(items)))
-        await asyncio.to_thread(file.write, writer.end())
-        return writer.events, _left_out(source) + await _omissions(store, selection, source.snapshots)
+        await asyncio.to_thread(file.write, writer.end(source.deleted))
+        notes = _left_out(source) + await _omissions(store, selection, source.snapshots)
+        return _Written(writer.events, notes, source.deleted)
 
 
-async def _fill_table(target: Target, selection: EventFilter, table: EventTable) -> tuple[int, list[str]]:
+async def _fill_table(target: Target, selection: EventFilter, table: EventTable) -> _Written:
     async with environment().connect(target) as store:
         source = Export(store, selection)
-        await source.start()
+        await _start(source)
         events = await _read(
             source, lambda items: table.take(item for item in items if isinstance(item, Event))
         )
-        return events, _left_out(source) + await _omissions(store, selection, 0)
+        return _Written(events, _left_out(source) + await _omissions(store, selection, 0), source.deleted)
 
 
 async def _omissions(store: Store, selection: EventFilter, written_snapshots: int) -> list[str]:
@@ -225,6 +234,11 @@ def _left_out(source: Export) -> list[str]:
         "the first events of {} were removed by retention or scavenging": source.beginnings_removed,
     }
     return [text.format("1 stream" if n == 1 else f"{n:,} streams") for text, n in counts.items() if n]
+
+
+async def _start(source: Export) -> Header:
+    with ProgressBar("listing the streams") as work:
+        return await source.start(work.advance)
 
 
 async def _read(source: Export, take: Callable[[list[Event | Beginning]], object]) -> int:

@@ -13,6 +13,7 @@ from shoal.store.transfer.export_file import FILE_BYTES, DamagedFile, Reader
 from shoal.store.transfer.importing import Import
 from shoal_host.arguments.amounts import SIZES_BYTES, Amount
 from shoal_host.arguments.options import Target, environment, examples, target_options
+from shoal_host.event_files.deleted_streams import deleted_fields, deleted_notes
 from shoal_host.terminal.exits import CONFLICT, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_result
 from shoal_host.terminal.progress import ProgressBar
@@ -21,6 +22,7 @@ from shoal_host.terminal.signals import run_until_signalled
 _REMOVED: Final = (
     "the removed events cannot be read in this store: keep the file, or import it into another store"
 )
+_DELETED: Final = "and may be incomplete here, so remove those that were imported with `shoal delete`"
 
 
 @click.command(
@@ -68,7 +70,8 @@ def import_files(
     are still imported, and the exit code is 3.
 
     With --json it prints one document: {"stored", "already_there", "left_out"}, and "removed" if the store has
-    removed some of the events. Those are not stored again.
+    removed some of the events. Those are not stored again. "deleted_streams" names the streams that were deleted
+    while the file was exported.
     """
 
     async def run() -> Import:
@@ -86,6 +89,8 @@ def import_files(
         note(f"shoal: {_flattened(job)}")
     if job.duplicates.removed:
         note(f"shoal: warning: {_REMOVED}")
+    for text in deleted_notes(job.deleted, _DELETED):
+        note(f"shoal: warning: {text}")
     print_result(_counts(job), _summary(job), as_json=as_json)
 
 
@@ -123,6 +128,8 @@ def _explain(error: ShoalError, job: Import, *, as_json: bool) -> None:
         error.add_note(_REMOVED)
     if job.placeholders:
         error.add_note(_flattened(job))
+    for text in deleted_notes(job.deleted, _DELETED):
+        error.add_note(text)
     if job.awaiting_snapshot:
         names = ", ".join(map(repr, job.awaiting_snapshot))
         error.add_note(f"the aggregates of {names:.200} are wrong until the import is complete")
@@ -134,10 +141,10 @@ def _flattened(job: Import) -> str:
     return f"{job.placeholders:,} of the events are placeholders of lost events, and are ordinary events in this store"
 
 
-def _counts(job: Import) -> dict[str, int]:
+def _counts(job: Import) -> dict[str, object]:
     counts = {"stored": job.stored, "already_there": job.duplicates.readable, "left_out": job.left_out}
     rare = {"removed": job.duplicates.removed, "sent_before": job.duplicates.unchecked}
-    return counts | {name: count for name, count in rare.items() if count}
+    return counts | {name: count for name, count in rare.items() if count} | deleted_fields(job.deleted)
 
 
 def _summary(job: Import) -> str:

@@ -40,7 +40,8 @@ class ExportQuery(ReadQuery, frozen=True, kw_only=True):
     """Returns the same file as `shoal export`. The file is complete only if it has its closing line.
 
     It has no roll-ups. If selected streams have some, `origin.roll_ups_left_out` in the first line counts those
-    streams. Without `format`, the `Accept` header chooses the compression.
+    streams. `deleted_streams` in the closing line names the streams that were deleted meanwhile. Without `format`,
+    the `Accept` header chooses the compression.
     """
 
     format: Literal["jsonl", "jsonl.zst", "jsonl.lz4"] | None = None
@@ -136,7 +137,8 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
     with charged_to(call.reads):
         async with telling_of_damage(response, writer.compressed):
             await _send_pages(call, response, source, writer)
-    await response.write_eof(writer.end())
+    await write_parts(call.request, response, await asyncio.to_thread(writer.end, source.deleted), call.share)
+    await response.write_eof()
     return response
 
 
