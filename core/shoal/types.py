@@ -579,6 +579,7 @@ class RetentionPlan(RollUpPolicy, frozen=True, forbid_unknown_fields=False, kw_o
     """A retention policy and the effect of enforcing it now.
 
     - `streams`, `events`, `bytes`: the amounts affected.
+    - `at_least`: whether only some of many streams were examined, so that the true amounts may be higher.
     - `age_counts`: whether the age limit is in effect. This requires a clock that has been synchronised for 24 hours.
     - `notes`: why removal by age is delayed or blocked, why the archive cannot be written, and what roll-ups leave out.
     - `overrules`: more lenient policies that match some of the same streams. This policy takes precedence there.
@@ -592,6 +593,7 @@ class RetentionPlan(RollUpPolicy, frozen=True, forbid_unknown_fields=False, kw_o
     overrules: list[str] = []
     overruled_by: list[str] = []
     notes: list[str] = []
+    at_least: bool = False
 
 
 class CaughtUp(msgspec.Struct, frozen=True):

@@ -8,6 +8,7 @@ import logging
 from collections import Counter
 from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import suppress
+from operator import attrgetter
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
@@ -44,7 +45,7 @@ from shoal.store.reads.retention_holds import backlogs, may_hold
 from shoal.store.reads.stream_reads import live_head
 from shoal.store.series.roll_up_reports import RollUpReports, blocked_note, left_out_note
 from shoal.store.series.rolling_up import try_out
-from shoal.store.streams.near_limits import NearLimits
+from shoal.store.streams.near_limits import MOST_STREAMS, Beyond, NearLimits
 from shoal.store.streams.scavenging import Options, first_retained, remove_before, require_archive
 from shoal.store.streams.streams import LocalStreams
 from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
@@ -66,6 +67,9 @@ REVIEW_FACTOR: Final = 500
 TRIALS_S: Final = 3_600.0
 """How often roll-ups are tried out in the background."""
 
+PLANNED_STREAMS: Final = 2_000
+PLAN_S: Final = 10.0
+"""A plan for which a client waits examines at most PLANNED_STREAMS streams, and begins none after this time."""
 NOTES_MAX: Final = 10
 """The most streams that get their own note about roll-ups in a `RetentionPlan`."""
 SAMPLED_MAX: Final = 100
@@ -73,6 +77,7 @@ SAMPLED_MAX: Final = 100
 NEARLY_DUE_MAX: Final = 4_096
 """The most streams that are shortened early, together with those that are due."""
 
+_HELD: Final = "retention-held"
 _NAMED_FIRST: Final = "Attend to the streams that are named, and look again"
 
 _log = logging.getLogger("shoal.store")
@@ -261,18 +266,28 @@ class LocalRetention(Retention):
     async def explain(self, name: str) -> tuple[RetentionPlan, builtins.list[Finding]]:
         """Like `get`, and also return the plan's notes as findings."""
         check_subscription_name(name, self._context.limits)
-        plan, self._noted[name], self._tried[name] = await self._plan(
-            policy_named(await self.list(), name), self._context.steady_us()
-        )
-        return plan, self._noted[name]
+        planned = await self._plan(policy_named(await self.list(), name), self._context.steady_us())
+        self._tried[name] = planned.tried
+        return planned.plan, self._note(planned)
 
     async def examine(self, name: str) -> builtins.list[Finding]:
         """Return only the findings of `explain`, which costs much less. They repeat the latest trials of roll-ups."""
         check_subscription_name(name, self._context.limits)
         policy, tried = policy_named(await self.list(), name), self._tried.get(name, {})
         planned = await self._plan(policy, self._context.steady_us(), tried=tried, amounts=False)
-        self._noted[name] = planned.findings
-        return planned.findings
+        return self._note(planned)
+
+    def _note(self, planned: _Planned) -> builtins.list[Finding]:
+        """Keep and return a plan's findings. A partial plan leaves the holds that the last review has found."""
+        name, found = planned.plan.name, planned.findings
+        if planned.plan.at_least:
+            held = {each.subject: each for each in self._noted.get(name, ()) if each.kind == _HELD}
+            found = [
+                *held.values(),
+                *(each for each in found if each.kind != _HELD or each.subject not in held),
+            ]
+        self._noted[name] = found
+        return found
 
     def findings(self) -> builtins.list[Finding]:
         """Return what the latest plans have found, without reading anything. The node reports the archives."""
@@ -298,9 +313,9 @@ class LocalRetention(Retention):
         *,
         tried: dict[str, Finding] | None = None,
         amounts: bool = True,
-        thorough: bool = True,
+        awaited: bool = True,
     ) -> _Planned:
-        """Only a `thorough` plan checks the archives, and fails at a damaged stream.
+        """Only a plan that is `awaited` by a client checks the archives, fails at a damaged stream, and has to hurry.
 
         Without `amounts`, only its notes are complete. Roll-ups are tried out unless `tried` is given.
         """
@@ -314,8 +329,11 @@ class LocalRetention(Retention):
             policy,
             *(each for each in self._context.memory.state.policies if each.name != policy.name),
         ]
-        chosen = await self._worth_planning(policy, before_us, amounts=amounts)
-        async for found in self._surpluses(policy, before_us, chosen, skip_damaged=not thorough):
+        most = PLANNED_STREAMS if awaited else MOST_STREAMS
+        chosen = await self._worth_planning(policy, before_us, most, amounts=amounts)
+        deadline_s = self._loop.time() + (PLAN_S if awaited else PAUSE_MAX_S)
+        at_least = len(chosen) > most
+        async for found in self._surpluses(policy, before_us, chosen[:most], skip_damaged=not awaited):
             streams += found.surplus.end > found.surplus.first
             events += found.surplus.end - found.surplus.first
             size += found.surplus.bytes
@@ -323,10 +341,13 @@ class LocalRetention(Retention):
                 for kept in await self._why_kept(found, before_us):
                     held.setdefault(kept.subject, kept)
                     counts[kept.subject] += 1
+            if self._loop.time() > deadline_s and found.stream_id != chosen[-1].stream_id:
+                at_least = True
+                break
         for subject, kept in held.items():
-            more = f" (likewise in {counted(counts[subject] - 1, 'more stream')})"
+            more = f" (likewise in {'at least ' if at_least else ''}{counted(counts[subject] - 1, 'more stream')})"
             notes.append(replace(kept, what=kept.what + more) if counts[subject] > 1 else kept)
-        if thorough:
+        if awaited:
             notes += await self._archive_problems(policies)
         roll_ups = _RollUpNotes(self._context, self._streams.roll_up_reports, policies, tried)
         notes += await roll_ups.collect()
@@ -339,24 +360,31 @@ class LocalRetention(Retention):
             bytes=size,
             age_counts=clock.steady_us is not None,
             notes=[*map(str, notes)],
+            at_least=at_least,
         )
         findings = [each.in_store(self._context.name) for each in notes]
         return _Planned(with_conflicts(plan, policies), findings, roll_ups.tried)
 
     async def _worth_planning(
-        self, policy: RetentionPolicy, before_us: int | None, *, amounts: bool
-    ) -> builtins.list[StreamInfo] | None:
-        """Return the streams that may get a note or add to the `amounts`, or None if any stream may."""
-        beyond = await self._near.beyond(policy, before_us, lambda _: 1)
-        misdated = [] if before_us is None else await self._near.misdated(policy.pattern, before_us)
-        if beyond is None or misdated is None:
-            return None
-        chosen = {each.stream_id: each for each in misdated}
+        self, policy: RetentionPolicy, before_us: int | None, most: int, *, amounts: bool
+    ) -> builtins.list[StreamInfo]:
+        """Return the streams that may get a note or add to the `amounts`. Beyond `most`, some may be missing."""
         held = may_hold(self._context)
-        for stream, _, has_snapshot in beyond:
-            if amounts or has_snapshot or held(stream.stream_id):
-                chosen[stream.stream_id] = stream
-        return [chosen[name] for name in sorted(chosen)]
+
+        def is_wanted(each: Beyond) -> bool:
+            return amounts or each.has_snapshot or held(each.stream.stream_id)
+
+        beyond = await self._near.beyond(policy, before_us, lambda _: 1, is_wanted, most)
+        misdated = [] if before_us is None else await self._near.misdated(policy.pattern, before_us, most)
+        if beyond is not None and misdated is not None:
+            chosen = {each.stream_id: each for each in (*misdated, *beyond)}
+            return [chosen[name] for name in sorted(chosen)]
+        matching = []
+        async for stream in self._among(policy, None):
+            matching.append(stream)
+            if len(matching) > most:
+                break
+        return matching
 
     async def _archive_problems(self, policies: Sequence[RetentionPolicy]) -> builtins.list[Finding]:
         """Check the archives that get the events which the first of `policies` removes."""
@@ -375,7 +403,7 @@ class LocalRetention(Retention):
 
         def kept(subject: str, why: str, remedy: str) -> Finding:
             what = f"old events of {stream_id!r} stay because {why}"
-            return Finding("retention-held", "warning", what, remedy, subject)
+            return Finding(_HELD, "warning", what, remedy, subject)
 
         if end > first:
             unsettled = await backlogs(self._context, stream_id, first, end)
@@ -483,7 +511,7 @@ class LocalRetention(Retention):
             tried = None if has_trials else self._tried.get(policy.name)
             with suppress(DatabaseCorrupt):  # damage is a finding of its own
                 _, self._noted[policy.name], self._tried[policy.name] = await self._plan(
-                    policy, self._context.steady_us(), tried=tried, amounts=False, thorough=False
+                    policy, self._context.steady_us(), tried=tried, amounts=False, awaited=False
                 )
         if has_trials:
             self._trials_at_s = began_s + TRIALS_S
@@ -535,6 +563,10 @@ class LocalRetention(Retention):
                     continue
             chosen = await self._due(policy, before_us, 2)
             async for stream_id, found, _ in self._surpluses(policy, before_us, chosen, skip_damaged=True):
+                if (
+                    policy not in self._context.memory.state.policies
+                ):  # A round over many streams takes minutes.
+                    break
                 events, least = found.end - found.first, _least_of(found.version + 1 - found.first)
                 if events >= least:
                     removed += await self._remove(policy, stream_id, found.end, failed, force=force)
@@ -550,8 +582,14 @@ class LocalRetention(Retention):
         self, policy: RetentionPolicy, before_us: int | None, divisor: int
     ) -> builtins.list[StreamInfo] | None:
         """Return the streams that may have 1/`divisor` of the events for a removal, or None if any stream may."""
-        beyond = await self._near.beyond(policy, before_us, lambda events: -(-_least_of(events) // divisor))
-        return None if beyond is None else [each.stream for each in beyond if each.is_due]
+        due = await self._near.beyond(
+            policy,
+            before_us,
+            lambda events: -(-_least_of(events) // divisor),
+            attrgetter("is_due"),
+            MOST_STREAMS,
+        )
+        return None if due is None or len(due) > MOST_STREAMS else due
 
     async def _remove(
         self, policy: RetentionPolicy, stream_id: str, end: int, failed: builtins.set[str], *, force: bool

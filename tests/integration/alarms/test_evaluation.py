@@ -386,7 +386,9 @@ async def test_streams_beyond_the_limit_are_found_again_after_a_restart(tmp_path
     monkeypatch.setattr(value_probe, "SCAN_COST", 1)
     async with stepped(tmp_path, clock) as node:
         assert await node.after(10) == []
-        assert node.alarms.get("a").view().warning == "has not checked all streams yet"
+        warning = node.alarms.get("a").view().warning
+        assert "still reading old streams" in warning
+        assert "--stream" in warning
         for _ in range(4):
             assert await node.after(10) == []
         shown = node.alarms.get("a").view()

@@ -11,6 +11,7 @@ import pytest
 from shoal.model.time.steady_time import STEADY_MS
 from shoal.node.node import Dependencies
 from shoal.storage.queries import queries, retention
+from shoal.store import retention as plans
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent, timestamp
 from tests.support.fixtures.nodes import events, opened, small
@@ -91,3 +92,39 @@ async def test_a_later_round_searches_only_the_streams_that_have_changed(
         await store.streams.scavenge("a", keep_versions=2, require_snapshot=False)
         await store.retention.enforce()
     assert searched == [None, ["a", "t"]]
+
+
+@pytest.mark.parametrize(
+    ("limit", "value", "planned"),
+    [("PLANNED_STREAMS", 3, (3, True)), ("PLANNED_STREAMS", 7, (7, False)), ("PLAN_S", -1, (1, True))],
+)
+async def test_a_plan_counts_only_some_streams_and_the_policy_applies_to_all(
+    tmp_path, monkeypatch, limit, value, planned
+) -> None:
+    monkeypatch.setattr(plans, limit, value)
+    monkeypatch.setattr(plans, "MOST_STREAMS", 4)
+    monkeypatch.setattr(retention, "PAGE_STREAMS", 2)
+    async with opened(small(tmp_path)) as node:
+        store = node.store("main")
+        store.retention.stop_timer()
+        for name in NAMES:
+            await store.streams.append(name, ANY_VERSION, events(1 if name == "a" else 2))
+        for plan in (await store.retention.set("*", max_count=1), await store.retention.get("*")):
+            assert (plan.streams, plan.at_least) == planned
+        await store.retention.enforce()
+        assert await store.streams.count_readable() == (8, 8)
+
+
+async def test_a_partial_plan_keeps_the_finding_about_a_stream_that_it_has_not_reached(
+    tmp_path, monkeypatch
+) -> None:
+    async with opened(small(tmp_path)) as node:
+        store = node.store("main")
+        store.retention.stop_timer()
+        for name in NAMES:
+            await store.streams.append(name, ANY_VERSION, events(2))
+        await store.subscriptions.create("stream", "t", "slow")
+        await store.retention.set("*", max_count=1)
+        monkeypatch.setattr(plans, "PLANNED_STREAMS", 2)
+        assert (await store.retention.get("*")).at_least
+        assert [each.kind for each in store.retention.findings()] == ["retention-held"]

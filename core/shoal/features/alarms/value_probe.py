@@ -29,6 +29,10 @@ SCAN_COST: Final = 5_000
 """The work budget of one poll for scanning streams. The unit is the cost of decoding one event."""
 LATE_WARNING_MS: Final = 600_000
 """Warn once a stream's readings have arrived out of order for this long. A device clock reset can cause that."""
+_STILL_SCANNING: Final = (
+    "has not checked all streams yet: it is still reading old streams, and meanwhile notices only new readings in the "
+    "others. To make that quick, name just the sensors' streams with --stream"
+)
 
 
 class ValueProbe(EventProbe[ValueCondition]):
@@ -318,7 +322,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         """Return the warning, and the id of the stream that it is about. That id is empty for all streams."""
         name, seen = short(self._condition.field), "" if self._stream_with_value else "seen "
         if self.scanning:
-            return "has not checked all streams yet", None
+            return _STILL_SCANNING, None
         if self._unreadable:
             stream_id, (_, problem) = next(iter(self._unreadable.items()))
             return f"has {seen}no value: {name} in {short(stream_id)} {problem}", stream_id

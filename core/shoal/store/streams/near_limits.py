@@ -20,7 +20,7 @@ from shoal.store.streams.removals import expiry_test
 from shoal.types import RetentionPolicy, StreamInfo
 
 MOST_STREAMS: Final = 20_000
-"""The most streams that are remembered for all policies together, and the most that a search returns."""
+"""The most streams that are remembered for all policies together, and the most that a round searches for."""
 AHEAD_MS: Final = 3_600_000
 AHEAD_FRACTION: Final = 16
 """A search looks ahead by AHEAD_MS, or by 1/AHEAD_FRACTION of the policy's age limit if that is less."""
@@ -52,21 +52,33 @@ class NearLimits:
         self._known: dict[str, _Known] = {}
 
     async def beyond(
-        self, policy: RetentionPolicy, before_us: int | None, least_of: Callable[[int], int]
-    ) -> list[Beyond] | None:
-        """Return all streams with enough events beyond a limit, and perhaps a few more, sorted by id.
+        self,
+        policy: RetentionPolicy,
+        before_us: int | None,
+        least_of: Callable[[int], int],
+        is_wanted: Callable[[Beyond], bool],
+        most: int,
+    ) -> list[StreamInfo] | None:
+        """Return the wanted streams with enough events beyond a limit, and perhaps a few more, sorted by id.
 
-        `least_of` takes the number of a stream's events, and returns how many of them are enough. The result is None if
-        each stream has to be examined, because there are many such streams, or because damage may hide some.
+        `least_of` takes the number of a stream's events, and returns how many of them are enough. The search ends once
+        it has more than `most` streams. The result is None if damage may hide some, so that each has to be examined.
         """
+        if self._context.damage():
+            return None
         try:
-            return None if self._context.damage() else await self._search(policy, before_us, least_of)
+            return await self._search(policy, before_us, least_of, is_wanted, most)
         except DatabaseCorrupt:
             return None
 
     async def _search(
-        self, policy: RetentionPolicy, before_us: int | None, least_of: Callable[[int], int]
-    ) -> list[Beyond] | None:
+        self,
+        policy: RetentionPolicy,
+        before_us: int | None,
+        least_of: Callable[[int], int],
+        is_wanted: Callable[[Beyond], bool],
+        most: int,
+    ) -> list[StreamInfo]:
         context, memory = self._context, self._context.memory
         limits = (policy.pattern, policy.max_count, policy.max_bytes, before_us is None)
         basis = (*limits, memory, context.history(), memory.state.corrections)
@@ -85,14 +97,14 @@ class NearLimits:
             judged = [judge(connection, each) for each in near]
             return [each.stream_id for each in near], [*filter(None, judged)], through
 
-        found: list[Beyond] = []
+        found: list[StreamInfo] = []
         after = None if names == [] else ""
         while after is not None:
             near, beyond, after = await context.read_applied(search, after)
             now.names.extend(near if len(now.names) <= MOST_STREAMS else ())
-            found += beyond
-            if len(found) > MOST_STREAMS:
-                return None
+            found += [each.stream for each in beyond if is_wanted(each)]
+            if len(found) > most:
+                return found
         others = {each.name for each in memory.state.policies} - {policy.name}
         self._known = {name: each for name, each in self._known.items() if name in others}
         if sum(len(each.names) for each in (now, *self._known.values())) <= MOST_STREAMS:
@@ -137,11 +149,11 @@ class NearLimits:
             return None
         return Beyond(StreamInfo(stream_id, last), end >= enough, snapshot is not None)
 
-    async def misdated(self, pattern: str, before_us: int) -> list[StreamInfo] | None:
-        """Return the streams in which an expired event follows a newer one, or None if each has to be examined."""
+    async def misdated(self, pattern: str, before_us: int, most: int) -> list[StreamInfo] | None:
+        """Return the streams in which an expired event follows a newer one. `most` and None are as in `beyond`."""
         context, found = self._context, set[StreamInfo]()
         after: int | None = 0
-        while after is not None:
+        while after is not None and len(found) <= most:
             try:
                 page, after = await context.read_applied(
                     context.queries.misdated_streams, pattern, before_us, after
@@ -149,6 +161,4 @@ class NearLimits:
             except DatabaseCorrupt:
                 return None
             found.update(page)
-            if len(found) > MOST_STREAMS:
-                return None
         return [*found]

@@ -140,7 +140,10 @@ def set_(
         print_json(plan)
         return
     verb = "removes" if plan.archive is None else "archives and removes"
+    verb += " at least" if plan.at_least else ""
     click.echo(f"{verb} {plan.events:,} events of {plan.streams:,} streams now ({human_bytes(plan.bytes)})")
+    if plan.at_least:
+        note("only some of the many matching streams were counted, but the policy applies to all of them")
     if plan.roll_up_ms is not None:
         click.echo(f"keeps roll-ups of the removed events, with an interval of {_age(plan.roll_up_ms)}")
     elif kept_ms is not None:

@@ -192,18 +192,20 @@ async function review(name, body) {
 		get(inStore("latest"), { stream_pattern: body.pattern, limit: 1 }),
 	]);
 	const replaced = policies.find((each) => each.name === name);
-	const amount = `${count(plan.events, "event")} of ${count(plan.streams, "stream")} (${bytes(plan.bytes)})`;
+	const counted = `${count(plan.events, "event")} of ${count(plan.streams, "stream")} (${bytes(plan.bytes)})`;
+	const amount = plan.at_least ? `at least ${counted}` : plan.events > 0 && counted;
 	const waits = plan.max_age_ms && !plan.age_counts;
 	const content = [
 		policyFacts(plan),
 		h(
 			"p",
 			{},
-			h("strong", {}, `It ${plan.archive ? "archives and removes" : "removes"} ${plan.events ? amount : "nothing"}`),
-			waits && plan.events ? " now or once the board's clock is trusted," : " now,",
-			plan.events ? " and then" : " but later",
+			h("strong", {}, `It ${plan.archive ? "archives and removes" : "removes"} ${amount || "nothing"}`),
+			waits && amount ? " now or once the board's clock is trusted," : " now,",
+			amount ? " and then" : " but later",
 			" each event that passes a limit. This cannot be undone.",
 		),
+		plan.at_least && warning("Only some of the many matching streams were counted, so it may remove far more."),
 		!streams.length && warning("No stream matches yet. Check the pattern: it must match whole names, in their case."),
 		!plan.roll_up_ms && !plan.archive && warning("It keeps no roll-ups, so charts will not show the removed events."),
 		replaced && described(replaced) !== described(plan) && notice(sentence(`it replaces ${described(replaced)}`)),
