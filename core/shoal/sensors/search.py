@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.types import Override
+from shoal.model.machine.retention_policies import share_streams
 from shoal.model.series.latest import StreamSearch
 from shoal.sensors.shown import heading
 
@@ -27,3 +28,10 @@ def with_candidates(search: StreamSearch, index: DescriptionIndex, text: str) ->
             patterns.append(each.stream)
     named = [name for name in {*index.exact, *index.overrides} if matches(index, name, text)]
     return search._replace(words=words, or_ids=named, or_patterns=patterns)
+
+
+def only_described(search: StreamSearch, index: DescriptionIndex) -> StreamSearch:
+    """Narrow `search` to the streams that have a description or an override."""
+    within = f"{search.prefix or ''}*"
+    patterns = [each.stream for each in index.patterns if share_streams(each.stream, within)]
+    return search._replace(words=None, or_ids=[*index.exact, *index.overrides], or_patterns=patterns)

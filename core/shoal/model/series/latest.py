@@ -36,7 +36,8 @@ _Times = tuple[int, ...]
 class StreamSearch(NamedTuple):
     """Conditions on stream ids, all of which must hold.
 
-    The id must contain all `words` in any case, unless it is one of `or_ids` or matches one of `or_patterns`.
+    The id must contain all `words` in any case, unless it is one of `or_ids` or matches one of `or_patterns`. If
+    `words` is None, only those count.
     """
 
     stream_id: str | None = None
@@ -44,7 +45,7 @@ class StreamSearch(NamedTuple):
     prefix: str | None = None
     exclude_prefix: str | None = None
     after: str | None = None
-    words: Sequence[str] = ()
+    words: Sequence[str] | None = ()
     or_ids: Sequence[str] = ()
     or_patterns: Sequence[str] = ()
 

@@ -117,7 +117,7 @@ def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch
         "stream": search.stream_id,
         "prefix": glob_literal(search.prefix or "") + "*",
         "pattern": glob(search.pattern or "*"),
-        "words": json.dumps([*map(_containing, search.words)]),
+        "words": json.dumps([*map(_containing, search.words or ())]),
         "or_ids": json.dumps(search.or_ids),
         "or_patterns": json.dumps([*map(glob, search.or_patterns)]),
         "excluded": "" if search.exclude_prefix is None else glob_literal(search.exclude_prefix) + "*",
@@ -130,13 +130,15 @@ def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch
         "AND name = ifnull(:stream, name) AND name GLOB :prefix AND name GLOB :pattern "
         "AND name NOT GLOB :excluded"
     )
-    if search.words:
-        # Unlike `json_each` itself, the tables `word` and `pattern` are not parsed again for each stream.
-        matches += (
-            " AND (NOT EXISTS (SELECT 1 FROM word WHERE name NOT GLOB word.value)"
-            " OR name IN (SELECT value FROM json_each(:or_ids))"
-            " OR EXISTS (SELECT 1 FROM pattern WHERE name GLOB pattern.value))"
-        )
+    if search.words is None or search.words:
+        # Unlike `json_each` itself, the tables `word` and `pattern` are not parsed again for each stream. Without
+        # them, SQLite looks the ids up, and scans nothing.
+        ways = ["name IN (SELECT value FROM json_each(:or_ids))"]
+        if search.words:
+            ways.append("NOT EXISTS (SELECT 1 FROM word WHERE name NOT GLOB word.value)")
+        if search.or_patterns:
+            ways.append("EXISTS (SELECT 1 FROM pattern WHERE name GLOB pattern.value)")
+        matches += f" AND ({' OR '.join(ways)})"
     sql = f"""
         WITH word AS MATERIALIZED (SELECT value FROM json_each(:words)),
             pattern AS MATERIALIZED (SELECT value FROM json_each(:or_patterns))

@@ -54,11 +54,16 @@ async function readSince(path, query, known) {
 /**
  * The events that `path` returns for `query`. Without `query.after`, the table follows new events.
  * `olderLink` makes the link to the events before a position, and `empty` explains what to do if there are none.
+ * Without `empty`, the list is hidden until it has an event or an error.
  */
 export function eventList({ path, query, olderLink, empty }, signal) {
 	const element = table(EVENT_COLUMNS, []);
 	const [body] = element.tBodies;
 	const footer = stack(hint("Searching…"));
+	const title = query.after
+		? h("h2", {}, "Older events")
+		: row(h("h2", {}, "Newest events"), button("Pause", togglePause));
+	const whole = card(null, title, element, footer);
 	// The table shows all matches from position `next` to `head`.
 	let [positions, head, next] = [[], 0, 0];
 	let paused = false;
@@ -80,7 +85,9 @@ export function eventList({ path, query, olderLink, empty }, signal) {
 			const nothing =
 				next > 1 ? `Nothing was found so far, and ${count(next - 1, "older event")} remain to be searched.` : empty;
 			patch(footer, !positions.length && hint(nothing), next > 1 && olderLink(next));
+			whole.hidden = !empty && !positions.length;
 		} catch (error) {
+			whole.hidden = false;
 			patch(footer, problem(error));
 			if (error.retryable || head > 0) update();
 			head = 0; // the store may have been restored to an earlier position
@@ -96,8 +103,8 @@ export function eventList({ path, query, olderLink, empty }, signal) {
 	}
 
 	element.hidden = true;
+	whole.hidden = !empty;
 	update();
-	if (query.after) return card("Older events", element, footer);
-	onEvents(signal, update);
-	return card(null, row(h("h2", {}, "Newest events"), button("Pause", togglePause)), element, footer);
+	if (!query.after) onEvents(signal, update);
+	return whole;
 }

@@ -37,7 +37,7 @@ from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span, parse_timestamp
 from shoal.sensors.latest import read_latest
 from shoal.sensors.namesakes import namesakes_of, qualifiers_of
-from shoal.sensors.search import matches, with_candidates
+from shoal.sensors.search import matches, only_described, with_candidates
 from shoal.sensors.shown import ShownStream, shortened
 from shoal.store.api.series_request import calendar, local_time
 from shoal.store.common.ports import Relation, Scope
@@ -179,7 +179,8 @@ class LatestRead(ReadQuery, frozen=True, kw_only=True):
 
     The result has the streams that meet all given conditions, sorted by id and starting after the id `after`. `search`
     matches any part of the id, title or group, ignoring case. `with_values` leaves out the streams that have no fields.
-    Each stream has only its 24 most important fields, unless `stream` selects it.
+    `described` leaves out those that have neither a description nor an override. Each stream has only its 24 most
+    important fields, unless `stream` selects it.
     """
 
     stream: Text | None = None
@@ -188,6 +189,7 @@ class LatestRead(ReadQuery, frozen=True, kw_only=True):
     exclude_prefix: Text | None = None
     search: Text | None = None
     with_values: bool = False
+    described: bool = False
     after: Text | None = None
     limit: PageLimit | None = None
 
@@ -544,7 +546,9 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
     limit = min(call.page_limit(query.limit), MAX_LATEST)
     index = await call.store.descriptions.index()
     search = StreamSearch(query.stream, query.stream_pattern, query.prefix, query.exclude_prefix, query.after)
-    if query.search:
+    if query.described:
+        search = await asyncio.to_thread(only_described, search, index)
+    elif query.search:
         search = await asyncio.to_thread(with_candidates, search, index, query.search)
     searched = SEARCHED_STREAMS if query.with_values or query.search else limit
     names = await call.store.scans.stream_ids(search, scope, searched + 1)

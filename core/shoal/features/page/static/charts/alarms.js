@@ -4,7 +4,7 @@ import { status } from "../status.js";
 import { valueText } from "./sensors.js";
 import { matches, sameField } from "./series.js";
 
-function watchesStreams({ condition, problem }) {
+export function watchesStreams({ condition, problem }) {
 	return !problem && ["value", "silent"].includes(condition.kind);
 }
 

@@ -1,9 +1,10 @@
-// The first view: the dashboard, a tile for each stream that has values, and the board's own readings.
+// The first view: the dashboard, a tile for each sensor or else the store's activity, and the board's own readings.
 
-import { getLocal, hasGlobalRole, inStore, session } from "../api.js";
-import { BOARD_PREFIX, boardCharts, findBoard, isAgentStream, isReading } from "../charts/board.js";
+import { hasGlobalRole, session } from "../api.js";
+import { BOARD_PREFIX, boardCharts, findBoard, isReading } from "../charts/board.js";
 import { Chart, keepLive } from "../charts/chart.js";
 import { dashboard } from "../charts/dashboard.js";
+import { readSensors, watchedNames } from "../charts/families.js";
 import { RANGES, rangeLinks } from "../charts/ranges.js";
 import { fittingRange, incompleteWarning, isIndexing } from "../charts/sensors.js";
 import { PHONE } from "../charts/tile.js";
@@ -12,11 +13,9 @@ import { h, patch } from "../dom.js";
 import { select } from "../forms.js";
 import { onEvents } from "../live.js";
 import { coalesced, pause, repeat } from "../polling.js";
-import { address, card, cards, heading, hint, link, problem, row, stack } from "../widgets.js";
+import { status } from "../status.js";
+import { address, card, cards, heading, hint, link, problem, row, stack, text } from "../widgets.js";
 
-const PAGE_STREAMS = 500;
-const REQUEST_STREAMS = 200;
-const MAX_REQUESTS = 10;
 const POLL_MS = 60_000; // changed descriptions do not arrive as live events
 
 const remembered = (name) => localStorage.getItem(`${name}/${session.store}`);
@@ -38,7 +37,8 @@ export async function nowView(parameters, signal) {
 	const fitsLater = !chosen && !page.streams.length && !parameters.search && !parameters.after;
 	const { shared, sensors, board } = sections(RANGES.get(range), parameters, () => update(), signal);
 	const [ranges, notes, paging] = [row(), stack(), stack()];
-	const welcome = welcomeSection(signal);
+	const activity = optionalSection(async (shown) => (await import("./activity.js")).activity(shown), signal);
+	const welcome = optionalSection(async (shown) => (await import("./welcome.js")).welcome(shown), signal);
 	const label = "Search sensors";
 	const attributes = { type: "search", "aria-label": label, placeholder: label, value: parameters.search, oninput };
 	const search = h("input", attributes);
@@ -47,9 +47,9 @@ export async function nowView(parameters, signal) {
 		patch(ranges, rangeLinks("now", { ...parameters, range }));
 		sensors.show(page.streams, parameters.search);
 		patch(notes, incompleteWarning(page.streams.find(isIndexing)));
-		patch(paging, describePage(page, parameters));
+		patch(paging, familyLinks(page), describePage(page, parameters));
 		search.hidden = !page.streams.length && !page.next && !parameters.search && !parameters.after;
-		return welcome.show(search.hidden);
+		return Promise.all([activity.show(search.hidden), welcome.show(search.hidden && !page.families.length)]);
 	}
 
 	// One read at a time, so that a slow response cannot replace that of a later search.
@@ -76,6 +76,12 @@ export async function nowView(parameters, signal) {
 		sensors.add(events);
 		if (gap || events.some((each) => !isReading(each))) refresh();
 	});
+	let watched = "";
+	function unfoldWatched() {
+		if (watched !== watchedNames().join()) refresh();
+		watched = watchedNames().join();
+	}
+	status.addEventListener("alarms", unfoldWatched, { signal });
 	pause(POLL_MS).then(() => repeat(signal, POLL_MS, refresh));
 
 	function oninput({ target }) {
@@ -87,7 +93,7 @@ export async function nowView(parameters, signal) {
 	// The dashboard is on top, so what is on the screen is known only after it has been read.
 	await Promise.all([show(page), shared.ready]);
 	refresh(); // for the events between the first read and the start of the live ones
-	const parts = [shared.element, notes, welcome.element, sensors.element, paging, board.element];
+	const parts = [shared.element, notes, sensors.element, paging, activity.element, welcome.element, board.element];
 	return h("div", { class: "stack now" }, heading("Now", search, ranges), parts);
 }
 
@@ -142,18 +148,9 @@ function fold(name, title, usuallyOpen, content) {
 	return element;
 }
 
-/** A page of the streams with values. The node limits each scan, so this may take several requests. */
-async function readSensors({ search, after: next }) {
-	const streams = [];
-	for (let requests = 0; requests < MAX_REQUESTS && streams.length < PAGE_STREAMS; requests++) {
-		const query = { search, after: next, with_values: true, limit: REQUEST_STREAMS };
-		const page = await getLocal(inStore("latest"), query);
-		streams.push(...page.streams.filter((each) => !isAgentStream(each)));
-		next = page.next;
-		if (!next) break;
-	}
-	if (streams.splice(PAGE_STREAMS).length) next = streams.at(-1).stream_id;
-	return { streams, next };
+function familyLinks({ families }) {
+	const to = (prefix) => link("streams", { prefix }, text(`${prefix}*`));
+	return families.length > 0 && card("Many short streams", row(families.map(to)));
 }
 
 function describePage({ streams, next }, parameters) {
@@ -167,17 +164,18 @@ function describePage({ streams, next }, parameters) {
 	];
 }
 
-/** The first steps for a store without sensors. They hold a form, so they are made only once. */
-function welcomeSection(signal) {
+/** A section that `build` makes when it is first shown. It may hold a form, so it is never patched. */
+function optionalSection(build, signal) {
 	const element = stack();
 	let shown = null;
-	async function show(isEmpty) {
-		if (isEmpty && !shown) {
-			const { welcome } = await import("./welcome.js");
-			shown = new AbortController();
-			signal.addEventListener("abort", () => shown?.abort());
-			if (!signal.aborted) element.replaceChildren(welcome(shown.signal));
-		} else if (!isEmpty) {
+	signal.addEventListener("abort", () => shown?.abort());
+	async function show(isWanted) {
+		if (isWanted && !shown && !signal.aborted) {
+			const own = new AbortController();
+			shown = own;
+			const content = await build(own.signal);
+			if (!own.signal.aborted) element.replaceChildren(content);
+		} else if (!isWanted) {
 			shown?.abort();
 			shown = null;
 			element.replaceChildren();

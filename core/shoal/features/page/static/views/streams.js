@@ -35,6 +35,7 @@ import { appendButton } from "./append.js";
 export const hasStyleSheet = true;
 
 const STREAM_CHARTS = 24;
+const CHART_VALUES = 5;
 const PAGE_STREAMS = 50;
 const SHOWN_SNAPSHOTS = 20;
 const SHOWN_FIELDS = 20;
@@ -54,9 +55,13 @@ export async function streamsView({ search, prefix, after }) {
 			? "No stream has that in its name or title. Try a shorter text."
 			: "There are no streams yet. Appending an event creates one.";
 	return [
-		heading("Streams", hasGlobalRole("admin") && link("retention", {}, "Retention"), appendButton()),
+		heading(
+			["Streams", prefix && text(` ${prefix}*`)],
+			hasGlobalRole("admin") && link("retention", {}, "Retention"),
+			appendButton(),
+		),
 		searchForm(field("Name or title", "search", { type: "search", value: search }), (values) =>
-			location.assign(address("streams", { search: values.search.trim() })),
+			location.assign(address("streams", { prefix, search: values.search.trim() })),
 		),
 		card(
 			null,
@@ -73,25 +78,32 @@ export async function streamView({ id, from, range }, signal) {
 	const stream = from ? null : found; // older pages begin with their table
 	const title = (found?.title ?? id) === id ? ["Stream ", text(id, 1024)] : text(found.title);
 	const errors = stack();
+	const plots = stream?.fields.length > 0 && charts(stream, RANGES.has(range) ? range : fittingRange([stream]), signal);
+	const events = card(
+		null,
+		row(h("h2", {}, "History"), link("events", { stream: id }, "Follow live")),
+		history(page.events),
+		page.next !== null && link("stream", { id, from: page.next }, "Older events"),
+		page.begins_at > 0 && hint(`Events before version ${number(page.begins_at)} were removed.`),
+	);
 	return [
 		heading(title, found && hasGlobalRole("admin") && editButton(id, errors), appendButton(id)),
 		found && remarks(found),
 		errors,
 		lateWarning(stream),
 		incompleteWarning(stream),
-		stream?.fields.length > 0 && charts(stream, RANGES.has(range) ? range : fittingRange([stream]), signal),
-		card(
-			null,
-			row(h("h2", {}, "History"), link("events", { stream: id }, "Follow live")),
-			history(page.events),
-			page.next !== null && link("stream", { id, from: page.next }, "Older events"),
-			page.begins_at > 0 && hint(`Events before version ${number(page.begins_at)} were removed.`),
-		),
+		plots && hasFewValues(page, stream) ? [events, plots] : [plots, events],
 		cards(
 			card("Aggregate", aggregate(id, first?.version ?? page.version, page.version)),
 			card("Snapshots", snapshots(id)),
 		),
 	];
+}
+
+/** Whether no chart would have enough points. Removed events count, because roll-ups may stand in for them. */
+function hasFewValues({ events, next, begins_at }, { fields }) {
+	const values = ({ type }) => events.filter(({ event_type }) => event_type === type).length + (begins_at ?? 0);
+	return next === null && fields.every((field) => values(field) < CHART_VALUES);
 }
 
 function editButton(id, errors) {

@@ -15,11 +15,13 @@ const PROGRESS = {
 	Parked: ({ parked }) => (parked ? badge(false, count(parked, "event")) : "none"),
 };
 
+export const subscriptionTable = (subscriptions) =>
+	table({ Name: ({ name }) => link("subscription", { name }, text(name)), ...PROGRESS }, subscriptions);
+
 export function subscriptionsView(_parameters, signal) {
-	const columns = { Name: ({ name }) => link("subscription", { name }, text(name)), ...PROGRESS };
 	const list = polled(signal, 1000, async () => {
 		const { subscriptions } = await get(inStore("subscription-stats"));
-		if (subscriptions.length) return table(columns, subscriptions);
+		if (subscriptions.length) return subscriptionTable(subscriptions);
 		return hint(
 			"There are no subscriptions yet. A subscription remembers which events a consumer has processed. `shoal subscribe` makes one.",
 		);
