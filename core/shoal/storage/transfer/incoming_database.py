@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
-from contextlib import nullcontext
+from collections.abc import Generator, Sequence
+from contextlib import closing, nullcontext
+from itertools import islice
 from pathlib import Path
+from tempfile import SpooledTemporaryFile
 from typing import Any
 
 import apsw
@@ -16,13 +18,19 @@ from shoal.storage.engine.reclaim import Reclaimer
 from shoal.storage.series.roll_up_rows import KEPT, ROWS, IncomingRollUps, Run
 from shoal.storage.tables.database import meta_digest, open_connection, read_meta, wal_bytes
 from shoal.storage.tables.deletions_db import has_deletions
-from shoal.storage.tables.related_index import begin_backlog, has_backlog, has_related, index_older
+from shoal.storage.tables.related_index import (
+    begin_backlog,
+    has_related,
+    index_keys,
+)
 from shoal.storage.tables.schema import migrate, schema_of
 from shoal.storage.tables.verify_store import StoreVerifier, Verification, check_meta
 from shoal.storage.transfer.chunk_format import columns, digest_of, mark_of, other_tables, refused, rows_of
+from shoal.storage.transfer.external_sort import Entry, sorted_entries
 
 CACHE_BYTES = 8 * 1024 * 1024
 SLICE_ROWS = 10_000
+SCRATCH_MEMORY_BYTES = 1024 * 1024
 _POSITION_COLUMN = 0
 
 
@@ -234,10 +242,10 @@ class IncomingStore(Incoming):
         if has_deletions(self.connection):
             self._remove_deleted()
         execute("DELETE FROM reclaim")
-        execute("DELETE FROM tagged")
-        self._index_tags()
+        self._fill("tagged", self._tag_entries())
         if has_related(self.connection):
-            self._index_related()
+            self._fill("related", self._related_entries())
+            begin_backlog(self.connection, 0)
         execute("UPDATE type SET events = (SELECT count(*) FROM event WHERE type = type.id)")
         execute("UPDATE tag SET events = (SELECT count(*) FROM tagged WHERE tag = tag.id)")
         self.commit()
@@ -271,23 +279,29 @@ class IncomingStore(Incoming):
         """Verify the store's hash chains, digests, tags and counts, and add any problems to `found`."""
         StoreVerifier(self.connection, self.path.name, found, lambda: None).verify(structure=False)
 
-    def _index_related(self) -> None:
-        self.connection.execute("DELETE FROM related")
-        begin_backlog(self.connection)
-        while has_backlog(self.connection):
-            index_older(self.connection)
-            self._commit_step()
+    def _fill(self, table: str, entries: Generator[Entry]) -> None:
+        """Rebuild an index in the order of its keys. In any other order, each commit would rewrite most pages."""
+        self.connection.execute(f"DELETE FROM {table}")  # noqa: S608 - names of our own schema
+        with (
+            closing(entries),
+            SpooledTemporaryFile(SCRATCH_MEMORY_BYTES, dir=str(self.path.parent)) as scratch,
+        ):
+            ordered = sorted_entries(entries, scratch)
+            while rows := [*islice(ordered, SLICE_ROWS)]:
+                self.connection.executemany(f"INSERT INTO {table} VALUES (?, ?)", rows)  # noqa: S608 - as above
+                self._commit_step()
 
-    def _index_tags(self) -> None:
+    def _related_entries(self) -> Generator[Entry]:
+        sql = "SELECT position, metadata, metadata_type FROM event WHERE metadata NOT NULL"
+        with closing(self.connection.execute(sql)) as rows:
+            for position, metadata, media_type in rows:
+                for key in index_keys(metadata, media_type):
+                    yield key, position
+
+    def _tag_entries(self) -> Generator[Entry]:
         execute = self.connection.execute
         numbers = dict(execute("SELECT name, id FROM tag"))
-        sql = "SELECT position, tags FROM event WHERE position > ? AND tags IS NOT NULL ORDER BY position LIMIT ?"
-        after = 0
-        while True:
-            rows: list[Any] = execute(sql, (after, SLICE_ROWS)).fetchall()
-            if not rows:
-                return
-            pairs = [(numbers.get(tag), position) for position, raw in rows for tag in set(decode_tags(raw))]
-            self.connection.executemany("INSERT INTO tagged VALUES (?, ?)", pairs)
-            after, _ = rows[-1]
-            self._commit_step()
+        with closing(execute("SELECT position, tags FROM event WHERE tags NOT NULL")) as rows:
+            for position, raw in rows:
+                for tag in set(decode_tags(raw)):
+                    yield numbers.get(tag), position
