@@ -113,7 +113,7 @@ ARGUMENTS = {
 REFUSING = {
     "stored_ids", "ids_beginning", "stream_rows", "joined_payloads", "stream_rows_within", "removable", "event_rows",
     "related_rows", "causation_lookups", "series", "events_of_id", "snapshots", "covering_snapshot", "parked_rows",
-    "events_at",
+    "events_at", "head_and_rows",
 }  # fmt: skip
 
 

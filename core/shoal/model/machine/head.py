@@ -48,6 +48,13 @@ class Head(msgspec.Struct, frozen=True, gc=False):
         """The first readable version if the stream's oldest events were removed, otherwise None."""
         return self.visible_from if self.visible_from > self.recreated_from else None
 
+    def versions_from(self, start: int | None, *, backward: bool) -> tuple[int, int]:
+        """Return the lowest and the highest version that a read from `start` may return."""
+        low, high = self.visible_from, self.version
+        if start is None:
+            return low, high
+        return (low, min(start, high)) if backward else (max(start, low), high)
+
 
 def require_live(stream_id: str, head: Head | None) -> Head:
     """Return `head` if the stream has readable events. Raises StreamTombstoned, StreamNotFound."""

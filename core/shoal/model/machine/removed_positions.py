@@ -46,8 +46,10 @@ NOTHING_REMOVED = Removed()
 
 def merge_removed(parts: Iterable[Removed]) -> Removed:
     """Merge several `Removed` records, keeping the highest position overall and for each event type and tag."""
-    position, types, tags = 0, dict[str, int](), dict[str, int]()
-    for part in parts:
+    # The first part may hold thousands of tags from earlier merges, and copying them is much faster than a loop.
+    first, *others = [*parts] or [NOTHING_REMOVED]
+    position, types, tags = first.position, first.types.copy(), first.tags.copy()
+    for part in others:
         position = max(position, part.position)
         for known, more in ((types, part.types), (tags, part.tags)):
             for name, last in more.items():

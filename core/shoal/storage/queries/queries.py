@@ -191,6 +191,17 @@ def stream_rows(
     return _stream_rows(connection, stream_id, low, high, bounds, None)[0]
 
 
+def head_and_rows(
+    connection: apsw.Connection, stream_id: str, start: int | None, bounds: Bounds
+) -> tuple[list[Row], Head | None]:
+    """Return a stream's readable events from version `start` on, and its head."""
+    found = head(connection, stream_id)
+    if found is None or not found.live:
+        return [], found
+    low, high = found.versions_from(start, backward=bounds.direction == "backward")
+    return stream_rows(connection, stream_id, low, high, bounds), found
+
+
 def _stream_rows(
     connection: apsw.Connection, stream_id: str, low: int, high: int, bounds: Bounds, span: Span | None
 ) -> tuple[list[Row], bool]:

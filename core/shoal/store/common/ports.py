@@ -359,6 +359,11 @@ class Queries(Protocol):
     def ids_beginning(self, connection: Any, wanted: Mapping[bytes, Collection[str]]) -> Iterator[IdRow]:
         """Yield the events, also removed ones, whose UUIDs begin with a key of `wanted`, in that key's streams."""
 
+    def head_and_rows(
+        self, connection: Any, stream_id: str, start: int | None, bounds: Bounds
+    ) -> tuple[list[Row], Head | None]:
+        """Return a stream's readable events from version `start` on, and its head."""
+
     def stream_rows(self, connection: Any, stream_id: str, low: int, high: int, bounds: Bounds) -> list[Row]:
         """Return a stream's events with versions `low` to `high`, in the direction and size limits of `bounds`."""
 

@@ -40,7 +40,7 @@ async def read_page(
     head, rows = await read_rows(
         context, stream_id, start, count, page_bytes, backward=backward, until_damage=until_damage
     )
-    low, _ = _version_range(head, start, backward=backward)
+    low, _ = head.versions_from(start, backward=backward)
     return _stream_page(stream_id, head, rows, low, backward=backward)
 
 
@@ -55,14 +55,22 @@ async def read_rows(
     until_damage: bool = False,
 ) -> tuple[Head, list[Row]]:
     """Like `read_page`, but return the stream's head and the page's rows."""
+    bounds = Bounds(0, 0, "backward" if backward else "forward", count, page_bytes, until_damage)
     memory = context.memory
+    if (
+        stream_id not in memory.heads
+    ):  # Then all its events are in SQLite, and one job reads them with the head.
+        times_trimmed = memory.times_trimmed
+        rows, found = await context.reader.run(context.queries.head_and_rows, stream_id, start, bounds)
+        memory.cache_head_from_read(stream_id, found, times_trimmed)
+        if context.memory.heads.get(stream_id, found) == found:  # Otherwise the stream has changed meanwhile.
+            return require_live(stream_id, found), rows
     head = await live_head(context, stream_id)
-    low, high = _version_range(head, start, backward=backward)
+    low, high = head.versions_from(start, backward=backward)
     edge = _last_stored(memory, stream_id, head)
     in_tail = memory.tail.of_stream(stream_id, max(low, edge + 1), high, count, backward=backward)
     rows = in_tail
     if low <= min(high, edge) and (not backward or len(in_tail) < count):
-        bounds = Bounds(0, 0, "backward" if backward else "forward", count, page_bytes, until_damage)
         if backward:
             bounds = bounds._replace(limit=count - len(in_tail))
         stored = await context.reader.run(
@@ -92,7 +100,7 @@ async def read_page_within(
     """
     memory = context.memory
     head = await live_head(context, stream_id)
-    low, high = _version_range(head, start, backward=backward)
+    low, high = head.versions_from(start, backward=backward)
     edge = _last_stored(memory, stream_id, head)
     candidates = memory.tail.of_stream(stream_id, max(low, edge + 1), high, MAX_VERSION, backward=backward)
     in_tail = [row for row in candidates if when.has(happened(row))]
@@ -133,7 +141,7 @@ async def read_payloads(
     removed.
     """
     head = await live_head(context, stream_id)
-    low, high = _version_range(head, start, backward=backward)
+    low, high = head.versions_from(start, backward=backward)
     edge = _last_stored(context.memory, stream_id, head)
     if backward:
         is_plain = head.begins_at is None and high <= edge
@@ -200,14 +208,6 @@ async def tail_stream(
         ]
         version = max(version or 0, page.version + 1) if page.next is None else page.next
         yield page.events, head if page.next is None else None
-
-
-def _version_range(head: Head, start: int | None, *, backward: bool) -> tuple[int, int]:
-    """The first and the last version that a read from `start` may return."""
-    low, high = head.visible_from, head.version
-    if start is None:
-        return low, high
-    return (low, min(start, high)) if backward else (max(start, low), high)
 
 
 def _last_stored(memory: StoreMemory, stream_id: str, head: Head) -> int:

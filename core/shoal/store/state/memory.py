@@ -85,6 +85,8 @@ class StoreMemory:
         self.heads: dict[str, Head | None] = {}
         """The cached heads of streams. None means that the stream never existed. Only this class changes them."""
         self.times_trimmed = 0
+        self._pinned_heads = 0
+        """How many heads the last trim had to keep. Until a commit to SQLite, another trim would keep them too."""
         self._deleted: dict[str, int] = {}
         """For each stream whose deletion is not yet committed to SQLite, the log index of its latest delete."""
         self._hidden: dict[str, int] = {}
@@ -121,13 +123,14 @@ class StoreMemory:
 
         Do not call this while a log entry is in flight, because that entry may rely on the cached heads.
         """
-        if len(self.heads) > HEADS_CACHED:
+        if len(self.heads) > HEADS_CACHED + self._pinned_heads:
             self.times_trimmed += 1
             self.heads = {
                 name: known
                 for name, known in self.heads.items()
                 if name in self.tail or name in self._deleted
             }
+            self._pinned_heads = len(self.heads)
 
     # -- the tail --------------------------------------------------------------------------------
 
@@ -206,6 +209,7 @@ class StoreMemory:
             ids = map(_id_of, self.tail.between(0, position, backward=False))
             self.greatest_uuid = max([self.greatest_uuid, *[each for each in ids if type(each) is bytes]])
         self.tail.forget(position)
+        self._pinned_heads = 0
         if self._deleted:
             self._deleted = {stream_id: at for stream_id, at in self._deleted.items() if at > index}
             # `_hidden` is replaced rather than modified, because reads in progress still use the previous dictionary.

@@ -39,7 +39,8 @@ def unshared(state: S) -> S:
 
 def copy_of(state: S) -> S:
     """Return a deep copy, which the program may change."""
-    return deepcopy(state, _kept(_containers(type(state))))
+    shared = _containers(type(state))
+    return deepcopy(state, _kept(shared) if shared else None)
 
 
 @lru_cache(maxsize=256)
@@ -52,13 +53,21 @@ def _with_dict(cls: type) -> type:
 
 def _containers(cls: type) -> dict[str, Any]:
     """Return the attributes from plain classes that are or hold a container, and are no `ClassVar`."""
-    if issubclass(cls, Struct) or is_model(cls):  # Their instances have only their fields.
+    if not _has_plain_class(cls):
         return {}
     owners = {name: owner for owner in cls.__mro__[-2::-1] for name in vars(owner) if not name.endswith("__")}
     members = {name: vars(owner)[name] for name, owner in owners.items() if not _declares_fields(owner)}
     return {
         name: value for name, value in members.items() if _is_mutable(value) and not _is_class_var(cls, name)
     }
+
+
+@lru_cache(maxsize=256)
+def _has_plain_class(cls: type) -> bool:
+    """Whether attributes can come from a plain class. Unlike those attributes, the answer never changes."""
+    if issubclass(cls, Struct) or is_model(cls):  # Their instances have only their fields.
+        return False
+    return not all(map(_declares_fields, cls.__mro__[:-1]))
 
 
 def _declares_fields(cls: type) -> bool:
