@@ -9,6 +9,7 @@ from tempfile import TemporaryDirectory
 import pytest
 
 from shoal_host.bench.catalogue import SCENARIOS
+from shoal_host.bench.harness import postgresql
 from shoal_host.bench.harness.bench import Bench, Sizes
 from shoal_host.bench.report import one_line
 from shoal_host.bench.scenarios import connectors
@@ -42,6 +43,7 @@ TINY = Sizes(
     sensor_events=5_000,
     idle_s=0.5,
     year_days=3,
+    earlier_orders=100,
 )
 
 
@@ -62,11 +64,15 @@ async def test_a_scenario_measures_all_its_rows(name: str, bench: Bench) -> None
 
 @pytest.mark.parametrize(
     ("name", "finder"),
-    [("mqtt-in", "mosquitto"), ("mqtt-gather", "mosquitto"), ("output-postgresql", "_initdb")],
+    [
+        ("mqtt-in", (connectors, "mosquitto")),
+        ("mqtt-gather", (connectors, "mosquitto")),
+        ("output-postgresql", (postgresql, "initdb")),
+    ],
 )
 async def test_a_row_without_its_server_says_what_to_install(
-    name: str, finder: str, bench: Bench, monkeypatch: pytest.MonkeyPatch
+    name: str, finder: tuple, bench: Bench, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(connectors, finder, lambda: None)
+    monkeypatch.setattr(*finder, lambda: None)
     [row] = await SCENARIOS[name].measure(bench)
     assert "apt install" in one_line(row)

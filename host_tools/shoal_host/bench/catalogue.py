@@ -29,6 +29,7 @@ from shoal_host.bench.scenarios import (
     retention,
     roll_ups,
     series,
+    shop,
     subscriptions,
     wear,
     writes,
@@ -57,6 +58,9 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("subscription-acks", "single, batched and lazily persisted acks", acks.acks),
         Scenario("blocking", "consumers and tails of shoal.sync", programs.blocking),
         Scenario("decide", "load, decide and append, compared with eventsourcing", programs.decisions),
+        Scenario(
+            "shop", "a shop's commands, compared with eventsourcing on SQLite and PostgreSQL", shop.rows
+        ),
         Scenario("memory", "RSS of shoald, idle and after many events", footprint.resident),
         Scenario("start", "time from process start to the first append", footprint.first_append),
         Scenario("wear", "bytes to disk per event", wear.batches),
@@ -135,5 +139,5 @@ changes the code, but not to the choice of a machine or a setup.
 """
 CLUSTER: Final = tuple(name for name in SCENARIOS if name.partition("-")[0] == "cluster")
 """The scenarios that use three nodes."""
-HEADLINE: Final = ("http", "subscription-catch-up", "cluster-http", "peers", "release")
+HEADLINE: Final = ("http", "subscription-catch-up", "shop", "cluster-http", "peers", "release")
 """The scenarios that compare shoal's speed with that of other products, or of an earlier shoal release."""

@@ -47,6 +47,7 @@ class Sizes(msgspec.Struct, frozen=True):
     sensor_events: int = 300_000
     idle_s: float = 20.0
     year_days: int = 365
+    earlier_orders: int = 30_000
 
 
 FULL: Final = Sizes()
@@ -75,6 +76,7 @@ QUICK: Final = Sizes(
     sensor_events=60_000,
     idle_s=10.0,
     year_days=30,
+    earlier_orders=3_000,
 )
 
 

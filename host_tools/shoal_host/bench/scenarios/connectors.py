@@ -7,19 +7,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import os
 import shutil
 import time
 from collections.abc import AsyncIterator, Callable, Iterable
 from contextlib import asynccontextmanager
 from pathlib import Path
-from tempfile import TemporaryDirectory
 from typing import Any, Final
 
 import aiohttp
 import msgspec
 import psutil
 
+from shoal_host.bench.harness import postgresql
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.processes import JobFailed, program, shoald
 from shoal_host.bench.harness.rows import Row, compared, timed
@@ -35,13 +34,6 @@ _READINGS_PER_S: Final = 5
 _SENSORS: Final = 50
 _BLOCK_BYTES: Final = 512
 NO_MOSQUITTO: Final = "mosquitto is not installed (Debian: apt install mosquitto)"
-_AS_NOBODY: Final = (
-    "/usr/bin/setpriv",
-    "--reuid=65534",
-    "--regid=65534",
-    "--clear-groups",
-    "--pdeathsig=keep",
-)
 Seconds = tuple[float, float]
 """How long the connector took, and how long its baseline took."""
 
@@ -87,8 +79,8 @@ async def mqtt_gathered(bench: Bench) -> list[Row]:
 async def to_postgresql(bench: Bench) -> list[Row]:
     """Measure how fast an output sends a backlog to PostgreSQL."""
     name, what = "output-postgresql", "output to PostgreSQL"
-    if _initdb() is None:
-        return [Row(name, what, problem="PostgreSQL is not installed (Debian: apt install postgresql)")]
+    if postgresql.initdb() is None:
+        return [Row(name, what, problem=postgresql.MISSING)]
     return await _compare(bench, name, what, send_rows, "COPY of the same rows")
 
 
@@ -235,27 +227,13 @@ async def peak_megabytes(directory: str, events: int) -> float:
     return max(sizes) / 1e6
 
 
-def _initdb() -> str | Path | None:
-    return shutil.which("initdb") or max(Path("/usr/lib/postgresql").glob("*/bin/initdb"), default=None)
-
-
 async def send_rows(directory: str, events: int) -> Seconds:
     """Time the PostgreSQL output connector against a plain COPY of the same rows. Runs in a child process."""
     import asyncpg
 
-    port, initdb = free_port(), Path(_initdb() or "").resolve()
-    url = f"postgresql://bench@127.0.0.1:{port}/postgres"
-    # PostgreSQL refuses to run as root, so root runs it as `nobody`. That user may lack access to `directory`, so the
-    # data then goes to /var/tmp.
-    user = _AS_NOBODY if os.geteuid() == 0 else ()
-    with TemporaryDirectory(dir="/var/tmp" if user else directory) as data:  # noqa: S108 - /var/tmp is on disk
-        if user:
-            os.chown(data, 65534, 65534)
-        creating = await asyncio.create_subprocess_exec(*user, initdb, "-NU", "bench", "-A", "trust", data)
-        await creating.wait()
-        options = [f"-D{data}", "-h127.0.0.1", f"-p{port}", "--unix_socket_directories="]
-        server = [*user, str(initdb.with_name("postgres")), *options]
-        async with program(server, port, Path(directory, "log")), _node(directory, "source") as node:
+    async with postgresql.new_data(directory) as data, postgresql.server(data, directory) as port:
+        url = f"postgresql://{postgresql.USER}@127.0.0.1:{port}/postgres"
+        async with _node(directory, "source") as node:
             await _fill_s(node, events)
             ours = await node.output_s(url, events)
             database = await asyncpg.connect(url)
