@@ -250,14 +250,15 @@ def test_the_screen_loads_first_and_updates_disturb_nothing(
     node.call("PUT", f"/v1/stores/{store_name}/dashboard", {"charts": [chart]})
     visit("now")
     expect(page.locator(".tile h3")).to_have_text(names)
-    expect(card(page, "room-003").get_by_role("img", name="highest")).to_be_visible()
+    # While `expect` misses an element, it describes the whole page. With so many tiles, that starves its scripts.
+    card(page, "room-003").get_by_role("img", name="highest").wait_for()
     expect(page.get_by_text("Loading…")).to_have_count(0)
     assert "room-100" in charted[:3], "two charts load at a time, and the dashboard's reads its fields first"
     assert set(charted) <= {"room-100", *names[:8]}
 
     last = card(page, "room-209")
     last.get_by_text("Diagnostics").click()
-    expect(last.get_by_role("img", name="highest 18.25 °C")).to_be_visible()
+    last.get_by_role("img", name="highest 18.25 °C").wait_for()
     expect(page.get_by_text("Loading…")).to_have_count(0)
     top = last.bounding_box()["y"]
     for name in ("room-000", "room-209"):
@@ -268,7 +269,7 @@ def test_the_screen_loads_first_and_updates_disturb_nothing(
     expect(last.get_by_text("Diagnostics")).to_be_focused()
     assert last.bounding_box()["y"] == pytest.approx(top, abs=3)
     card(page, "room-000").scroll_into_view_if_needed()
-    expect(card(page, "room-000").get_by_role("img", name="highest 30 °C")).to_be_visible()
+    card(page, "room-000").get_by_role("img", name="highest 30 °C").wait_for()
 
 
 @pytest.fixture(scope="module")
