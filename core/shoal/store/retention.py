@@ -45,7 +45,7 @@ from shoal.store.reads.retention_holds import backlogs, may_hold
 from shoal.store.reads.stream_reads import live_head
 from shoal.store.series.roll_up_reports import RollUpReports, blocked_note, left_out_note
 from shoal.store.series.rolling_up import try_out
-from shoal.store.streams.near_limits import MOST_STREAMS, Beyond, NearLimits
+from shoal.store.streams.near_limits import MOST_STREAMS, NearLimits
 from shoal.store.streams.scavenging import Options, first_retained, remove_before, require_archive
 from shoal.store.streams.streams import LocalStreams
 from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
@@ -67,9 +67,6 @@ REVIEW_FACTOR: Final = 500
 TRIALS_S: Final = 3_600.0
 """How often roll-ups are tried out in the background."""
 
-PLANNED_STREAMS: Final = 2_000
-PLAN_S: Final = 10.0
-"""A plan for which a client waits examines at most PLANNED_STREAMS streams, and begins none after this time."""
 NOTES_MAX: Final = 10
 """The most streams that get their own note about roll-ups in a `RetentionPlan`."""
 SAMPLED_MAX: Final = 100
@@ -81,6 +78,25 @@ _HELD: Final = "retention-held"
 _NAMED_FIRST: Final = "Attend to the streams that are named, and look again"
 
 _log = logging.getLogger("shoal.store")
+
+
+class Effort(NamedTuple):
+    """How far a plan goes. It examines at most `streams`, and begins none after `seconds`.
+
+    Without `amounts`, only its notes are complete. Only a `thorough` plan checks the archives, and fails at a damaged
+    stream.
+    """
+
+    streams: int
+    seconds: float
+    amounts: bool
+    thorough: bool
+
+
+PREVIEW: Final = Effort(2_000, 5.0, amounts=True, thorough=True)
+STATUS: Final = Effort(2_000, 2.0, amounts=False, thorough=True)
+REVIEW: Final = Effort(MOST_STREAMS, PAUSE_MAX_S, amounts=False, thorough=False)
+"""Nobody waits for the review in the background, so it finds what the others do not reach."""
 
 
 def _least_of(events: int) -> int:
@@ -230,7 +246,7 @@ class LocalRetention(Retention):
         named = pattern if name is None else name
         policy = with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive)
         # The removal begins as soon as the policy is stored, so a later plan could miss what is already gone.
-        planned = await self._plan(await self._checked(policy, roll_up_ms), context.steady_us())
+        planned = await self._plan(await self._checked(policy, roll_up_ms), context.steady_us(), PREVIEW)
         if not roll_up_ms and context.leadership.feature_level < ROLL_UPS:
             roll_up_ms = None  # There are none to end.
         await context.submit(retention_command(context.name, policy, roll_up_ms), policy.name, 0)
@@ -243,7 +259,7 @@ class LocalRetention(Retention):
         Age counts even while the clock is not trusted, because those events go as soon as it is.
         """
         checked = await self._checked(policy, roll_up_ms)
-        return (await self._plan(checked, self._context.clock_state().reading.epoch_us)).plan
+        return (await self._plan(checked, self._context.clock_state().reading.epoch_us, PREVIEW)).plan
 
     async def _checked(self, policy: RetentionPolicy, roll_up_ms: int | None) -> RetentionPolicy:
         """Return `policy` with the roll-ups that it has once it is set. Raises InvalidRequest if it cannot be set."""
@@ -266,7 +282,7 @@ class LocalRetention(Retention):
     async def explain(self, name: str) -> tuple[RetentionPlan, builtins.list[Finding]]:
         """Like `get`, and also return the plan's notes as findings."""
         check_subscription_name(name, self._context.limits)
-        planned = await self._plan(policy_named(await self.list(), name), self._context.steady_us())
+        planned = await self._plan(policy_named(await self.list(), name), self._context.steady_us(), PREVIEW)
         self._tried[name] = planned.tried
         return planned.plan, self._note(planned)
 
@@ -274,7 +290,7 @@ class LocalRetention(Retention):
         """Return only the findings of `explain`, which costs much less. They repeat the latest trials of roll-ups."""
         check_subscription_name(name, self._context.limits)
         policy, tried = policy_named(await self.list(), name), self._tried.get(name, {})
-        planned = await self._plan(policy, self._context.steady_us(), tried=tried, amounts=False)
+        planned = await self._plan(policy, self._context.steady_us(), STATUS, tried)
         return self._note(planned)
 
     def _note(self, planned: _Planned) -> builtins.list[Finding]:
@@ -310,15 +326,10 @@ class LocalRetention(Retention):
         self,
         policy: RetentionPolicy,
         now_us: int | None,
-        *,
+        effort: Effort,
         tried: dict[str, Finding] | None = None,
-        amounts: bool = True,
-        awaited: bool = True,
     ) -> _Planned:
-        """Only a plan that is `awaited` by a client checks the archives, fails at a damaged stream, and has to hurry.
-
-        Without `amounts`, only its notes are complete. Roll-ups are tried out unless `tried` is given.
-        """
+        """Find out what the policy would remove now. Roll-ups are tried out unless `tried` is given."""
         clock, before_us = self._context.clock_state(), _expired_before_us(policy, now_us)
         streams = events = size = 0
         held: dict[str, Finding] = {}
@@ -329,11 +340,11 @@ class LocalRetention(Retention):
             policy,
             *(each for each in self._context.memory.state.policies if each.name != policy.name),
         ]
-        most = PLANNED_STREAMS if awaited else MOST_STREAMS
-        chosen = await self._worth_planning(policy, before_us, most, amounts=amounts)
-        deadline_s = self._loop.time() + (PLAN_S if awaited else PAUSE_MAX_S)
-        at_least = len(chosen) > most
-        async for found in self._surpluses(policy, before_us, chosen[:most], skip_damaged=not awaited):
+        chosen, at_least = await self._worth_planning(
+            policy, before_us, effort.streams, amounts=effort.amounts
+        )
+        deadline_s = self._loop.time() + effort.seconds
+        async for found in self._surpluses(policy, before_us, chosen, skip_damaged=not effort.thorough):
             streams += found.surplus.end > found.surplus.first
             events += found.surplus.end - found.surplus.first
             size += found.surplus.bytes
@@ -347,7 +358,7 @@ class LocalRetention(Retention):
         for subject, kept in held.items():
             more = f" (likewise in {'at least ' if at_least else ''}{counted(counts[subject] - 1, 'more stream')})"
             notes.append(replace(kept, what=kept.what + more) if counts[subject] > 1 else kept)
-        if awaited:
+        if effort.thorough:
             notes += await self._archive_problems(policies)
         roll_ups = _RollUpNotes(self._context, self._streams.roll_up_reports, policies, tried)
         notes += await roll_ups.collect()
@@ -367,24 +378,23 @@ class LocalRetention(Retention):
 
     async def _worth_planning(
         self, policy: RetentionPolicy, before_us: int | None, most: int, *, amounts: bool
-    ) -> builtins.list[StreamInfo]:
-        """Return the streams that may get a note or add to the `amounts`. Beyond `most`, some may be missing."""
-        held = may_hold(self._context)
-
-        def is_wanted(each: Beyond) -> bool:
-            return amounts or each.has_snapshot or held(each.stream.stream_id)
-
-        beyond = await self._near.beyond(policy, before_us, lambda _: 1, is_wanted, most)
+    ) -> tuple[builtins.list[StreamInfo], bool]:
+        """Return up to `most` streams that may get a note or add to the `amounts`, and whether there may be more."""
+        beyond = await self._near.beyond(policy, before_us, lambda _: 1, lambda _: True, most)
         misdated = [] if before_us is None else await self._near.misdated(policy.pattern, before_us, most)
-        if beyond is not None and misdated is not None:
-            chosen = {each.stream_id: each for each in (*misdated, *beyond)}
-            return [chosen[name] for name in sorted(chosen)]
-        matching = []
-        async for stream in self._among(policy, None):
-            matching.append(stream)
-            if len(matching) > most:
-                break
-        return matching
+        if beyond is None or misdated is None:
+            matching: builtins.list[StreamInfo] = []
+            async for stream in self._among(policy, None):
+                if len(matching) == most:
+                    return matching, True
+                matching.append(stream)
+            return matching, False
+        chosen = {each.stream_id: each for each in misdated}
+        held = may_hold(self._context)
+        for stream, _, has_snapshot in beyond:
+            if amounts or has_snapshot or held(stream.stream_id):
+                chosen[stream.stream_id] = stream
+        return [chosen[name] for name in sorted(chosen)[:most]], max(len(beyond), len(chosen)) > most
 
     async def _archive_problems(self, policies: Sequence[RetentionPolicy]) -> builtins.list[Finding]:
         """Check the archives that get the events which the first of `policies` removes."""
@@ -511,7 +521,7 @@ class LocalRetention(Retention):
             tried = None if has_trials else self._tried.get(policy.name)
             with suppress(DatabaseCorrupt):  # damage is a finding of its own
                 _, self._noted[policy.name], self._tried[policy.name] = await self._plan(
-                    policy, self._context.steady_us(), tried=tried, amounts=False, awaited=False
+                    policy, self._context.steady_us(), REVIEW, tried
                 )
         if has_trials:
             self._trials_at_s = began_s + TRIALS_S
@@ -589,7 +599,7 @@ class LocalRetention(Retention):
             attrgetter("is_due"),
             MOST_STREAMS,
         )
-        return None if due is None or len(due) > MOST_STREAMS else due
+        return None if due is None or len(due) > MOST_STREAMS else [each.stream for each in due]
 
     async def _remove(
         self, policy: RetentionPolicy, stream_id: str, end: int, failed: builtins.set[str], *, force: bool

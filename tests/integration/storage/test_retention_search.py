@@ -96,12 +96,12 @@ async def test_a_later_round_searches_only_the_streams_that_have_changed(
 
 @pytest.mark.parametrize(
     ("limit", "value", "planned"),
-    [("PLANNED_STREAMS", 3, (3, True)), ("PLANNED_STREAMS", 7, (7, False)), ("PLAN_S", -1, (1, True))],
+    [("streams", 3, (3, True)), ("streams", 7, (7, False)), ("seconds", -1, (1, True))],
 )
 async def test_a_plan_counts_only_some_streams_and_the_policy_applies_to_all(
     tmp_path, monkeypatch, limit, value, planned
 ) -> None:
-    monkeypatch.setattr(plans, limit, value)
+    monkeypatch.setattr(plans, "PREVIEW", plans.PREVIEW._replace(**{limit: value}))
     monkeypatch.setattr(plans, "MOST_STREAMS", 4)
     monkeypatch.setattr(retention, "PAGE_STREAMS", 2)
     async with opened(small(tmp_path)) as node:
@@ -125,6 +125,6 @@ async def test_a_partial_plan_keeps_the_finding_about_a_stream_that_it_has_not_r
             await store.streams.append(name, ANY_VERSION, events(2))
         await store.subscriptions.create("stream", "t", "slow")
         await store.retention.set("*", max_count=1)
-        monkeypatch.setattr(plans, "PLANNED_STREAMS", 2)
+        monkeypatch.setattr(plans, "PREVIEW", plans.PREVIEW._replace(streams=2))
         assert (await store.retention.get("*")).at_least
         assert [each.kind for each in store.retention.findings()] == ["retention-held"]

@@ -58,7 +58,7 @@ class NearLimits:
         least_of: Callable[[int], int],
         is_wanted: Callable[[Beyond], bool],
         most: int,
-    ) -> list[StreamInfo] | None:
+    ) -> list[Beyond] | None:
         """Return the wanted streams with enough events beyond a limit, and perhaps a few more, sorted by id.
 
         `least_of` takes the number of a stream's events, and returns how many of them are enough. The search ends once
@@ -78,7 +78,7 @@ class NearLimits:
         least_of: Callable[[int], int],
         is_wanted: Callable[[Beyond], bool],
         most: int,
-    ) -> list[StreamInfo]:
+    ) -> list[Beyond]:
         context, memory = self._context, self._context.memory
         limits = (policy.pattern, policy.max_count, policy.max_bytes, before_us is None)
         basis = (*limits, memory, context.history(), memory.state.corrections)
@@ -97,12 +97,12 @@ class NearLimits:
             judged = [judge(connection, each) for each in near]
             return [each.stream_id for each in near], [*filter(None, judged)], through
 
-        found: list[StreamInfo] = []
+        found: list[Beyond] = []
         after = None if names == [] else ""
         while after is not None:
             near, beyond, after = await context.read_applied(search, after)
             now.names.extend(near if len(now.names) <= MOST_STREAMS else ())
-            found += [each.stream for each in beyond if is_wanted(each)]
+            found += filter(is_wanted, beyond)
             if len(found) > most:
                 return found
         others = {each.name for each in memory.state.policies} - {policy.name}

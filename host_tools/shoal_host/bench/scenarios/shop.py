@@ -241,4 +241,6 @@ def _their_shop(app: Any) -> _Shop:
         with ThreadPoolExecutor(workers) as threads:
             check_count("stored", sum(threads.map(work, range(orders))), orders * len(_STEPS))
 
-    return _Shop(partial(asyncio.to_thread, fill), partial(asyncio.to_thread, serve))
+    return _Shop(
+        partial(asyncio.to_thread, fill), lambda orders, workers: asyncio.to_thread(serve, orders, workers)
+    )
