@@ -49,10 +49,11 @@ def families(page):
 def test_each_family_is_one_link_and_the_sensors_between_them_keep_their_tiles(page, visit, store) -> None:
     fill(store, [*with_ids("Cart:", 5), *with_ids("shop/order/", 600), *(f"invoice-{n}" for n in range(150))])
     fill(store, with_ids("login-", 2_100), {})
+    fill(store, with_ids("ticket-", 110), {"open": True})
     for name in ("attic", "pantry", "shop/till", "zigbee"):
         record(store, name, "measured", [(ago, {"level": ago}) for ago in every_five_minutes(HOUR)])
     visit("now")
-    expect(families(page)).to_have_text(["Cart:*", "invoice-*", "login-*", "shop/order/*"])
+    expect(families(page)).to_have_text(["Cart:*", "invoice-*", "login-*", "shop/order/*", "ticket-*"])
     expect(page.locator(".tile")).to_have_count(4)
     families(page).first.click()
     expect(page.locator(".stream-list tbody tr")).to_have_count(5)
@@ -78,6 +79,13 @@ def test_many_young_sensors_are_no_family(page, visit, store, watch, field) -> N
     visit("now")
     expect(page.locator(".tile")).to_have_count(12)
     expect(families(page)).to_have_count(0)
+
+
+def test_the_topics_of_a_home_are_no_family(page, visit, store) -> None:
+    fill(store, [f"home/valve-{number}/setting" for number in range(100)])
+    visit("now")
+    page.locator(".tile").nth(99).wait_for()
+    assert families(page).count() == 0
 
 
 def test_a_store_without_sensors_shows_its_subscriptions_and_follows_its_events(page, visit, store) -> None:

@@ -39,7 +39,7 @@ export async function readSensors({ search, after }) {
 			const members = streams.filter(within(prefix));
 			// A listing that ends at a stream without values may have passed a whole family of those.
 			const isUnseen = !members.length && next?.startsWith(prefix) && !next.endsWith(LAST_CHARACTER);
-			if (!isUnseen && !isFamily(members)) continue;
+			if (!isUnseen && !isFamily(prefix, members)) continue;
 			examined.add(prefix);
 			const kept = await keptInFamily(prefix, isUnseen ? (await latest({ prefix })).streams : members);
 			if (!kept) continue;
@@ -56,7 +56,7 @@ export async function readSensors({ search, after }) {
 
 /** The prefixes that could be those of a family, the longest first. */
 function candidates(streams, next) {
-	const names = [...streams.filter(isRecord).map(({ stream_id }) => stream_id), next ?? ""];
+	const names = [...streams.filter(isShort).map(({ stream_id }) => stream_id), next ?? ""];
 	return [...new Set(names.flatMap(prefixesOf))].sort((a, b) => b.length - a.length);
 }
 
@@ -68,19 +68,27 @@ function prefixesOf(name) {
 	return prefixes.length ? prefixes : (stem.match(/^\p{L}{3,}(?=\d*$)/u) ?? []);
 }
 
-function isFamily(members) {
-	const records = members.filter(isRecord);
-	const withIds = records.filter(({ stream_id }) => GENERATED_ID.test(stream_id));
-	const areMany = records.length >= FAMILY_STREAMS || withIds.length >= FAMILY_WITH_IDS;
+const isShort = ({ version }) => version < SHORT_EVENTS;
+const hasId = ({ stream_id }) => GENERATED_ID.test(stream_id);
+
+function isFamily(prefix, members) {
+	const sensors = new Set(sensorsAmong(members));
+	// The topics of a home share a prefix too, but have further levels.
+	const isNamedAlike = (each) => hasId(each) || !each.stream_id.includes("/", prefix.length);
+	const records = members.filter((each) => isShort(each) && isNamedAlike(each) && !sensors.has(each));
+	const areMany = records.length >= FAMILY_STREAMS || records.filter(hasId).length >= FAMILY_WITH_IDS;
 	return areMany && records.length >= FAMILY_SHARE * members.length;
 }
 
-const isRecord = (stream) => stream.version < SHORT_EVENTS && !isSensor(stream);
-
-function isSensor(stream) {
-	const isSteady = ({ regular, interval_us }) => regular && interval_us >= STEADY_US;
-	const measures = stream.fields.some((field) => field.rank < QUANTITY_RANK || isSteady(field));
-	return measures || stream.isDescribed || isWatched(stream);
+function sensorsAmong(members) {
+	// Among many generated ids, a field's name proves nothing: a ticket is `open`, and a charge has its `energy`.
+	const isCrowd = members.filter(hasId).length >= FAMILY_STREAMS;
+	const looksLikeOne = ({ device, fields }) => device || fields.some(({ rank }) => rank < QUANTITY_RANK);
+	const isSteady = ({ fields }) => fields.some(({ regular, interval_us }) => regular && interval_us >= STEADY_US);
+	return members.filter(
+		(each) =>
+			each.isDescribed || isWatched(each) || isSteady(each) || (looksLikeOne(each) && !(isCrowd && hasId(each))),
+	);
 }
 
 function watching() {
@@ -106,8 +114,9 @@ export function watchedNames() {
 async function keptInFamily(prefix, sample) {
 	const described = await latest({ prefix, described: true });
 	const kept = new Map(described.streams.map((each) => [each.stream_id, { ...each, isDescribed: true }]));
-	if (described.next || !isFamily(sample.map((each) => kept.get(each.stream_id) ?? each))) return null;
-	for (const each of sample.filter(isSensor)) if (!kept.has(each.stream_id)) kept.set(each.stream_id, each);
+	const members = sample.map((each) => kept.get(each.stream_id) ?? each);
+	if (described.next || !isFamily(prefix, members)) return null;
+	for (const each of sensorsAmong(members)) kept.set(each.stream_id, each);
 	for (const name of watchedNames()) {
 		if (kept.has(name) || !(name.startsWith(prefix) || isPattern(name.slice(0, prefix.length)))) continue;
 		const watched = await latest({ prefix, stream_pattern: name });
