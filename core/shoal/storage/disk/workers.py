@@ -9,6 +9,7 @@ import asyncio
 import logging
 import queue
 import threading
+from collections import deque
 from collections.abc import Callable
 from functools import partial
 from typing import Any, Protocol, TypeVar
@@ -50,30 +51,31 @@ class ThreadWorker:
         self._loop = loop
         self._limit = threads
         self._threads: list[threading.Thread] = []
-        self._idle = 0
+        self._unfinished = deque[None]()
+        """One item for each queued or running job, because a deque is a counter that needs no lock.
+
+        The queue's size will not do: since Python 3.13, it leaves out a job that a waiting thread is about to take.
+        """
         self._queue: queue.SimpleQueue[tuple[Job, Done | None] | None] = queue.SimpleQueue()
 
     def submit(self, job: Job, done: Done | None = None) -> None:
         """Queue a job. If a job without `done` raises an exception, the exception is logged."""
+        self._unfinished.append(None)
         self._queue.put((job, done))
-        if len(self._threads) < self._limit and self._queue.qsize() > self._idle:
+        if len(self._threads) < min(self._limit, len(self._unfinished)):
             thread = threading.Thread(target=self._work, name=self._name, daemon=True)
             self._threads.append(thread)
             thread.start()
 
     def _work(self) -> None:
         work_for(self._loop)
-        while True:
-            self._idle += 1
-            item = self._queue.get()
-            self._idle -= 1
-            if item is None:
-                return
+        while (item := self._queue.get()) is not None:
             job, done = item
             try:
                 result = job()
             except BaseException as error:  # noqa: BLE001 - passed to the callback
                 result = error
+            self._unfinished.pop()
             if done is not None:
                 self._call_back(done, result)
             elif isinstance(result, BaseException):
