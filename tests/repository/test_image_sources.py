@@ -24,6 +24,7 @@ def test_an_image_has_all_that_shoald_needs_in_the_tested_versions() -> None:
         each = Requirement(waiting.pop())
         if each.marker is None or each.marker.evaluate({"extra": "", "python_version": recipe().python}):
             needed.add(canonicalize_name(each.name))
-            waiting += requires(each.name) or []
+            if each.marker is None or each.marker.evaluate({"extra": ""}):  # Otherwise this Python lacks it.
+                waiting += requires(each.name) or []
     # typing-extensions is pinned too, although the dependencies require it only on older versions of Python.
     assert {canonicalize_name(Requirement(pin).name) for pin in pins} == needed | {"typing-extensions"}

@@ -65,7 +65,8 @@ def base64_decode_urlsafe(text: str | bytes) -> bytes:
     """Decode URL-safe Base64, with or without padding. Raises ValueError for any other text."""
     given = text.encode(errors="replace") if isinstance(text, str) else bytes(text)
     try:
-        data = base64.urlsafe_b64decode(given + b"=" * (-len(given) % 4))
+        # Python 3.15 warns of the two characters from the other alphabet. The comparison below refuses them.
+        data = base64.urlsafe_b64decode(given.translate(None, b"+/") + b"=" * (-len(given) % 4))
     except ValueError:
         data = b""
     # The decoder silently skips invalid characters, so validate by re-encoding the result and comparing.

@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import re
+from collections.abc import Iterable, Sequence
+from itertools import takewhile
 from typing import Final, TypeVar
 
 V = TypeVar("V")
@@ -66,3 +68,9 @@ def human_bytes(count: float) -> str:
     while count >= 1000 and power < len(_UNITS) - 1:
         count, power = count / 1000, power + 1
     return f"{count:.0f} {_UNITS[power]}" if power == 0 or count >= 10 else f"{count:.1f} {_UNITS[power]}"
+
+
+def shared_length(sequences: Iterable[Sequence[object]]) -> int:
+    """Return the length of the beginning that all these texts or lists have in common."""
+    columns = zip(*sequences, strict=False)
+    return sum(1 for _ in takewhile(lambda column: len({*column}) == 1, columns))

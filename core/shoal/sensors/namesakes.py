@@ -6,10 +6,10 @@ import asyncio
 import re
 from collections import defaultdict
 from collections.abc import Callable, Mapping, Sequence
-from os.path import commonprefix
 from typing import Final
 from weakref import WeakKeyDictionary
 
+from shoal.base.text import shared_length
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.descriptions.types import Override, StreamDescription
 from shoal.model.series.latest import StreamSearch
@@ -35,7 +35,7 @@ def qualifiers_of(titles: Mapping[str, str], allows: Callable[[str], bool] = boo
 def _differences(names: list[str]) -> list[str]:
     """Skip the levels with which all ids begin, and take as few of the next ones as tell the ids apart."""
     levels = [_LEVEL.findall(name) for name in names]
-    start = len(commonprefix([each[:-1] for each in levels]))  # noqa: RUF071 - these are lists of levels
+    start = shared_length(each[:-1] for each in levels)
     for end in range(start, max(map(len, levels))):
         parts = ["".join(each[start : end + 1]).lstrip("/,") for each in levels]
         if len({*parts} - {""}) == len(names):

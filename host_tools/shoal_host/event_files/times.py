@@ -65,8 +65,10 @@ def checked_format(form: str) -> str:
     # Remove the zone from the format, because strptime ignores zone names. Each cell's zone is parsed separately.
     whole, form = form, _ZONE_IN_FORMAT.sub(lambda found: found[1] or "", form)
     evening = datetime(2026, 11, 23, 20, 15, 45, tzinfo=UTC)
+    # Python 3.15 refuses a day without a year in its own words, so such a format is tried with a wrong year.
+    year, directive = ("", "") if re.search("%[YyGcx]", form) else (" 1900", " %Y")
     try:
-        read = datetime.strptime(evening.strftime(form), form).replace(tzinfo=UTC)
+        read = datetime.strptime(evening.strftime(form) + year, form + directive).replace(tzinfo=UTC)
     except (ValueError, re.error) as error:
         raise ValueError(f"cannot be read back as a time: {error}") from error
     if read.date() != evening.date():

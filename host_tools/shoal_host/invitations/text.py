@@ -8,6 +8,7 @@ from typing import Annotated, Final
 
 import msgspec
 
+from shoal.accel.crypto import base64_decode_urlsafe
 from shoal.errors import ConfigError
 from shoal.peers.addresses import ADDRESSES_MAX
 
@@ -44,7 +45,7 @@ def read_invitation(text: str) -> Invitation:
     if not word.startswith(_PREFIX):
         raise ConfigError("INVITATION", f"this is not an invitation: {advice}")
     try:
-        content = base64.urlsafe_b64decode(word.removeprefix(_PREFIX) + "==")[:-_CHECK_BYTES]
+        content = base64_decode_urlsafe(word.removeprefix(_PREFIX))[:-_CHECK_BYTES]
         found = msgspec.msgpack.decode(content, type=Invitation)
         if write_invitation(found) != word:
             raise ValueError

@@ -7,7 +7,6 @@ import socket
 from itertools import islice
 
 import pytest
-import uvloop
 from aiohttp import web
 
 from shoal.http.protocol.connections import Connections
@@ -55,10 +54,14 @@ async def check_connection_limit(loops: str) -> None:
     await server.wait_closed()
 
 
+def runner_of(loops: str) -> asyncio.Runner:
+    module = pytest.importorskip(loops, reason="this platform or Python does not install uvloop")
+    return asyncio.Runner(loop_factory=module.new_event_loop)
+
+
 @pytest.mark.parametrize("loops", ["asyncio", "uvloop"])
 def test_connections_over_the_limit_get_503_on_either_loop(loops: str) -> None:
-    factory = uvloop.new_event_loop if loops == "uvloop" else asyncio.new_event_loop
-    with asyncio.Runner(loop_factory=factory) as runner:
+    with runner_of(loops) as runner:
         runner.run(check_connection_limit(loops))
 
 
@@ -85,8 +88,8 @@ async def check_unread_rest(header: bytes) -> None:
     await server.wait_closed()
 
 
-@pytest.mark.parametrize("factory", [asyncio.new_event_loop, uvloop.new_event_loop])
+@pytest.mark.parametrize("loops", ["asyncio", "uvloop"])
 @pytest.mark.parametrize("header", [b"", b"Connection: close\r\n"])
-def test_a_client_that_never_reads_the_rest_of_a_response_loses_its_connection(factory, header) -> None:
-    with asyncio.Runner(loop_factory=factory) as runner:
+def test_a_client_that_never_reads_the_rest_of_a_response_loses_its_connection(loops, header) -> None:
+    with runner_of(loops) as runner:
         runner.run(check_unread_rest(header))

@@ -24,6 +24,7 @@ from shoal.__main__ import main, parser
 from shoal.base.address import is_loopback
 from shoal.config import CONFIGURATION
 from shoal.security.tokens import TokenFile
+from shoal_host.bench.harness.processes import best_loop
 from tests.support.simulation.seeds import quick_first
 
 EVENTS = [{"event_type": "t", "data": 1}]
@@ -130,7 +131,8 @@ async def test_shutdown_finishes_requests_in_flight(tmp_path: Path, number: int)
 @pytest.mark.slow
 async def test_an_idle_node_needs_less_than_23_mb_beyond_its_dependencies(tmp_path: Path) -> None:
     """Python and the dependencies take about 38 MB, but that differs between their builds."""
-    program = "import aiohttp.web, apsw, msgspec, uvloop, xxhash; print(open('/proc/self/status').read())"
+    loop = await asyncio.to_thread(best_loop)
+    program = f"import aiohttp.web, apsw, msgspec, {loop}, xxhash; print(open('/proc/self/status').read())"
     dependencies = await asyncio.to_thread(
         subprocess.check_output, [sys.executable, "-c", program], text=True
     )

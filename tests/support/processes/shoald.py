@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import select
 import signal
 import subprocess
 import sys
@@ -28,6 +27,7 @@ from shoal_host.local.cluster_layout import (
     shoald_arguments,
 )
 from shoal_host.local.node import is_ok
+from tests.support.waiting import equal_to, eventually
 
 READY_S = 30.0
 STOP_S = 30.0
@@ -229,15 +229,14 @@ def number(reading: str) -> int:
     return int(reading.split("#")[1].split(maxsplit=1)[0])
 
 
+def has_exited(process: psutil.Process) -> bool:
+    """Whether all threads of the process have ended, even if its parent has not waited for it."""
+    try:
+        return process.status() == psutil.STATUS_ZOMBIE and process.num_threads() <= 1
+    except psutil.NoSuchProcess:
+        return True
+
+
 async def gone(processes: list[psutil.Process]) -> None:
     """Wait until all the processes have exited."""
-    for one in processes:
-        try:
-            handle = os.pidfd_open(one.pid)
-        except ProcessLookupError:
-            continue
-        try:
-            ready, _, _ = await asyncio.to_thread(select.select, [handle], [], [], PATIENCE_S)
-            assert ready, f"{one} is still there"
-        finally:
-            os.close(handle)
+    await eventually(lambda: [one for one in processes if not has_exited(one)], equal_to([]))

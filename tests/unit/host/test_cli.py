@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import select
 import shlex
 import signal
 import socket
@@ -17,6 +16,7 @@ from pathlib import Path
 
 import click
 import msgspec
+import psutil
 import pytest
 
 from shoal import errors
@@ -33,6 +33,8 @@ from shoal_host.terminal.output import print_json
 from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.reading_line import reading_line
 from tests.support.fixtures.cli import COMMANDS, Recorder, run
+from tests.support.processes.shoald import has_exited
+from tests.support.waiting import eventually_sync
 
 
 def examples(command: click.Command) -> list[str]:
@@ -463,13 +465,9 @@ asyncio.run(main())
 """
     with subprocess.Popen([sys.executable, "-c", script], stdout=subprocess.PIPE) as parent:
         assert parent.stdout is not None
-        pid = int(parent.stdout.readline())
-        handle = os.pidfd_open(pid)
+        child = psutil.Process(int(parent.stdout.readline()))
         parent.kill()
-    try:
-        assert select.select([handle], [], [], 10)[0], "the child outlived its parent"
-    finally:
-        os.close(handle)
+    eventually_sync(lambda: has_exited(child))
 
 
 def test_help_lists_every_command_once_on_a_line_of_80_columns() -> None:

@@ -7,11 +7,11 @@ import re
 import shlex
 from collections import defaultdict
 from collections.abc import Sequence
-from os.path import commonprefix
 from typing import Any, Final, NamedTuple
 
 import msgspec
 
+from shoal.base.text import shared_length
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.machine.retention_policies import with_archive
 from shoal.node.forecast.estimate import Disk, Growing, Rules, days_of_growth, days_until_full
@@ -114,7 +114,7 @@ def _families(streams: Sequence[Growing]) -> list[_Family]:
     for (store, _), members in groups.items():
         names = [each.stream_id for each in members]
         # The sample may have missed the streams with other numbers.
-        prefix = commonprefix(names)  # noqa: RUF071 - the names are not paths
+        prefix = names[0][: shared_length(names)]
         pattern = _pattern(prefix.rstrip("0123456789")).rstrip("*") + "*"
         families.append(_Family(store, pattern if len(names) > 1 else _pattern(names[0]), members))
     return sorted(families, key=lambda family: -sum(each.bytes_per_day for each in family.streams))

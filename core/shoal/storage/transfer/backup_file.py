@@ -23,6 +23,7 @@ from typing import BinaryIO, Final, TypeVar
 
 import msgspec
 
+from shoal.accel.crypto import base64_decode_urlsafe
 from shoal.errors import InvalidRequest, StorageError
 from shoal.storage.transfer.chunk_format import StoreAt
 from shoal.storage.transfer.pieces import joined_size, open_joined
@@ -107,7 +108,7 @@ def encode_since(since: Since) -> str:
 def decode_since(text: str) -> Since:
     """Decode a URL parameter that `encode_since` produced. Raises InvalidRequest."""
     try:
-        return _since_decoder.decode(base64.urlsafe_b64decode(text + "=" * (-len(text) % 4)))
+        return _since_decoder.decode(base64_decode_urlsafe(text))
     except ValueError as error:
         raise InvalidRequest(
             "`since` must come from `shoal backup --after FILE`: leave it out for a whole backup",
