@@ -43,7 +43,9 @@ def cancel_on_signal(task: asyncio.Task[None]) -> None:
 def main() -> None:
     """Run the command."""
     parser = argparse.ArgumentParser(prog="shop", description=__doc__)
-    parser.add_argument("--dir", type=Path, default="shop-data", help="for all files (default: %(default)s)")
+    parser.add_argument(
+        "--data-dir", type=Path, default="shop-data", help="for all files (default: %(default)s)"
+    )
     parser.add_argument("--connect", action="store_true", help="keep the events on the nodes in SHOAL_URL")
     parser.add_argument("--pause", type=float, default=1, help="seconds between orders (default: 1)")
     arguments = parser.parse_args()
@@ -51,7 +53,7 @@ def main() -> None:
     log.setLevel(logging.INFO)
     signal.signal(signal.SIGINT, signal.SIG_DFL)  # Until the shop is open, there is nothing to finish.
     try:
-        asyncio.run(serve(arguments.dir, arguments.pause, connect=arguments.connect))
+        asyncio.run(serve(arguments.data_dir, arguments.pause, connect=arguments.connect))
     except* (shoal.ShoalError, OSError) as errors:
         error = errors.exceptions[0]
         sys.exit("\n".join([f"The shop has failed: {error}", *getattr(error, "__notes__", ())]))

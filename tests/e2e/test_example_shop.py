@@ -44,7 +44,7 @@ def projected(directory: Path) -> tuple[int, set[str]]:
 
 
 def test_the_shop_continues_after_a_kill_and_closes_at_ctrl_c(tmp_path: Path) -> None:
-    command = [sys.executable, "-m", "examples.shop", "--dir", tmp_path, "--pause", "0.05"]
+    command = [sys.executable, "-m", "examples.shop", "--data-dir", tmp_path, "--pause", "0.05"]
     for number, code in ((signal.SIGKILL, -9), (signal.SIGINT, 0)):
         wanted = len(mailed(tmp_path)) + 20
         with subprocess.Popen(command, cwd=ROOT, env=clean_environ()) as shop:
@@ -68,7 +68,10 @@ def test_the_shop_survives_the_lab_which_reports_a_failing_consumer_beside_it(tm
     monkeypatch.setattr(tempfile, "tempdir", str(tmp_path))
     result = run(
         *("lab", "--faults", "kill,pause", "--minutes", "0.3", "--seed", "1", "--clients", "2"),
-        *("--run", shlex.join([sys.executable, "-m", "examples.shop", "--connect", "--dir", str(tmp_path)])),
+        *(
+            "--run",
+            shlex.join([sys.executable, "-m", "examples.shop", "--connect", "--data-dir", str(tmp_path)]),
+        ),
         *("--run", shlex.join([sys.executable, "-c", FAILING_CONSUMER]), "--network", "proxies", "--json"),
     )
     assert result.exit_code == 0, result.output
