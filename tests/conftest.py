@@ -75,6 +75,15 @@ def pytest_pycollect_makeitem() -> Generator[None, object, object]:
     return cases
 
 
+@pytest.hookimpl(wrapper=True)
+def pytest_timeout_set_timer() -> Generator[None, object, object]:
+    """Repeat the alarm until the test ends. Its error is lost if it strikes a background task or a callback."""
+    is_set = yield
+    left_s, _ = signal.getitimer(signal.ITIMER_REAL)
+    signal.setitimer(signal.ITIMER_REAL, left_s, min(left_s, 5))
+    return is_set
+
+
 def pytest_collection_finish() -> None:
     """Enable garbage collection again, but exclude the objects that test collection created."""
     gc.freeze()

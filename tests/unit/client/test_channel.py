@@ -10,6 +10,7 @@ import json
 
 import pytest
 from aiohttp import WSMsgType, web
+from msgspec.structs import replace
 
 from shoal.base.ids import unpack
 from shoal.client import appends
@@ -212,8 +213,11 @@ async def test_a_malformed_response_acknowledges_nothing(clients, outcomes):
 
 async def opened(store, node):
     """Make the node's channel the client's choice, however slow the machine is, and silence it."""
-    while await results(start(store, "a")) != [0]:
-        pass
+    transport = store._transport
+    with pytest.MonkeyPatch.context() as patch:
+        # After one slow attempt, the client would stay with another node.
+        patch.setattr(transport, "options", replace(transport.options, **PATIENT))
+        await eventually(lambda: store.streams.append("a", ANY_VERSION, [NewEvent("t", 1)]), equal_to(0))
     node.silent = True
     node.frames.clear()
 
