@@ -60,8 +60,11 @@ class LogView:
 
     def __init__(self, start: LogStart) -> None:
         self.first_index = start.first_index
-        self._starts = [start.first_index - 1, *(index for index, _ in start.terms)]
-        self._terms = [start.previous_term, *(term for _, term in start.terms)]
+        # The first segment may hold replacements of earlier entries. The term in its header is then outdated.
+        earlier = [start.previous_term, *(term for index, term in start.terms if index < start.first_index)]
+        kept = [(index, term) for index, term in start.terms if index >= start.first_index]
+        self._starts = [start.first_index - 1, *(index for index, _ in kept)]
+        self._terms = [earlier[-1], *(term for _, term in kept)]
         self.last_index = start.last_index
         self._entries = list(start.entries)
         self._bytes = sum(len(entry.data) for entry in self._entries)

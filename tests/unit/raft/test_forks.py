@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from shoal.consensus.log_io import read_start
-from shoal.raft.entries import LogView
+from shoal.raft.entries import LogStart, LogView
 from shoal.raft.errors import Forked
 from shoal.raft.history import after_fork, began_with_fork, history_id, mark_of, with_new_history
 from shoal.raft.log import HardState, Kind
@@ -71,6 +71,14 @@ def test_marks_exclude_each_other_exactly_if_no_log_has_both():
 def test_bounds_give_the_terms_that_they_enclose_and_no_others():
     marks = [(3, 1), (4, 5), (6, 5), (9, 8)]
     assert [term_between(marks, at) for at in range(2, 11)] == [None, 1, 5, 5, 5, None, None, 8, None]
+
+
+@pytest.mark.parametrize("replaced", [[(9, 5)], [(7, 5)], [(6, 4), (8, 5)]])
+def test_entries_that_were_replaced_before_the_first_segment_give_no_bound(replaced):
+    """The segment's header has the term 3 of the replaced entry 9, which was never committed."""
+    log = LogView(LogStart(10, 3, [*replaced, (12, 6)], last_index=12, applied=12))
+    assert log.term_bounds() == [(11, 5), (12, 6)]
+    assert [log.term_at(index) for index in range(8, 13)] == [None, 5, 5, 5, 6]
 
 
 def test_only_committed_entries_prove_a_fork():
