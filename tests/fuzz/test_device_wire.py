@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from shoal.errors import InvalidRequest
 from shoal.features.devices import wire
 from shoal.features.devices.events import Drafter, Uploader
-from shoal.features.devices.numbers import plain_numbers
+from shoal.model.encoding.device_numbers import plain_numbers
 from shoal.types import Limits, decode_payload
 from tests.support.fakes.device_sender import batch, payload
 

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 
 from shoal.features.devices import wire
 from shoal.features.devices.events import Drafter, Uploader
-from shoal.features.devices.numbers import plain_numbers
+from shoal.model.encoding.device_numbers import plain_numbers
 from shoal.types import Limits, decode_payload
 from shoal_host.mp.logs import records
 from tests.support.fakes.device_sender import payload

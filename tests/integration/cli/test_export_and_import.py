@@ -523,3 +523,43 @@ async def test_a_printed_page_is_appended_in_batches(old: Board, new: Board, fil
     await old.count_to("s", 3)
     file.write_text(await old.shoal("read", "s", "--json"))
     assert json.loads(await new.shoal("append", "s", "-", "--file", file, "--json"))["first_version"] == 0
+
+
+def record(number: int, data: int = 4, **metadata: Any) -> NewEvent:
+    fields = {"device": "barn", "crc": number, "time_quality": "node"} | metadata
+    return NewEvent("measured", {"celsius": data}, fields, event_id=f"barn/log/{number}")
+
+
+@pytest.mark.parametrize(
+    ("again", "code"),
+    [
+        (record(1, time_quality="estimated"), 0),
+        (record(1, time_quality="unknown", clock=7, time_ms=1200), 0),
+        (record(1, crc=99), 3),
+        (record(1, room="attic"), 3),
+        (record(1, data=5), 3),
+    ],
+)
+async def test_a_record_that_was_sent_again_may_differ_only_in_its_time(
+    old: Board, new: Board, file: Path, again: NewEvent, code: int
+) -> None:
+    await old.add("s", *map(record, range(3)))
+    await new.add("s", again)
+    await old.shoal("export", file)
+    await new.shoal("import", file, code=code)
+    assert await new.store.streams.get_version("s") == (0 if code else 2)
+
+
+async def test_such_a_record_is_recognised_after_its_removal(old: Board, new: Board, file: Path) -> None:
+    await old.add("s", *map(record, range(4)))
+    await new.add("s", *(record(number, time_quality="estimated") for number in range(3)))
+    await new.store.streams.scavenge("s", keep_versions=1, require_snapshot=False)
+    await old.shoal("export", file)
+    assert "1 events were stored, 1 were already there, 2 were removed" in await new.shoal("import", file)
+
+
+async def test_the_time_quality_of_a_programs_event_is_compared(old: Board, new: Board, file: Path) -> None:
+    for board, quality in ((old, "good"), (new, "poor")):
+        await board.add("s", NewEvent("t", 1, {"time_quality": quality}, event_id="e"))
+    await old.shoal("export", file)
+    await new.shoal("import", file, code=3)

@@ -12,8 +12,8 @@ from shoal.base.wildcard import compile_wildcard
 from shoal.errors import InvalidRequest
 from shoal.features.devices import wire
 from shoal.features.devices.log_progress import Notice
-from shoal.features.devices.numbers import plain_numbers
 from shoal.model.encoding.cbor import decode_cbor
+from shoal.model.encoding.device_numbers import plain_numbers
 from shoal.model.encoding.names import SYSTEM_PREFIX, check_event_type, check_writable_stream_id
 from shoal.model.encoding.strict_json import check_json
 from shoal.model.machine.commands import TimedEvent, TimedWrite

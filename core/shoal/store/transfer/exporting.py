@@ -40,18 +40,21 @@ PAGE: Final = 1_000
 
 
 class Export:
-    """One export of the events that `selection` selects. Events that are appended meanwhile are left out.
+    """One export of the events that `selection` selects, from those that were stored `after` a position.
 
-    The streams are listed before and after the events are read, which shows those that were deleted meanwhile.
+    Events that are appended meanwhile are left out. The streams are listed before and after the events are read,
+    which shows those that were deleted meanwhile.
     """
 
-    def __init__(self, store: Store, selection: EventFilter, consistency: Consistency | None = None) -> None:
+    def __init__(
+        self, store: Store, selection: EventFilter, consistency: Consistency | None = None, *, after: int = 0
+    ) -> None:
         if (selection.stream_pattern or "").startswith(SYSTEM_PREFIX):
             raise InvalidRequest(
                 "system streams (`$...`) belong to their store and are not exported: read them with `shoal query`",
                 pointer="stream_pattern",
             )
-        self.position = 0
+        self.position = after
         """The position up to which the store has been read."""
         self.head = 0
         """The last position that the export includes. `start` sets it."""
@@ -86,11 +89,12 @@ class Export:
             self.roll_ups_left_out += sum(each.has_roll_ups for each in streams)
             await self._listed_at_start.add(streams)
             progress(len(streams))
-        self._may_lack_beginnings = self._whole_streams or await self._has_removals()
+        self._may_lack_beginnings = (self._whole_streams and not self.position) or await self._has_removals()
         times = {"since": selection.since, "until": selection.until}
         origin = {
             "store": store.name,
             "history": self._history,
+            "after": self.position,
             "head": self.head,
             "stream_pattern": selection.stream_pattern,
             "types": selection.types,

@@ -8,7 +8,7 @@ from contextlib import suppress
 from itertools import takewhile
 from typing import Any, Final
 
-from msgspec import Raw
+from msgspec import Raw, json
 from msgspec.structs import replace
 
 from shoal.base.decimals import exact_value
@@ -24,6 +24,7 @@ from shoal.errors import (
     WrongExpectedVersion,
 )
 from shoal.model.encoding.content_digest import content_digest
+from shoal.model.encoding.device_numbers import plain_numbers
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.reads import aggregates
 from shoal.model.reads.snapshot_kinds import serves_aggregate
@@ -31,7 +32,7 @@ from shoal.model.time.timestamps import Exact
 from shoal.store.api import Store
 from shoal.store.transfer.duplicates import Duplicates
 from shoal.store.transfer.export_file import Beginning, DeletedStreams, Reader
-from shoal.types import ANY_VERSION, MAX_VERSION, Event, Limits, NewEvent, Snapshot, StreamWrite
+from shoal.types import ANY_VERSION, CBOR, MAX_VERSION, Event, Limits, NewEvent, Snapshot, StreamWrite
 
 BATCH_EVENTS: Final = 1_000
 BATCH_BYTES: Final = 1024 * 1024
@@ -40,6 +41,9 @@ REFUSALS: Final = 1_000
 
 _BATCH_STREAMS: Final = Limits().writes_per_append
 _OF_ONE_STREAM: Final = (EventIdReused, EventDeleted, StreamTombstoned, InvalidRequest)
+_ABOUT_TIME: Final = ("time_quality", "clock", "time_ms")
+"""A node derives this metadata from a microcontroller's present clock, so it changes when a record is sent again."""
+
 _Line = tuple[int, Event | Beginning]
 
 
@@ -277,6 +281,9 @@ class Import:
         self.duplicates.readable += len(events) - len(new)
         if len(new) == len(events):
             new = events[await self._count_removed(events) :]
+        if len(new) == len(events):  # Only its id is left to tell a removed record that was sent again.
+            new = [each for each in events if each.event_id != error.event_id or not _is_device_record(each)]
+            self.duplicates.removed += len(events) - len(new)
         if len(new) == len(events):
             self._refuse(events[0], f"the store has removed another event with the id {error.event_id!r}")
         return new
@@ -400,5 +407,20 @@ def _value(raw: bytes | None, content_type: str | None) -> Any:
 
 
 def _digest(event: Event) -> bytes:
-    content = (event.data_raw, event.content_type, event.metadata_raw, event.metadata_type, event.tags)
+    data, metadata = event.data_raw, event.metadata_raw
+    if _is_device_record(event):
+        data = plain_numbers(data, cbor=event.content_type == CBOR)
+        fields = json.decode(metadata or b"", type=dict[str, Raw])
+        metadata = json.encode({key: value for key, value in fields.items() if key not in _ABOUT_TIME})
+    content = (data, event.content_type, metadata, event.metadata_type, event.tags)
     return content_digest(event.event_type, *content, exact=True)
+
+
+def _is_device_record(event: Event) -> bool:
+    """Return whether a node has made the event from a record in a microcontroller's log."""
+    if event.metadata_type is not None or b'"crc"' not in (event.metadata_raw or b""):
+        return False
+    match event.metadata:
+        case {"device": str(device), "crc": int()}:
+            return event.event_id.startswith(f"{device}/")
+    return False

@@ -19,7 +19,7 @@ from shoal.errors import Forbidden, ShoalError
 from shoal.store.api import Store
 from shoal.store.transfer.export_file import SUFFIXES, Beginning, Compression, DeletedStreams, Header, Writer
 from shoal.store.transfer.exporting import Export
-from shoal.types import Event, EventFilter
+from shoal.types import MAX_VERSION, Event, EventFilter
 from shoal_host.arguments.csv_format import bom_option
 from shoal_host.arguments.options import Target, environment, examples, target_options
 from shoal_host.arguments.selection import pattern_option, type_option
@@ -56,6 +56,13 @@ class _Written(NamedTuple):
 @since_option
 @until_option
 @click.option(
+    "--after",
+    type=click.IntRange(0, MAX_VERSION),
+    default=0,
+    metavar="POSITION",
+    help="Only the events that were stored after this position, whenever they occurred.",
+)
+@click.option(
     "--sign",
     "key_path",
     type=click.Path(dir_okay=False, path_type=Path),
@@ -79,6 +86,7 @@ def export(
     types: tuple[str, ...],
     since: int | None,
     until: int | None,
+    after: int,
     key_path: Path | None,
     bom: bool,
     doubles: tuple[str, ...],
@@ -111,7 +119,7 @@ def export(
     selection = EventFilter(types=types, stream_pattern=pattern, since=since, until=until)
     # The export is moved to FILE only after the signature is written, so FILE never exists unsigned.
     with new_file(file) as content:
-        events, notes, deleted = _write(target, selection, file, content, doubles, bom=bom)
+        events, notes, deleted = _write(target, selection, after, file, content, doubles, bom=bom)
         size = content.tell()
         if key is not None:
             with new_file(signature) as signed:
@@ -155,6 +163,7 @@ def _check_table_options(suffix: str, doubles: tuple[str, ...], *, bom: bool) ->
 def _write(
     target: Target,
     selection: EventFilter,
+    after: int,
     path: Path,
     file: BinaryIO,
     doubles: tuple[str, ...],
@@ -164,9 +173,9 @@ def _write(
     """Write the selected events to `file`, the draft of `path`."""
     suffix = _suffix(path)
     if suffix in SUFFIXES:
-        return run_until_signalled(_write_lines(target, selection, SUFFIXES[suffix], file))
+        return run_until_signalled(_write_lines(target, selection, after, SUFFIXES[suffix], file))
     with closing(EventTable(path)) as table:
-        events, left_out, deleted = run_until_signalled(_fill_table(target, selection, table))
+        events, left_out, deleted = run_until_signalled(_fill_table(target, selection, after, table))
         with ProgressBar("writing the table", total=events) as work:
             if suffix == ".csv":
                 notes = table.write(lambda text: file.write(text.encode()), work.advance, bom=bom)
@@ -182,10 +191,10 @@ def _write(
 
 
 async def _write_lines(
-    target: Target, selection: EventFilter, compression: Compression | None, file: BinaryIO
+    target: Target, selection: EventFilter, after: int, compression: Compression | None, file: BinaryIO
 ) -> _Written:
     async with environment().connect(target) as store:
-        source = Export(store, selection)
+        source = Export(store, selection, after=after)
         writer = Writer(await _start(source), compression)
         await _read(source, lambda items: file.write(writer.encode(items)))
         await asyncio.to_thread(file.write, writer.end(source.deleted))
@@ -193,9 +202,9 @@ async def _write_lines(
         return _Written(writer.events, notes, source.deleted)
 
 
-async def _fill_table(target: Target, selection: EventFilter, table: EventTable) -> _Written:
+async def _fill_table(target: Target, selection: EventFilter, after: int, table: EventTable) -> _Written:
     async with environment().connect(target) as store:
-        source = Export(store, selection)
+        source = Export(store, selection, after=after)
         await _start(source)
         events = await _read(
             source, lambda items: table.take(item for item in items if isinstance(item, Event))

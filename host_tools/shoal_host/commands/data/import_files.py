@@ -3,12 +3,14 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
 import click
 
-from shoal.errors import ShoalError
+from shoal.errors import Forbidden, ShoalError
+from shoal.store.api import Store
 from shoal.store.transfer.export_file import FILE_BYTES, DamagedFile, Reader
 from shoal.store.transfer.importing import Import
 from shoal_host.arguments.amounts import SIZES_BYTES, Amount
@@ -67,7 +69,8 @@ def import_files(
 
     Streams, ids, types, data, metadata, tags and times are restored. An import can be interrupted and repeated: an
     event is skipped if its stream already has an event with the same id and content. If a stream is refused, the others
-    are still imported, and the exit code is 3.
+    are still imported, and the exit code is 3. A missing --store is created if the file was exported from a store of
+    that name.
 
     With --json it prints one document: {"stored", "already_there", "left_out"}, and "removed" if the store has
     removed some of the events. Those are not stored again. "deleted_streams" names the streams that were deleted
@@ -78,7 +81,7 @@ def import_files(
         async with environment().connect(target) as store:
             job = Import(store, keep_order=keep_order, require_snapshot=not no_snapshot, reuse_ids=reuse_ids)
             try:
-                await _import_all(job, files, max_size)
+                await _import_all(job, store, files, max_size)
             except ShoalError as error:
                 _explain(error, job, as_json=as_json)
                 raise
@@ -94,11 +97,11 @@ def import_files(
     print_result(_counts(job), _summary(job), as_json=as_json)
 
 
-async def _import_all(job: Import, files: tuple[Path, ...], max_size: int) -> None:
+async def _import_all(job: Import, store: Store, files: tuple[Path, ...], max_size: int) -> None:
     """Import the files in order. Raises ShoalError for every kind of failure."""
     for path in files:
         try:
-            await _import_one(job, path, max_size)
+            await _import_one(job, store, path, max_size)
         except DamagedFile as error:
             raise DamagedFile(f"{path}: {error}", file=str(path), **error.facts) from error
         except OSError as error:
@@ -109,12 +112,27 @@ async def _import_all(job: Import, files: tuple[Path, ...], max_size: int) -> No
         raise Failure(f"{len(job.refused):,} of the streams could not be imported", CONFLICT)
 
 
-async def _import_one(job: Import, path: Path, max_size: int) -> None:
+async def _import_one(job: Import, store: Store, path: Path, max_size: int) -> None:
     with await asyncio.to_thread(path.open, "rb") as file:
         size = (await asyncio.to_thread(path.stat)).st_size
         reader = await asyncio.to_thread(Reader, file, max_size)
+        if reader.header.origin.get("store") == store.name != "main":  # So the name is no typing error.
+            await _create_if_missing(store)
         with ProgressBar("importing", in_bytes=True, total=size or None) as work:
             await job.run(reader, lambda: work.advance((file.tell() if size else reader.size) - work.done))
+
+
+async def _create_if_missing(store: Store) -> None:
+    """Create a store that only the other side of a fork has had."""
+    from shoal.client.remote import RemoteStore
+
+    if isinstance(store, RemoteStore):
+        with suppress(
+            Forbidden
+        ):  # Only an admin may learn of stores. The first append reports a missing one.
+            if all(each["name"] != store.name for each in (await store.ask("GET", "/v1/stores"))["stores"]):
+                await store.ask("PUT", f"/v1/stores/{store.name}")
+                note(one_line(f"shoal: created the store {store.name}"))
 
 
 def _explain(error: ShoalError, job: Import, *, as_json: bool) -> None:
