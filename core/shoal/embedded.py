@@ -100,6 +100,8 @@ def open_store(
         config or Config(), data_dir=Path(data_dir), stores=(StoreConfig(name),)
     )
 
+    means = means or Dependencies(installation="embedded")
+
     async def start() -> LocalStore:
         if settings.mode != "single":
             return await _open_in_cluster(settings, name, means)
@@ -109,7 +111,7 @@ def open_store(
     return _Opening(start)
 
 
-async def _open_in_cluster(config: Config, name: str, means: Dependencies | None) -> LocalStore:
+async def _open_in_cluster(config: Config, name: str, means: Dependencies) -> LocalStore:
     """Open the store as a member of a cluster. Waits until the cluster has created the store."""
     member: ClusterNode | JetStreamNode
     if config.mode == "jetstream":

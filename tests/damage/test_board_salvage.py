@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import errno
 import json
 import os
@@ -22,6 +23,7 @@ from shoal.firmware.device import StartSalvage
 from shoal.firmware.update import Firmware, UpdateStatus
 from shoal.salvage import run as library
 from shoal.security.tokens import TokenFile, find, token_id
+from shoal.storage import node_setup
 from shoal.storage.verify import verify
 from shoal_device.salvage import job
 from shoal_device.salvage.orders import SalvageOrders
@@ -29,8 +31,10 @@ from shoal_host.admin import board_job
 from shoal_host.admin.device_client import DeviceClient
 from shoal_host.group import main
 from tests.damage.worn_store import EVENTS, contents, database_of, make_store, zero_a_page
+from tests.support.backup_directories import one_round
 from tests.support.fixtures.board_files import publish
 from tests.support.fixtures.cli import run
+from tests.support.fixtures.nodes import opened, small
 from tests.support.processes.shoald import running
 from tests.support.processes.supervised_board import CLUSTER_ID, NODE_ID, SupervisedBoard
 from tests.support.waiting import anything, equal_to, eventually_sync
@@ -92,7 +96,8 @@ def test_a_refused_request_leaves_the_node_running(
         order(board)
     (paths.store / "large").unlink()
     monkeypatch.setattr(library, "role_of", lambda _: "member")
-    with pytest.raises(InvalidRequest, match="repair it from them"):
+    monkeypatch.setattr(node_setup, "role_in", lambda *_: "member")
+    with pytest.raises(InvalidRequest, match=r"--alone.*replace this member.*flash a new card"):
         order(board)
     order(board, alone=True, check_only=True)
     assert not paths.salvage_order.exists()
@@ -313,3 +318,33 @@ def test_a_real_member_is_salvaged_only_with_alone_and_then_takes_appends_by_its
     (event,) = json.loads(shoal(board, "read", "freezer", "--json", code=0).stdout)["events"]
     assert event["data"] == {"n": 50}
     shoal(board, "append", "freezer", "measured", "{}", code=0)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("disk", ["mounted", "mounted late", "missing", "not approved"])
+def test_the_approved_disk_fills_the_gaps(board, monkeypatch, disk):
+    paths, stick = board.paths, board.paths.root / "stick"
+
+    async def back_up():
+        async with opened(small(paths.store)) as node:
+            await one_round(node, stick)
+
+    def mount():
+        if stick.exists():
+            paths.disk.mkdir(exist_ok=True)
+            stick.rename(paths.disk_backups)
+
+    stick.mkdir()
+    asyncio.run(back_up())
+    zero_a_page(paths.store)
+    if disk != "not approved":
+        paths.disk_approval.write_text("{}")
+    if disk in {"mounted", "not approved"}:
+        mount()
+    monkeypatch.setattr(job, "DISK_WAIT_S", 2)
+    order(board)
+    job.carry_out(paths, lambda step, *_: disk == "mounted late" and "USB disk" in step and mount())
+    report = json.loads(paths.salvage_result.read_text())["report"]
+    notes = " ".join(report["notes"])
+    assert (report["stores"][0]["events"] == EVENTS) == ("were used" in notes) == ("mounted" in disk)
+    assert ("Warning: the node's own backups" in notes) == (disk == "missing")

@@ -17,6 +17,7 @@ from shoal.config import Config, StorageConfig
 from shoal.errors import DiskFull, StorageError
 from shoal.node.node import Node
 from shoal.salvage import run as library
+from shoal.storage import node_setup
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.verify import verify
 from shoal.system import ownership
@@ -76,7 +77,7 @@ def finish(damaged: Path, new: Path) -> str:
 @pytest.mark.parametrize("exists", [False, True])
 @pytest.mark.parametrize(
     ("module", "slow_step"),
-    [(library, "role_of"), (library, "open_backups"), (library, "DamagedDirectory")],
+    [(node_setup, "read_setup"), (library, "open_backups"), (library, "DamagedDirectory")],
 )
 def test_ctrl_c_before_the_copying_leaves_a_target_that_no_node_starts_on(
     damaged: Path, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, module: Any, slow_step: str, exists: bool

@@ -37,7 +37,7 @@ from tests.support.fixtures.nodes import commit, events, inline_dependencies, op
 from tests.support.waiting import eventually
 
 PAGE = 4096
-SALVAGE = "shoal salvage --data-dir .* --to NEW"
+SALVAGE = "shoal salvage --data-dir .* --to .*-salvaged"
 EVENTS = 600
 """The streams `a` and `b` take turns with 100 events each, and the event at position n has the number n."""
 HIT = 250

@@ -264,7 +264,7 @@ async def test_a_second_salvage_keeps_placeholders_or_fills_them_from_a_backup(
     alter(old, 23)
     _, first = await salvaged(old)
     report, second = await salvaged(first, name="second")
-    assert report.complete
+    assert (report.complete, main_of(report).lost_events, main_of(report).lost_earlier) == (False, 0, 1)
     assert await events_in(second) == await events_in(first) != before
     report, filled = await salvaged(first, backup, name="filled")
     assert (main_of(report).from_backups, await events_in(filled)) == (1, before)

@@ -15,6 +15,7 @@ from shoal.config import Config
 from shoal.model.machine.feature_levels import LATEST_LEVEL
 from shoal.salvage import run as library
 from shoal.salvage.report import Positions, Report, StoreReport, Versions
+from shoal.storage import node_setup
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.recovery import Lock
@@ -47,7 +48,7 @@ def test_the_command_that_verify_names_lists_the_loss_and_gives_a_healthy_direct
     lost = zero_a_page(data)
     verified = run("verify", "--data-dir", str(data))
     assert verified.exit_code == 7
-    command = shlex.split(verified.stdout.rpartition("run: shoal ")[2])
+    command = shlex.split(verified.stdout.split("`")[-2])[1:]
     before = contents(data)
     result = run(*command)
     assert result.exit_code == 7, result.output
@@ -136,7 +137,7 @@ def test_under_sudo_the_result_belongs_to_the_owner_of_the_damaged_directory(dat
 def test_repair_from_others_is_advised_first_without_a_question(
     data: Path, monkeypatch: pytest.MonkeyPatch, role: str, advice: str
 ) -> None:
-    monkeypatch.setattr(library, "role_of", lambda *_: role)
+    monkeypatch.setattr(node_setup, "role_in", lambda *_: role)
     assert advice in salvage(data, code=0).stderr.splitlines()[0]
 
 

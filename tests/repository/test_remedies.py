@@ -9,8 +9,10 @@ from pathlib import Path
 
 import pytest
 
-from shoal.base.installation import how_to_salvage
+from shoal.base.installation import this_installation
 from shoal.node.archives import why_unwritable
+from shoal.observe.advice import advise
+from shoal.observe.incidents import Damaged, Setup
 from shoal.storage.disk.marked import NotMounted
 from tests.support import ROOT
 
@@ -30,7 +32,9 @@ def misplaced(node: ast.AST, installation: str | None = None):
 
 
 def test_the_commands_of_one_installation_stand_only_in_its_advice():
-    sources = (path.read_text("utf-8") for path in (ROOT / "core/shoal").rglob("*.py"))
+    # That module takes the installation as an argument, and its own tests check this for every incident.
+    paths = {*(ROOT / "core/shoal").rglob("*.py")} - {ROOT / "core/shoal/observe/advice.py"}
+    sources = (path.read_text("utf-8") for path in paths)
     suspects = filter(re.compile("|".join(ONLY_FOR.values())).search, sources)
     assert [text for source in suspects for text in misplaced(ast.parse(source))] == []
 
@@ -50,7 +54,12 @@ def test_advice_about_disks_and_damage_fits(monkeypatch, variables, wanted, unwa
     for name in variables.split():
         monkeypatch.setenv(name, "set")
     errors = [NotMounted(), *(OSError(number, "") for number in errno.errorcode)]
-    advice = " ".join([how_to_salvage(), *(why_unwritable(each, Path("usb")).remedy for each in errors)])
+    advice = " ".join(
+        [
+            advise(Damaged(), Setup(installation=this_installation())),
+            *(why_unwritable(each, Path("usb")).remedy for each in errors),
+        ]
+    )
     assert wanted in advice
     assert "`shoal salvage" in advice
     assert not re.search(unwanted, advice)

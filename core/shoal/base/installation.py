@@ -3,13 +3,19 @@
 from __future__ import annotations
 
 import os
+from typing import Literal
+
+Installation = Literal["plain", "embedded", "service", "card"]
+
+
+def this_installation() -> Installation:
+    """Return how this process is installed, if it is `shoald`."""
+    return "card" if os.environ.get("SHOAL_AGENT_SOCKET") else "service" if is_service() else "plain"
 
 
 def fitting(plain: str, *, card: str | None = None, service: str | None = None) -> str:
     """Return the text for a shoal card or a systemd service if this process is one, and otherwise `plain`."""
-    if os.environ.get("SHOAL_AGENT_SOCKET"):
-        return card or plain
-    return service if service and is_service() else plain
+    return {"card": card, "service": service}.get(this_installation()) or plain
 
 
 def is_service() -> bool:
@@ -22,13 +28,3 @@ def is_service() -> bool:
 def is_pod() -> bool:
     """Return whether Kubernetes runs this process."""
     return "KUBERNETES_SERVICE_HOST" in os.environ
-
-
-def how_to_salvage(data_dir: object = "DIR") -> str:
-    """Return a clause for damaged data. Released commands recognise damage by the words "`shoal salvage"."""
-    salvage = f"run `shoal salvage --data-dir {data_dir} --to NEW`"
-    return fitting(
-        f"stop the node, {salvage}, and start the node on NEW",
-        card="run `shoal device salvage` on your computer, which makes the board run `shoal salvage`",
-        service=f"run `sudo systemctl stop shoald`, {salvage} as root, put NEW in place of {data_dir}, and start it",
-    )

@@ -20,6 +20,23 @@ class Cursor(msgspec.Struct, frozen=True):
     mark: Mark = ""
 
 
+class FolderFacts(msgspec.Struct, frozen=True):
+    """What a node needs to report the folder of a cursor. The keepers of earlier releases say none of it.
+
+    `last_index`, `made_us` and `members` are of its last backup. With `is_unreported`, nothing in the directory shows
+    that the owner was told of a fork. `path` is empty on another machine.
+    """
+
+    last_index: int = 0
+    made_us: int = 0
+    members: int = 0
+    is_unreported: bool = False
+    path: str = ""
+
+
+UNKNOWN_FOLDER: Final = FolderFacts()
+
+
 class Changes(msgspec.Struct, frozen=True):
     """What follows a cursor.
 

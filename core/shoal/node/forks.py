@@ -7,7 +7,6 @@ the owner has dealt with it. The leader responds to it with a new history id, so
 
 from __future__ import annotations
 
-import logging
 from collections.abc import Collection, Iterable
 from contextlib import suppress
 from typing import Final
@@ -15,26 +14,21 @@ from typing import Final
 import msgspec
 from msgspec.structs import replace
 
-from shoal.base.findings import Finding
 from shoal.base.jobs import Job
 from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import Unavailable
 from shoal.node.state_file import StateFile, Workplace
-from shoal.observe.fork_findings import of_backups
 from shoal.raft.history import after_fork, history_id
 from shoal.raft.log import Configuration
 from shoal.raft.marks import Mark, exclude, term_between
 from shoal.raft.membership import is_retired
 from shoal.storage.dependencies import Dependencies
-from shoal.storage.disk.workers import run_job
 from shoal.system.node_files import FORKS_FILE, TERMS_FILE
 
 BOUNDS_MAX: Final = 2_000
 """Each term has two bounds: its first entry and its last."""
 PROOFS_KEPT: Final = 32
-
-_log: Final = logging.getLogger("shoal.node")
 
 
 class _Proofs(msgspec.Struct, frozen=True):
@@ -65,7 +59,6 @@ class Forks(Job):
         self._changes = changes
         self._cluster_id = cluster_id
         self._entropy = dependencies.entropy
-        self._helper = workplace.helper
         self._bounds_file = StateFile(workplace, TERMS_FILE, tuple[bytes, list[Mark]])
         self._proofs_file = StateFile(workplace, FORKS_FILE, _Proofs)
         self._bounds: list[Mark] = []
@@ -125,13 +118,15 @@ class Forks(Job):
         """The history id that backups have disproved, until the owner accepts that."""
         return self._proofs.history
 
-    async def note_backups(self, history: str, folder: str) -> None:
-        """Record that backups of this node's `history` have other entries, and begin a new one if this node leads."""
+    @property
+    def left_folders(self) -> tuple[str, ...]:
+        """The folders of those backups."""
+        return self._proofs.folders
+
+    def note_backups(self, history: str, folder: str) -> None:
+        """Record that backups of this node's `history` have other entries."""
         folders = tuple(dict.fromkeys((*self._proofs.folders, folder)))[-PROOFS_KEPT:]
-        if self._save(replace(self._proofs, history=history, folders=folders)):
-            _log.error("%s", *await self.findings(names=True))
-        await run_job(self._helper, lambda: None)  # Under a new id, the backups would prove nothing any more.
-        await self.settle()
+        self._save(replace(self._proofs, history=history, folders=folders))
 
     def accept_backups(self) -> bool:
         """Forget the proof of the backups at the owner's request, and return whether there was one."""
@@ -142,10 +137,6 @@ class Forks(Job):
             self._proofs = proofs
             self._proofs_file.save(proofs)
         return is_new
-
-    async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
-        folders = self._proofs.folders
-        return [of_backups(self._driver.own.node_id, folders)] if folders else []
 
     # -- a new history ---------------------------------------------------------------------------
 

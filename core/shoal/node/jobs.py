@@ -17,6 +17,7 @@ from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.model.machine.feature_levels import ROLL_UPS
 from shoal.node.archives import NodeArchives
+from shoal.node.backups.forked import ForkedBackups
 from shoal.node.backups.ports import BackedUpNode
 from shoal.node.backups.regular import RegularBackups
 from shoal.node.backups.source import NodeSource
@@ -94,7 +95,10 @@ class Jobs:
             backup_dir=parts.config.backup_dir,
         )
         self.forks = _forks(parts)
-        self.backups = _backups(parts, self.forks)
+        forked = (
+            ForkedBackups(parts.node, self.forks, parts.damage.setup, parts.workplace) if self.forks else None
+        )
+        self.backups = _backups(parts, forked)
         self._growth = GrowthWatch(
             parts.config,
             dependencies,
@@ -143,7 +147,7 @@ class Jobs:
         self._all: Sequence[Job] = (
             self.clock_watch,
             self.archives,
-            *filter(None, [self.forks]),
+            *filter(None, [self.forks, forked]),
             self.backups,
             self._growth,
             self.compaction,
@@ -222,8 +226,8 @@ def _forks(parts: Parts) -> Forks | None:
     return Forks(parts.consensus, parts.changes, cluster_id, parts.dependencies, parts.workplace)
 
 
-def _backups(parts: Parts, forks: Forks | None) -> RegularBackups:
-    source = NodeSource(parts.node, parts.journal, forks)
+def _backups(parts: Parts, forked: ForkedBackups | None) -> RegularBackups:
+    source = NodeSource(parts.node, parts.journal, forked)
     return RegularBackups(parts.node, parts.workplace, source, parts.closes_in_order, _secrets_writer(parts))
 
 

@@ -8,13 +8,14 @@ of acknowledged events.
 from __future__ import annotations
 
 import logging
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
 from shoal.base.findings import Finding
-from shoal.base.installation import how_to_salvage
 from shoal.config import StorageConfig
 from shoal.errors import Unavailable
 from shoal.node.journal_retention import JournalRetention
+from shoal.observe.advice import advise
+from shoal.observe.incidents import Damaged, Setup
 from shoal.raft.messages import NORMAL, Entry
 from shoal.storage.journal.journal import Journal
 from shoal.store.common.ports import Consensus
@@ -39,6 +40,7 @@ class JournalOnly:
         retention: JournalRetention,
         storage: StorageConfig,
         sequencer: Sequencer,
+        setup: Callable[[], Setup],
         *,
         rebuilding: bool,
     ) -> None:
@@ -48,6 +50,7 @@ class JournalOnly:
         self._segment_bytes = storage.segment_bytes
         self._segments_max = max(storage.witness_bytes // storage.segment_bytes, SEGMENTS_MIN)
         self._sequencer = sequencer
+        self._setup = setup
         self._rebuilding = rebuilding
         self.full = False
         """Whether this node is a witness whose journal is full, so that it refuses new entries."""
@@ -82,10 +85,7 @@ class JournalOnly:
         what = (
             "this node has set its databases aside, and serves nothing until another member has sent a copy"
         )
-        remedy = (
-            "Start the members that are down. If none has sound databases, stop the others, "
-            f"{how_to_salvage()}. That reads what was set aside"
-        )
+        remedy = advise(Damaged("copy"), self._setup())
         return [Finding("databases-missing", "critical", what, remedy)]
 
     def require_stores(self) -> None:

@@ -22,7 +22,7 @@ from shoal.base.jobs import Failures
 from shoal.config import Config
 from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
-from shoal.errors import DiskFull, ShuttingDown, StateDiverged, TransferRefused
+from shoal.errors import DiskFull, JournalCorrupt, ShuttingDown, StateDiverged, TransferRefused
 from shoal.model.machine.shared_tokens import SharedTokens
 from shoal.node.backups.runs import BackupRuns
 from shoal.node.feature_level import FeatureLevel
@@ -37,6 +37,8 @@ from shoal.node.shared_clock import SharedClock
 from shoal.node.state_file import Workplace
 from shoal.node.stores import Stores
 from shoal.node.threads import Threads
+from shoal.observe.advice import advise
+from shoal.observe.incidents import Damaged
 from shoal.raft.history import history_id
 from shoal.raft.log import level_at
 from shoal.raft.state import Own
@@ -44,12 +46,13 @@ from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.free_space import FreeSpace, Reserve, is_disk_full
 from shoal.storage.disk.generation import layout_of
 from shoal.storage.disk.workers import Worker, run_job
-from shoal.storage.engine.damage import Damage, is_corrupt
+from shoal.storage.engine.damage import Damage, describe, is_corrupt
 from shoal.storage.engine.engine import Engine, Report
 from shoal.storage.engine.in_place import InPlace
 from shoal.storage.engine.readers import ReadSetFetcher, StoreReaders
 from shoal.storage.engine.writer import Writer
 from shoal.storage.journal.cache import JournalCache
+from shoal.storage.node_setup import setup_of
 from shoal.storage.recovery import Lock, Opened, for_operator, mark_damaged, mark_diverged, recover
 from shoal.storage.series.summaries_db import SummariesDb
 from shoal.storage.tables.database import require_safe_sqlite
@@ -158,7 +161,10 @@ class Node:
         self._opened, self.notes = opened, opened.notes
         self.last_event_at_start_us = opened.last_event_us
         self._journal, self._engine = opened.journal, opened.engine
-        self._damage = NodeDamage(config, self._engine, self._journal, self._threads.writer, self.fail)
+        known = (self.dependencies.installation, self._journal.identity, self._journal.configuration)
+        setup = await run_job(self._threads.writer, partial(setup_of, config, *known))
+        self._damage = NodeDamage(setup, self._engine, self._journal, self._threads.writer, self.fail)
+        self.notes += [f"{each}. {self._damage.advice}" for each in describe(self._damage.known)]
         self.random = Random(int.from_bytes(self.dependencies.entropy(8)))  # noqa: S311 - only for jitter
         release_reserve, journal_worker = self._free_space.release_reserve, self._threads.journal
         self._cache = JournalCache(
@@ -274,6 +280,7 @@ class Node:
             refuse=lambda node_id, refused: self._others.send(node_id, refused),  # noqa: PLW0108 - late bound
             repairs_itself=self._damage.repairs_itself,
             is_damaged=lambda: bool(self._damage.known),
+            damage_advice=lambda: self._damage.advice,
         )
         engine, applied = self._engine, self._engine.applied_index
         level = level_at(self._journal.configurations, applied)
@@ -284,6 +291,7 @@ class Node:
             self._retention,
             storage,
             self.sequencer,
+            self._damage.setup,
             rebuilding=opened.rebuilding,
         )
 
@@ -429,6 +437,10 @@ class Node:
             self.helper.submit(partial(mark_diverged, self.dependencies.files, self._engine.directory))
         elif is_corrupt(error):
             self.helper.submit(partial(mark_damaged, self._engine.directory))
+        elif isinstance(error, JournalCorrupt):
+            error = JournalCorrupt(
+                f"{error.detail}. {advise(Damaged(), self._damage.setup())}", **error.facts
+            )
         error = for_operator(error, self._engine.directory, self._damage.advice_when_stopped)
         self.sequencer.abort(error)
         fail(self.failed, error)

@@ -11,12 +11,14 @@ from collections.abc import Callable
 from functools import partial
 
 from shoal.base.findings import Finding
-from shoal.config import Config
 from shoal.errors import DatabaseCorrupt
+from shoal.observe.advice import advise
+from shoal.observe.incidents import Damaged, Setup
 from shoal.storage.disk.workers import Worker
-from shoal.storage.engine.damage import Damage, copy_advice, describe, salvage_advice
+from shoal.storage.engine.damage import Damage, describe
 from shoal.storage.engine.engine import Engine
 from shoal.storage.journal.journal import Journal
+from shoal.storage.node_setup import role_in
 from shoal.storage.recovery import JOURNAL_MENDED, can_repair, mark_damaged, needs_copy_to_repair
 from shoal.storage.tables.verify_store import Effect
 
@@ -28,13 +30,13 @@ class NodeDamage:
 
     def __init__(
         self,
-        config: Config,
+        setup: Setup,
         engine: Engine,
         journal: Journal,
         writer: Worker,
         failed: Callable[[BaseException], None],
     ) -> None:
-        self._config = config
+        self._setup = setup
         self._engine = engine
         self._journal = journal
         self._writer = writer
@@ -45,25 +47,29 @@ class NodeDamage:
         """The damage that has not been repaired. Safe to read from any thread."""
         return self._engine.damage
 
+    def setup(self) -> Setup:
+        """Return the node's setup, with its present role."""
+        if self._setup.role == "cache":
+            return self._setup
+        return self._setup._replace(role=role_in(self._journal.configuration, self._setup.node_id))
+
     def repairs_itself(self) -> bool:
         """Whether the next start could replace the databases. Safe to call from any thread."""
-        return self._config.mode == "jetstream" or can_repair(self._journal)
+        return self._setup.role == "cache" or can_repair(self._journal)
 
     def awaits_copy(self) -> bool:
         """Whether the node works with damage that only a copy from another member can repair."""
-        return bool(self.known) and self._config.mode != "jetstream" and needs_copy_to_repair(self._journal)
+        return bool(self.known) and self._setup.role != "cache" and needs_copy_to_repair(self._journal)
 
     @property
     def advice(self) -> str:
         """The sentence that tells the operator what to do."""
-        return copy_advice(self._config.data_dir) if self.awaits_copy() else self.advice_when_stopped
+        return advise(Damaged("copy"), self.setup()) if self.awaits_copy() else self.advice_when_stopped
 
     @property
     def advice_when_stopped(self) -> str:
         """Like `advice`, once the damage has stopped the node."""
-        if self.repairs_itself():
-            return "Restart the node: it then replaces the damaged files"
-        return salvage_advice(self._config.data_dir)
+        return advise(Damaged("restart" if self.repairs_itself() else None), self.setup())
 
     def findings(self) -> list[Finding]:
         """Return a finding for each damaged store, and for a journal that was damaged."""

@@ -6,7 +6,7 @@ import re
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, Literal, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -22,6 +22,7 @@ from shoal.model.machine.commands import (
 )
 from shoal.model.machine.feature_levels import require_supported
 from shoal.model.machine.shared_tokens import change, decode_shared
+from shoal.observe.incidents import Role
 from shoal.raft.log import Configuration, Kind, feature_level_of
 from shoal.salvage.digests import checked_meta
 from shoal.salvage.journal_records import JournalRecords, read_journal
@@ -37,8 +38,6 @@ from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import CATALOG_MIGRATIONS, STORE_MIGRATIONS, TOKENS
 from shoal.storage.transfer.install import AWAITING_COPY, pending_install
 from shoal.system.node_files import CACHE
-
-Role = Literal["single", "member", "witness", "cache"]
 
 _STORE_FILE: Final = re.compile(r"(.+)-([0-9]+)\.db")
 _SMALL_FILE_BYTES: Final = 16 * 1024 * 1024

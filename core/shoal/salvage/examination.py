@@ -9,12 +9,13 @@ from shoal.model.lost import LOST_STREAM
 from shoal.model.machine.commands import Append
 from shoal.model.machine.feature_levels import CUTS
 from shoal.model.machine.machine import StoreState
+from shoal.salvage.backups.earlier import EarlierFolders, fill_gaps, has_gaps, repeat_deletes
 from shoal.salvage.backups.left_out import has_secrets, rows_with_secrets
 from shoal.salvage.backups.rows import Backup, add_copied, add_names, add_rows, chain_of, shared_through
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import COPIED, EVENT_TREES, ROLL_UP_TREES, Evidence, FoundIn
 from shoal.salvage.gaps import Gaps
-from shoal.salvage.logged import Matcher, Reached, add_logged_names, commands_of
+from shoal.salvage.logged import Matcher, Reached, add_logged_names, commands_of, logged_events
 from shoal.salvage.losses import Losses, listed
 from shoal.salvage.names import Names
 from shoal.salvage.replay import Start
@@ -47,7 +48,12 @@ class Examination:
     """
 
     def __init__(
-        self, evidence: Evidence, directory: DamagedDirectory, store: DamagedStore, step: Step
+        self,
+        evidence: Evidence,
+        directory: DamagedDirectory,
+        store: DamagedStore,
+        earlier: EarlierFolders,
+        step: Step,
     ) -> None:
         self.evidence = evidence
         self.names = Names(evidence)
@@ -59,6 +65,7 @@ class Examination:
         self._directory = directory
         self._store = store
         self._key = (store.name, store.created_index)
+        self._earlier = earlier
         self._step = step
         self._used: set[Backup] = set()
 
@@ -241,7 +248,19 @@ class Examination:
             ),
         )
         self._find_start(meta, reached, heads_known=counted >= end)
+        self._use_earlier_folders(streams, placeholders=meta is not None and WITHHELD not in meta)
         self._describe(streams)
+
+    def _use_earlier_folders(self, streams: Streams, *, placeholders: bool) -> None:
+        stores = self._earlier.stores(self._key, has_gaps=has_gaps(self.evidence))
+        fill_gaps(self.evidence, stores, set(streams.findings.withheld), placeholders=placeholders)
+        for store in (each for each in stores if each.folder.has_lost_entries):
+            logged = {each.stream_id for each in logged_events(self._directory, self._store)}
+            if names := repeat_deletes(self.evidence, store, logged):
+                self.losses.report.unknown.append(
+                    f"{store.folder.path} shows that events of these streams were removed, which an earlier salvage "
+                    f"has brought back. Check them, as they have other events too: {listed(names)}."
+                )
 
     def _last_position(self, stated: int, counted: int, *, trusted: bool) -> int:
         """Return the store's last position. An outdated meta table states too low a one."""

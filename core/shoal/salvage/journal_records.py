@@ -94,7 +94,7 @@ class JournalRecords:
     def add_rounds(self, paths: list[Path], after: int) -> None:
         """Take the entries after `after` that the journal lacks from rounds, which omit tokens and secrets."""
         for path in paths:
-            indexes = [each.index for each in self._records_in(path) if each.index > after]
+            indexes = [each.index for each in self.records_in(path) if each.index > after]
             near = [r.indexes for r in self._runs if indexes and r.indexes.stop > indexes[0]]
             for index in indexes:
                 if not any(index in each for each in near):
@@ -106,7 +106,8 @@ class JournalRecords:
             self.last_index = max(self.last_index, self.last_from_rounds)
             self.missing = self._gaps()
 
-    def _records_in(self, path: Path) -> list[Record]:
+    def records_in(self, path: Path) -> list[Record]:
+        """Return the readable entries of a segment or a round."""
         if path.name.endswith(SUFFIX):
             return live_entries(_read_segment(path, self._opener).records)
         with open_source(path) as source:
@@ -128,7 +129,7 @@ class JournalRecords:
         for run in self._runs:
             if run.indexes.stop > after + 1:
                 if run.path != path:
-                    path, records = run.path, self._records_in(run.path)
+                    path, records = run.path, self.records_in(run.path)
                 yield from (each for each in records if each.index > after and each.index in run.indexes)
 
     def _begin_segment(self, head: SegmentHead, *, follows: bool) -> None:

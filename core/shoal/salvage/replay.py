@@ -211,7 +211,7 @@ class Replayer:
             self._losses.new_history = True
             self._losses.report.unknown.append(
                 "The entries that deleted or shortened these streams are lost, perhaps with appends. The removals "
-                f"were repeated from what the write-ahead log shows: {listed(repeated)}."
+                f"were repeated from what a backup or the write-ahead log shows: {listed(repeated)}."
             )
 
     def _remove(self, stream_id: str, head: Head, before: int, recreated_from: int) -> None:

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
+
+LEAVE_OUT: Final = "to salvage without it, leave out this --backup"
 
 Tokens = Literal["none", "kept", "dropped"]
 
@@ -35,7 +37,7 @@ class Positions(msgspec.Struct, frozen=True):
 
 
 class StoreReport(msgspec.Struct):
-    """What became of one store. Events that an earlier salvage lost are not listed again."""
+    """What became of one store."""
 
     name: str
     events: int = 0
@@ -60,6 +62,8 @@ class StoreReport(msgspec.Struct):
     """The name of the file in the new directory with the events that could not be placed. Some may be deleted ones."""
     exported: int = 0
     """The number of events in that file."""
+    lost_earlier: int = 0
+    """The number of placeholders from earlier salvages that no backup could replace."""
 
     @property
     def lost_events(self) -> int:
@@ -69,9 +73,8 @@ class StoreReport(msgspec.Struct):
     @property
     def complete(self) -> bool:
         """Whether the store is certain to have lost nothing."""
-        return not (
-            self.lost or self.lost_positions or self.unverified or self.unknown or self.dropped or self.export
-        )
+        has_placeholders = self.lost_events or self.lost_earlier
+        return not (has_placeholders or self.unverified or self.unknown or self.dropped or self.export)
 
 
 class Report(msgspec.Struct):

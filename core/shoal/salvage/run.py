@@ -18,11 +18,14 @@ from shoal.model.machine.feature_levels import FIRST_LEVEL, LATEST_LEVEL, PLACEH
 from shoal.model.machine.shared_tokens import encode_shared
 from shoal.node.backups.replacement import require_replaceable
 from shoal.node.backups.restore import begin_restoring, claiming, make_journal
+from shoal.observe.advice import advise
+from shoal.observe.incidents import ClusterLeft, Damaged, EventsLost, Role
 from shoal.raft.history import history_id
 from shoal.raft.log import Configuration
-from shoal.salvage.backups.given import open_backups
-from shoal.salvage.backups.rows import Backup, recognise, stand_in
-from shoal.salvage.directory import DamagedDirectory, DamagedStore, Role
+from shoal.salvage.backups.earlier import SCRATCH, EarlierFolders
+from shoal.salvage.backups.given import Given, open_backups
+from shoal.salvage.backups.rows import recognise, stand_in
+from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.losses import listed
 from shoal.salvage.report import Report, StoreReport
 from shoal.salvage.small_files import carry_files, carry_tokens
@@ -35,7 +38,8 @@ from shoal.storage.disk.free_space import is_disk_full
 from shoal.storage.disk.generation import FIRST_GENERATION, DataLayout, layout_of, write_current
 from shoal.storage.engine.engine import CATALOG, STORES_DIGEST
 from shoal.storage.journal.segment import Identity
-from shoal.storage.recovery import new_identity
+from shoal.storage.node_setup import setup_of
+from shoal.storage.recovery import new_identity, remove_tree
 from shoal.storage.tables.database import Database, with_origins
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.storage.tables.schema import (
@@ -104,7 +108,8 @@ def salvage(
 ) -> Report:
     """Make a healthy data directory in the empty `target.data_dir` from what can be read in `damaged.data_dir`.
 
-    `backups` may be damaged files, and directories of backups. With them, the damaged directory may be empty.
+    `backups` may be damaged files, and directories of backups. With them, the damaged directory may be empty. The
+    backups in `damaged.backup_dir` are used too.
     The damaged directory is never changed. No node starts on the target until it is complete, and an interrupted
     salvage can be repeated. Raises ConfigError for unusable directories, DataDirLocked if a node uses one of them,
     InvalidRequest for a backup of another store, DiskFull, and StorageError if nothing can be salvaged.
@@ -115,12 +120,12 @@ def salvage(
         mark_incomplete(damaged, target, dependencies.files)
         progress("reading the journal", 0, 1)
         directory = DamagedDirectory(damaged, opener)
+        setup = setup_of(damaged, dependencies.installation, directory.identity, directory.configuration)
         if directory.role == "witness":
-            raise StorageError(
-                f"{damaged.data_dir} belongs to a witness, which stores no events: remove the member and add it again"
-            )
+            advice = advise(Damaged(), setup)
+            raise StorageError(f"{damaged.data_dir} belongs to a witness, which stores no events. {advice}")
         paths = [each if isinstance(each, Path) else each.path for each in backups]
-        stores, given, history, notes = _survey(directory, paths, progress)
+        stores, given, history = _survey(directory, paths, damaged.backup_dir, progress)
         stack.enter_context(claiming(layout))
         stack.enter_context(_explaining(target.data_dir))
         begin_restoring(dependencies.files, layout)
@@ -131,17 +136,24 @@ def salvage(
             _clear(layout, dependencies.files)  # the target may be on the same disk, which must not stay full
             raise
         write_current(dependencies.files, layout.root, FIRST_GENERATION)
-        report.notes += notes
+        report.notes += given.notes
+        if directory.role == "member":
+            report.notes.append(f"{advise(ClusterLeft(), setup)}.")
+        if report.unknown or any(
+            each.lost_events or each.lost_earlier or each.unknown for each in report.stores
+        ):
+            report.notes.append(f"{advise(EventsLost(), setup)}.")
         return report
 
 
 def _survey(
-    directory: DamagedDirectory, paths: Sequence[Path], progress: Progress
-) -> tuple[list[DamagedStore], list[Backup], str | None, list[str]]:
-    """Return the stores, the backups, their history and notes, and complete the journal from rounds."""
+    directory: DamagedDirectory, paths: Sequence[Path], own_dir: Path | None, progress: Progress
+) -> tuple[list[DamagedStore], Given, str | None]:
+    """Return the stores, the backups and their history, and complete the journal from rounds."""
     stores, identity = directory.stores(), directory.identity
     history = None if identity is None else history_id(directory.configuration, identity.cluster_id, 0)
-    given, rounds, notes = open_backups(paths, history, progress)
+    found = open_backups(directory, history, paths, own_dir, progress)
+    given, rounds = found.backups, found.rounds
     if not stores and (identity is None or not directory.knows_stores):
         if given:
             newest = stand_in(given)
@@ -160,35 +172,34 @@ def _survey(
             directory.journal.add_rounds(files, after)
     if directory.is_replaced or directory.journal.last_from_rounds:
         stores = directory.stores()
-        notes.append("Backups hold no tokens, passwords or keys: set those again that are missing.")
-    if directory.role == "member":
-        notes.append(
-            "To form the cluster again, move the other members' data directories aside, and follow 'From one node "
-            "to three' in docs/operate/cluster.md with this result as the single node, and with new certificates. "
-            "So copy neither of the directories member and shoal-ca."
-        )
-    return stores, given, max(own, key=lambda each: each.whole).history if own else history, notes
+        found.notes.append("Backups hold no tokens, passwords or keys: set those again that are missing.")
+    return stores, found, max(own, key=lambda each: each.whole).history if own else history
 
 
 def _fill(
     directory: DamagedDirectory,
     stores: Sequence[DamagedStore],
-    backups: Sequence[Backup],
+    given: Given,
     history: str | None,
     target: Config,
     dependencies: Dependencies,
     progress: Progress,
 ) -> Report:
     layout, before = layout_of(target), _level_of(directory, stores)
-    writer = StoreSalvage(directory, backups, layout, before, dependencies, progress)
-    losses = [writer.salvage(store) for store in stores]
+    backups = given.backups
+    with closing(EarlierFolders(given.earlier, layout, dependencies, progress)) as earlier_folders:
+        writer = StoreSalvage(directory, backups, earlier_folders, layout, before, dependencies, progress)
+        losses = [writer.salvage(store) for store in stores]
     for backup in backups:
         backup.require_related()
     own = directory.identity if directory.role == "single" and directory.configuration.members else None
     identity = own or new_identity(target, dependencies.entropy)
     reached = max(directory.catalog_index, *(each.applied_index for each in stores), 0)
     reached = max([reached, *(each.index for each in backups if each.same_history)])
-    unknown = _unknown(directory, reached)
+    salvaged_after = (each.file.head.origins.get(each.history, -1) for each in backups if each.same_history)
+    unknown = _unknown(
+        directory, reached, was_continued=max(salvaged_after, default=-1) >= directory.catalog_index > 0
+    )
     report = Report(
         identity.cluster_id,
         identity.node_id,
@@ -199,7 +210,7 @@ def _fill(
         carry_tokens(directory, target.data_dir, same_node=own is not None),
         [each.report for each in losses],
         unknown,
-        carry_files(directory, target.data_dir, same_node=own is not None),
+        carry_files(directory, target.data_dir, same_node=own is not None) + earlier_folders.notes,
     )
     if directory.journal.problems:
         report.notes.append(f"The journal is damaged: {listed(directory.journal.problems)}.")
@@ -265,13 +276,18 @@ def _last_term(directory: DamagedDirectory, stores: Sequence[DamagedStore]) -> i
     return max(1, *terms, journal.head.hard_state.term if journal.head else 0)
 
 
-def _unknown(directory: DamagedDirectory, reached: int) -> list[str]:
+def _unknown(directory: DamagedDirectory, reached: int, *, was_continued: bool) -> list[str]:
     """Return what may be lost outside any one store. `reached` is the last entry that a database or backup has."""
     found = []
     journal = directory.journal
     if directory.is_replaced:
         found.append(
             "Only backups were read. Any appends and deletes after their last readable part are lost."
+        )
+    elif was_continued:
+        found.append(
+            "A node has run on an earlier salvage of this directory, and what it stored after its last backup is "
+            "missing here. To keep that, salvage that node's directory instead."
         )
     elif directory.end_may_be_lost or journal.last_index < reached:
         found.append(
@@ -373,6 +389,8 @@ def _clear(layout: DataLayout, files: Files) -> None:
     left += layout.data_dir.glob(EXPORT.format("*"))
     for path in (*left, *databases[0].glob("*.scratch"), *layout.data_dir.glob("journal/*")):
         files.unlink(path)
+    if (layout.root / SCRATCH).exists():
+        remove_tree(files, layout.root / SCRATCH)
     files.mkdir(databases[0])
 
 

@@ -16,6 +16,7 @@ import msgspec
 from shoal.model.encoding.names import COLLECTIONS, DEFAULT_TARGETS_ITEM, PRIVATE_PREFIX, is_session
 from shoal.model.machine.feature_levels import FIRST_LEVEL
 from shoal.model.receipts import DOCUMENTS
+from shoal.salvage.backups.earlier import EarlierFolders
 from shoal.salvage.backups.rows import Backup, chain_of
 from shoal.salvage.directory import DamagedDirectory, DamagedStore
 from shoal.salvage.evidence import Evidence, FoundIn
@@ -50,6 +51,7 @@ class StoreSalvage:
         self,
         directory: DamagedDirectory,
         backups: Sequence[Backup],
+        earlier: EarlierFolders,
         layout: DataLayout,
         level: int,
         dependencies: Dependencies,
@@ -57,6 +59,7 @@ class StoreSalvage:
     ) -> None:
         self._directory = directory
         self._backups = sorted(backups, key=lambda each: (each.index, each.whole), reverse=True)
+        self._earlier = earlier
         self._layout = layout
         self._level = level
         self._dependencies = dependencies
@@ -94,11 +97,17 @@ class StoreSalvage:
         key, report = (store.name, store.created_index), losses.report
         backups = [each for each in self._backups if key in each.stores]
         ahead = any(each.same_history and each.stores[key] > new.state.position for each in backups)
-        if ahead or losses.has_gaps or report.unknown:
+        has_lost = ahead or losses.has_gaps or report.unknown
+        earlier = self._earlier.stores(key, has_gaps=report.lost_earlier > 0)
+        earlier = [each for each in earlier if each.folder.is_prefix or each.folder.has_lost_entries]
+        if has_lost or earlier:
             total = examination.evidence.one("SELECT 2 * count(*) FROM candidate")
             unplaced = Unplaced(examination, new, self._step(f"exporting what {store.name} lacks", total))
-            unplaced.add_rows(backups, key)
-            unplaced.add_logged(logged_events(self._directory, store), losses)
+            if has_lost:
+                unplaced.add_rows(backups, key)
+                unplaced.add_logged(logged_events(self._directory, store), losses)
+            for each in earlier:
+                unplaced.add_earlier(each)
             report.exported = unplaced.write(self._layout.data_dir / EXPORT.format(store.name))
             report.export = EXPORT.format(store.name) if report.exported else None
             self._dependencies.files.sync_dir(self._layout.data_dir)
@@ -141,11 +150,11 @@ class StoreSalvage:
                 usable.sort(key=lambda each: not (each.whole or each.has_heads))
                 examination.of_backups(usable, usable[0].level)
             return examination
-        if (
-            ends_well
-            and directory.covers(store.created_index - 1, reached)
-            and all(b.related for b in backups)
-        ):
+        newest = max((each.index for each in backups if each.same_history), default=0)
+        is_logged = ends_well and directory.covers(store.created_index - 1, reached)
+        # A backup that is ahead of the journal may have later deletes.
+        is_latest = newest <= directory.journal.last_index
+        if is_logged and is_latest and all(each.related for each in backups):
             return examination
         level = min(self._level, directory.level_after(reached))
         if store.schema is not None:
@@ -154,10 +163,9 @@ class StoreSalvage:
                 max((n for n, each in SCHEMAS.items() if each.store <= store.schema), default=FIRST_LEVEL),
             )
         examination.of_file(backups, level, self._throttled(f"reading {store.name}"))
-        newest = max((each.index for each in backups if each.same_history), default=0)
         if examination.losses.nothing and directory.covers(examination.start.after, newest):
             return examination
-        if ends_well and directory.covers(store.created_index - 1, reached):
+        if is_logged and is_latest:
             return self._begin(store, stack)
         for backup in (each for each in backups if each.same_history and each.whole):
             continued = ends_well and directory.covers(backup.index, reached)
@@ -177,15 +185,16 @@ class StoreSalvage:
                 if has_rows and examination.losses.has_gaps:  # The file may have what the backups lack.
                     examination = self._begin(store, stack)
                     examination.of_file(backups, level, self._throttled(f"reading {store.name}"))
-                break
-        return examination
+                    break
+                return examination
+        return self._begin(store, stack) if is_logged else examination
 
     def _begin(self, store: DamagedStore, stack: ExitStack) -> Examination:
         stack.close()
         path = self._layout.directory(FIRST_GENERATION) / "salvage.scratch"
         stack.callback(path.unlink, missing_ok=True)
         evidence = stack.enter_context(closing(Evidence(path, self._dependencies.vfs)))
-        return Examination(evidence, self._directory, store, self._step)
+        return Examination(evidence, self._directory, store, self._earlier, self._step)
 
     def _rebuild(self, examination: Examination, new: StoreDb) -> list[str]:
         evidence = examination.evidence
@@ -215,6 +224,7 @@ class StoreSalvage:
             (LOST_MARK,),
         ).get
         report.events = int(report.events)
+        report.lost_earlier = max(0, int(placeholders) - report.lost_events)
         self.has_placeholders |= placeholders > 0
         private = "stream >= ?1 AND stream < ?1 || x'ff'"
         report.kept = {

@@ -17,6 +17,7 @@ from shoal.errors import ShoalError
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.machine.payload import prepare
 from shoal.model.machine.stored_ids import encode_tags
+from shoal.salvage.backups.earlier import EarlierStore
 from shoal.salvage.backups.rows import Backup
 from shoal.salvage.evidence import FoundIn
 from shoal.salvage.examination import Examination
@@ -51,6 +52,13 @@ class Unplaced:
                 self._add_row(EventRow(*row), stream, kind)
         for each in self._evidence.candidates("source != ?", FoundIn.BACKUP):
             self._add_row(each, name_of("stream", each.stream), name_of("type", each.type))
+
+    def add_earlier(self, store: EarlierStore) -> None:
+        """Add the events that an earlier salvage has lost. It may have moved others, so their ids decide."""
+        for stream, kind, *columns in store.events():
+            row: EventRow[bytes] = EventRow(*columns)
+            if self._view.stored_id(stream, row.event_id) is None:
+                self._add_row(row, stream, kind)
 
     def _add_row(self, row: EventRow[Any], stream: str | None, kind: str | None) -> None:
         self._tick()

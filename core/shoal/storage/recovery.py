@@ -41,17 +41,26 @@ from shoal.errors import (
     StorageError,
 )
 from shoal.model.machine.feature_levels import LATEST_LEVEL, require_supported
+from shoal.observe.advice import advise
+from shoal.observe.incidents import Damaged
 from shoal.raft.log import level_at
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import Files, RealFiles, make_directory
 from shoal.storage.disk.free_space import Reserve, is_disk_full
-from shoal.storage.disk.generation import DataLayout, current_generation, next_generation, write_atomically
-from shoal.storage.engine.damage import copy_advice, describe, is_corrupt, salvage_advice
+from shoal.storage.disk.generation import (
+    BrokenDirectory,
+    DataLayout,
+    current_generation,
+    next_generation,
+    write_atomically,
+)
+from shoal.storage.engine.damage import describe, is_corrupt
 from shoal.storage.engine.engine import CATALOG, Engine, Settings, open_engine, remove_database
 from shoal.storage.engine.soundness import check_ends
 from shoal.storage.journal.journal import Journal, open_journal
 from shoal.storage.journal.segment import Identity
 from shoal.storage.journal.segment_files import SegmentFiles
+from shoal.storage.node_setup import read_setup
 from shoal.storage.tables.database import open_connection, read_meta
 from shoal.storage.transfer.install import AWAITING_COPY, INSTALL, complete, empty, pending_install
 from shoal.system.node_files import CACHE, LOCK_FILE
@@ -170,9 +179,9 @@ def recover(config: Config, dependencies: Dependencies, layout: DataLayout, rese
                 raise
             reserve.release()
             return attempt()
-    except JournalCorrupt as error:
-        advice = salvage_advice(config.data_dir)
-        raise JournalCorrupt(f"{error.detail}, or salvage it. {advice}", **error.facts) from error
+    except (JournalCorrupt, DatabaseCorrupt, BrokenDirectory) as error:
+        advice = advise(Damaged(), read_setup(config, dependencies.installation))
+        raise type(error)(f"{error.detail}. {advice}", **error.facts) from error
     except apsw.BusyError as error:
         raise DataDirLocked(
             f"a database of {config.data_dir} cannot be locked: close any program that has it open. "
@@ -264,7 +273,7 @@ def open_storage(
     segment_bytes: int,
     floor_bytes: int,
 ) -> Opened:
-    """Recover the whole data directory. Raises StorageError or a subclass, with a message that says what to do."""
+    """Recover the whole data directory. Raises StorageError or a subclass."""
     install = pending_install(files, layout)
     generation = current_generation(files, layout) if install is None else install.generation
     directory = layout.directory(generation)
@@ -312,8 +321,7 @@ def open_storage(
         else:
             journal.close()
             raise DatabaseCorrupt(
-                f"{error.detail}. The node can neither work safely with this damage nor repair it. "
-                f"{salvage_advice(layout.data_dir)}"
+                f"{error.detail}. The node can neither work safely with this damage nor repair it"
             ) from error
         engine = open_databases(files, journal, layout, generation, settings, bare=rebuilding)
     except BaseException:
@@ -434,11 +442,9 @@ def open_databases(
             waits = needs_copy_to_repair(journal) and not (directory / SUSPECT).exists()
             keeps_damage = not cached and (waits or not can_repair(journal))
             _check(engine, keeps_damage=keeps_damage)
-            _require_fit(journal, engine, layout.data_dir)
+            _require_fit(journal, engine)
             _catch_up(journal, engine, cached=cached, keeps_damage=keeps_damage)
             engine.save_damage()
-            advice = copy_advice(layout.data_dir) if waits else salvage_advice(layout.data_dir)
-            engine.notes += [f"{each}. {advice}" for each in describe(engine.damage)]
             remove_orphans(files, engine, layout.others(generation))
     except BaseException as error:
         engine.close()
@@ -462,18 +468,18 @@ def _check(engine: Engine, *, keeps_damage: bool) -> None:
     suspect.unlink(missing_ok=True)
 
 
-def _require_fit(journal: Journal, engine: Engine, data_dir: Path) -> None:
-    """Raise StorageError unless the journal continues where the databases end."""
-    directory, advice = engine.directory, f"or salvage it. {salvage_advice(data_dir)}"
+def _require_fit(journal: Journal, engine: Engine) -> None:
+    """Raise BrokenDirectory unless the journal continues where the databases end."""
+    cause = "so the directory is damaged or was not copied as a whole"
     if engine.newest_applied > journal.last_index:
-        raise StorageError(
-            f"{directory}: the database has entry {engine.newest_applied}, but the journal ends at "
-            f"{journal.last_index}; restore the data directory as a whole, {advice}"
+        raise BrokenDirectory(
+            f"{engine.directory}: the database has entry {engine.newest_applied}, but the journal ends at "
+            f"{journal.last_index}, {cause}"
         )
     if journal.first_index > engine.oldest_applied + 1:
-        raise StorageError(
-            f"{directory}: the journal begins at entry {journal.first_index}, but the database ends at "
-            f"{engine.oldest_applied}; restore the data directory as a whole, {advice}"
+        raise BrokenDirectory(
+            f"{engine.directory}: the journal begins at entry {journal.first_index}, but the database ends at "
+            f"{engine.oldest_applied}, {cause}"
         )
 
 

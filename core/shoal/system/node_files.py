@@ -46,6 +46,8 @@ TERMS_FILE: Final = _declare("terms.history", "history", "rebuild")
 """Where the latest terms began and ended."""
 FORKS_FILE: Final = _declare("forks.json", "history", "copy")
 """The members and backups whose history has forked from this node's."""
+FORKED_BACKUPS_FILE: Final = _declare("backup-forks.json", "history", "copy")
+"""The positions at the latest starts, and the details of backups that have forked."""
 CLOCK_FILE: Final = _declare("steady-clock.json", "machine", "copy")
 """For how long the clock has been synchronised."""
 TIME_FILE: Final = _declare("time.json", "membership", "copy")

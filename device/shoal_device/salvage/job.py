@@ -8,6 +8,7 @@ ends, it removes the order, so that the node starts again.
 from __future__ import annotations
 
 import argparse
+import os
 import shutil
 import time
 from collections.abc import Callable
@@ -38,6 +39,8 @@ from shoal_device.salvage.records import AnyOrder, read_order, read_record, stor
 
 MAX_STARTS: Final = 5
 """After this many starts the job gives up, so that a job that always crashes cannot keep the node stopped."""
+DISK_WAIT_S: Final = 20
+
 _COPY_BYTES: Final = 256 * 1024
 _PROGRESS_S: Final = 0.5
 
@@ -134,12 +137,24 @@ def _salvaged(paths: BoardPaths, request: StartSalvage, progress: Progress) -> R
     token = admin_token(paths.store, request.token_id)
     backups = [backup_uploads(paths).file(sha256) for sha256 in request.backups]
     target = msgspec.structs.replace(damaged, data_dir=paths.salvaged_store)
-    report = salvage(damaged, target, backups, Dependencies(), progress)
+    if paths.disk_approval.exists():
+        _await_disk(paths, progress)
+        damaged = msgspec.structs.replace(damaged, backup_dir=paths.disk_backups)
+    report = salvage(damaged, target, backups, Dependencies(installation="card"), progress)
     # Only an admin can make tokens, so without this one nobody could reach the board over the network.
     tokens = TokenFile(paths.salvaged_store)
     if token not in tokens.tokens():
         tokens.keep(token)
     return report
+
+
+def _await_disk(paths: BoardPaths, progress: Progress) -> None:
+    """After a power cut, the job starts before the agent has mounted the disk. The report warns of a missing one."""
+    for waited_s in range(DISK_WAIT_S):
+        if os.access(paths.disk_backups, os.R_OK):
+            return
+        progress("waiting for the USB disk", waited_s, DISK_WAIT_S)
+        time.sleep(1)
 
 
 def _give_up(paths: BoardPaths, order: AnyOrder, reason: str) -> None:

@@ -144,15 +144,18 @@ class SalvageOrders:
 
     def _require_single(self) -> None:
         # Imported late, because the agent runs all the time and rarely needs the storage code.
+        from shoal.observe.advice import advise
+        from shoal.observe.incidents import SalvageRequested
         from shoal.salvage.run import role_of
+        from shoal.storage.node_setup import read_setup
 
-        if role_of(store_config(self._paths)) != "single":
-            raise InvalidRequest(
-                "other nodes have this board's events too, so repair it from them, which loses nothing: see "
-                "'Damaged data' in docs/operate/backup.md. Only if they are lost for good, pass --alone, which "
-                "makes this board a new cluster of its own",
-                pointer="alone",
+        config = store_config(self._paths)
+        if role_of(config) != "single":
+            better = advise(SalvageRequested(), read_setup(config, "card"))
+            refusal = (
+                "this board is a member of a cluster, and only --alone makes it a new cluster of its own"
             )
+            raise InvalidRequest(f"{refusal}. {better}" if better else refusal, pointer="alone")
 
     def _require_space(self, backups: list[Path]) -> None:
         sizes = [_size(each) for each in self._paths.store.rglob("*") if each.is_file()]

@@ -7,12 +7,13 @@ import time
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
 
 import click
 
 from shoal.errors import DiskFull, StorageError
 from shoal.model.encoding.names import SYSTEM_PREFIX
+from shoal.salvage.report import LEAVE_OUT
 from shoal_host.terminal.exits import UNAVAILABLE, Failure, Interrupted, one_line, visible
 from shoal_host.terminal.progress import SHOW_AFTER_S, steps
 
@@ -27,13 +28,22 @@ _LINE_PERCENT: Final = 10
 """The progress is shown in steps of this size, because each is a line of its own in a log file."""
 
 
+class _BackupPath(click.Path):
+    """A printed command names the backups even if their disk has failed too."""
+
+    def fail(
+        self, message: str, param: click.Parameter | None = None, ctx: click.Context | None = None
+    ) -> NoReturn:
+        super().fail(f"{message} {LEAVE_OUT.capitalize()}.", param, ctx)
+
+
 def backups_option(which: str, *, directories: bool = False) -> Callable[[Command], Command]:
     """Return the option --backup. `which` says which backups the command takes."""
     return click.option(
         "--backup",
         "backups",
         multiple=True,
-        type=click.Path(exists=True, dir_okay=directories, path_type=Path),
+        type=_BackupPath(exists=True, dir_okay=directories, path_type=Path),
         metavar="FILE",
         help=f"A backup {which}, to fill the gaps from. May be repeated.",
     )
@@ -103,7 +113,7 @@ def report_lines(report: Report, *, without_tokens: str, directory: Path = Path(
 def _verdict(report: Report) -> str:
     if report.complete:
         return "Nothing was lost."
-    if lost := sum(store.lost_events for store in report.stores):
+    if lost := sum(store.lost_events + store.lost_earlier for store in report.stores):
         exported = sum(store.exported for store in report.stores)
         return f"Lost in all: {_events(lost)}." + (f" Exported: {_events(exported)}." if exported else "")
     return "No event is known to be lost, but the result may be incomplete, as listed above."
@@ -113,6 +123,8 @@ def _store_lines(store: StoreReport) -> Iterator[str]:
     backups = f" ({store.from_backups:,} from backups)" if store.from_backups else ""
     yield f"Store {visible(store.name)}: {_events(store.events)} saved{backups}, {store.lost_events:,} lost."
     yield from _stream_lines("lost", store.lost)
+    if store.lost_earlier:
+        yield f"  lost in an earlier salvage, and still placeholders: {_events(store.lost_earlier)}"
     if store.lost_positions:
         yield f"  lost, stream unknown (see the stream $lost): {_ranges('position', store.lost_positions)}"
     yield from _stream_lines("kept, but no hash could verify it", store.unverified)

@@ -6,9 +6,13 @@ from hashlib import sha256
 from pathlib import Path
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from shoal.raft.log import Kind
 from shoal.storage.backups.round_file import encode_round, members_in
+from shoal.storage.transfer.backup_file import BackupWriter, Foot, members_in_foot
+from shoal.storage.transfer.chunk_format import StoreAt
 from shoal.types import ANY_VERSION
 from shoal_host.local import service
 from tests.support.backup_directories import one_round
@@ -109,3 +113,10 @@ def test_a_round_of_an_earlier_release_states_no_members():
     content = encode_round("0" * 16, [(Kind.NO_OP, 1, 1, b"")], 3)
     earlier = content[: content.index(b"SMEMBERS")]
     assert (members_in(content), members_in(earlier + sha256(earlier).digest())) == (3, 0)
+
+
+@given(st.integers(0, 2**40), st.integers(0, 300), st.binary(max_size=40))
+def test_the_end_of_a_backup_gives_its_members(index, members, noise):
+    end = BackupWriter().foot(Foot(index, (StoreAt("main", 4, index, bytes(8) + noise),), members))
+    assert members_in_foot(noise + end) == members
+    assert members_in_foot(noise) == members_in_foot(bytes(100)) == 0

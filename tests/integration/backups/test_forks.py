@@ -11,7 +11,9 @@ from shoal.errors import InvalidRequest
 from shoal.node import forks
 from shoal.storage.backups.layout import lines_in
 from shoal.storage.backups.selection import select
-from shoal.system.node_files import TERMS_FILE
+from shoal.storage.dependencies import Dependencies
+from shoal.system.node_files import FORKED_BACKUPS_FILE, TERMS_FILE
+from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
 from tests.support.backup_directories import content_of, one_round, restore_beside
 from tests.support.fixtures.nodes import commit, events, everything, image, opened, settle, small
@@ -118,6 +120,10 @@ async def test_the_original_and_its_copy_both_warn_once_they_share_a_directory(t
         for node in (first, second):
             (finding,) = await forked(node)
             assert "rolled back, or it was copied" in finding.what
+            assert finding.remedy.startswith(
+                "If this card was copied and this node is the original, keep its data"
+            )
+            assert ("To continue from the backups" in finding.remedy) == (node is second)
     assert len(await asyncio.to_thread(lines_in, disk)) == 3
 
 
@@ -178,3 +184,139 @@ async def test_the_file_of_terms_has_a_limit(tmp_path, monkeypatch):
     async with opened(small(tmp_path)) as node:
         known = [node.jobs.forks.term_at(index) == term for index, term in terms]
     assert known == [False, False, False, True, True]
+
+
+async def two_disks(tmp_path, disk):
+    """Return an old image, a disk that ends before it, and one that has more than `disk`."""
+    for name in ("early", "late"):
+        (tmp_path / name).mkdir()
+    async with opened(small(tmp_path / "card")) as node:
+        await append(node, 1)
+        await one_round(node, tmp_path / "early")
+    old, _, _ = await lose_events(tmp_path / "card", disk)
+    async with opened(small(tmp_path / "card")) as node:
+        await append(node, 20)
+        await one_round(node, tmp_path / "late")
+    return old, tmp_path / "early", tmp_path / "late"
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize("appended", [0, 50])
+@pytest.mark.parametrize("kept", ["the image", "the backups"])
+async def test_a_second_disk_is_reported_once_if_it_has_more(tmp_path, disk, kept, appended):
+    data_dir, early, late = await two_disks(tmp_path, disk)
+    async with opened(small(data_dir)) as node:
+        await one_round(node, disk)
+        assert node.jobs.accept_fork()
+    if kept == "the backups":
+        data_dir = await asyncio.to_thread(restore_beside, next(disk.glob("shoal-1-*")))
+    async with opened(small(data_dir)) as node:
+        history = node.store("main").history
+        await append(node, appended)
+        for each in (disk, early):
+            await one_round(node, each)
+        assert await forked(node) == []
+        await one_round(node, late)
+        (finding,) = await forked(node)
+        assert f"the backups in {next(late.glob('shoal-1-*'))} have" in finding.what
+        assert node.jobs.accept_fork()
+    async with opened(small(data_dir)) as node:
+        for each in (late, disk, early):
+            await one_round(node, each)
+        assert (await forked(node), node.store("main").history) == ([], history)
+
+
+@pytest.mark.slow
+async def test_an_accepted_fork_stays_accepted_after_a_restore(tmp_path, disk):
+    old, _, late = await two_disks(tmp_path, disk)
+    async with opened(small(old)) as node:
+        for each in (disk, late):
+            await one_round(node, each)
+    async with opened(small(await asyncio.to_thread(restore_beside, next(disk.glob("shoal-2-*"))))) as node:
+        for each in (disk, late):
+            await one_round(node, each)
+        assert await forked(node) == []
+
+
+@pytest.mark.slow
+async def test_a_fork_that_an_earlier_release_has_passed_over_is_reported(tmp_path, disk, monkeypatch):
+    old, _, _ = await lose_events(tmp_path / "card", disk)
+    async with opened(small(old)) as node:
+        with monkeypatch.context() as patch:
+            patch.setattr(node.jobs.backups.source, "_forked", None)
+            await one_round(node, disk)
+        assert await forked(node) == []
+        for _ in range(3):
+            await one_round(node, disk)
+        (finding,) = await forked(node)
+    assert f"the backups in {next(disk.glob('shoal-1-*'))} have" in finding.what
+
+
+@pytest.mark.slow
+async def test_the_advice_takes_the_folder_in_which_a_restored_node_has_continued(tmp_path, disk):
+    old, _, _ = await lose_events(tmp_path / "card", disk)
+    async with opened(small(await asyncio.to_thread(restore_beside, disk))) as node:
+        await append(node, 5)
+        await one_round(node, disk)
+    async with opened(small(old)) as node:
+        await one_round(node, disk)
+        (finding,) = await forked(node)
+    assert finding.remedy.partition("`shoal restore ")[2].startswith(str(next(disk.glob("shoal-2-*"))))
+
+
+@pytest.mark.sampled
+@pytest.mark.parametrize(
+    ("day", "has_backed_up", "after"),
+    [
+        (100, "before", 3),
+        (1, "before", 3),
+        (100, "before and since", 3),
+        (100, "since", 0),
+        (100, "never", 0),
+    ],
+)
+async def test_the_export_begins_no_later_than_the_fork(tmp_path, disk, day, has_backed_up, after):
+    """The image is of day 0, and the backups end on day 90. A board without a clock continues on day 1."""
+
+    def running(data_dir, day):
+        clock = FakeClock()
+        clock.advance(day * 86_400_000)
+        return opened(small(data_dir), Dependencies(clock=clock))
+
+    async with running(tmp_path / "card", 0) as node:
+        await append(node, 3)
+        if "before" in has_backed_up:
+            node.jobs.backups.made()
+    old = image(tmp_path / "card", tmp_path / "old")
+    async with running(tmp_path / "card", 90) as node:
+        await append(node, 10)
+        await one_round(node, disk)
+    for _ in range(2):
+        async with running(old, day) as node:
+            await append(node, 2)
+            if "since" in has_backed_up:
+                node.jobs.backups.made()
+    async with running(old, day) as node:
+        await one_round(node, disk)
+        (finding,) = await forked(node)
+    assert f"`shoal export new-main.jsonl --after {after}`" in finding.remedy
+    assert (
+        ("exports all events" in finding.remedy)
+        == ("use --after 3 for main" in finding.remedy)
+        == (after == 0)
+    )
+    assert finding.what.count("was last written at") == 2
+
+
+@pytest.mark.slow
+async def test_a_finding_of_an_earlier_release_is_logged_and_gets_its_figures(tmp_path, disk, caplog):
+    old, _, _ = await lose_events(tmp_path / "card", disk)
+    async with opened(small(old)) as node:
+        await one_round(node, disk)
+    (old / FORKED_BACKUPS_FILE).unlink()
+    caplog.clear()
+    async with opened(small(old)) as node:
+        assert "To continue from the backups" in caplog.text
+        assert "the folder has reached" not in (await forked(node))[0].what
+        await one_round(node, disk)
+        assert "the folder has reached" in (await forked(node))[0].what

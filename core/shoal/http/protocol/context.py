@@ -25,7 +25,7 @@ from shoal.http.protocol.browser_guard import BrowserGuard
 from shoal.http.protocol.budget import MemoryBudget, Share
 from shoal.http.protocol.routing import Route
 from shoal.http.protocol.token_changes import TokenChanges
-from shoal.model.backup_rounds import Changes, Cursor
+from shoal.model.backup_rounds import Changes, Cursor, FolderFacts
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.event_json import LazyValue
 from shoal.model.machine.feature_levels import LevelStatus
@@ -110,7 +110,7 @@ class ServedBackups(Protocol):
     def last_us(self) -> int | None:
         """When the node was last backed up, or None if it never was."""
 
-    async def changes(self, cursor: Cursor) -> Changes:
+    async def changes(self, cursor: Cursor, folder: FolderFacts) -> Changes:
         """Return what follows `cursor`."""
 
     async def reported(self, every_ms: int | None, *, is_busy: bool) -> None:

@@ -440,5 +440,5 @@ class Reader:
     def _damaged(self, reason: str) -> DatabaseCorrupt:
         return DatabaseCorrupt(
             f"The roll-ups that begin at {self.row.start_us} (microseconds since 1970) cannot be read: {reason}. "
-            "Run `shoal verify`, and restore a backup if it finds damage."
+            "Run `shoal verify`, which says what to do about damage."
         )

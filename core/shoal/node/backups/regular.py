@@ -17,7 +17,7 @@ from shoal.base.installation import fitting
 from shoal.base.jobs import Job
 from shoal.base.polling import sleep_in_step
 from shoal.errors import ShoalError, Unavailable
-from shoal.model.backup_rounds import Changes, Cursor
+from shoal.model.backup_rounds import Changes, Cursor, FolderFacts
 from shoal.node.archives import why_unwritable
 from shoal.node.backups.ports import BackedUpNode
 from shoal.node.backups.promises import Promises
@@ -93,6 +93,7 @@ class RegularBackups(Job):
 
     async def start(self) -> None:
         self._state = self._saved = await self._file.load(if_lost="the last backup is unknown") or _State()
+        self.source.note_start(self._state.last_us)
         # Restarts must not keep postponing the finding. The saved time may be too early by `SAVE_MS`.
         silent_ms = self._clock.epoch_ms() - self._state.remote_us // 1_000 - SAVE_MS
         self._remote_ms -= max(0, min(silent_ms, MISSED_ROUNDS * self._state.every_ms - RETRY_MS))
@@ -116,9 +117,9 @@ class RegularBackups(Job):
         """When a backup last held all that the node had, or None if there never was one."""
         return self._state.last_us
 
-    async def changes(self, cursor: Cursor) -> Changes:
+    async def changes(self, cursor: Cursor, folder: FolderFacts) -> Changes:
         """Return what follows `cursor`, for a keeper on another machine."""
-        return await self.source.changes(cursor)
+        return await self.source.changes(cursor, folder)
 
     async def reported(self, every_ms: int | None, *, is_busy: bool) -> None:
         """Note another machine's backup, or with `is_busy` that its round is still advancing."""

@@ -20,6 +20,8 @@ from shoal.consensus.log_io import write_sole_voter
 from shoal.errors import ConfigError, DiskFull, StorageError, TransferRefused
 from shoal.node.backups.secret_rows import read_documents, write_documents
 from shoal.node.backups.secrets import without_sessions
+from shoal.observe.advice import advise
+from shoal.observe.incidents import BackupsDamaged
 from shoal.raft.history import MARK_BYTES
 from shoal.raft.log import HardState, Kind
 from shoal.raft.state import Own
@@ -43,7 +45,7 @@ from shoal.storage.journal.segment_files import DISK_FULL
 from shoal.storage.recovery import Lock, new_identity
 from shoal.storage.tables.database import with_origins
 from shoal.storage.tables.schema import RESTORED_FROM
-from shoal.storage.transfer.backup_file import BackupFile, require_chain, salvage_remedy
+from shoal.storage.transfer.backup_file import BackupFile, require_chain
 from shoal.storage.transfer.chunk_format import ChunkReader, Manifest, TransferState
 from shoal.storage.transfer.exporter import committed_state
 from shoal.storage.transfer.importer import Importer, is_supported
@@ -79,7 +81,9 @@ def restore(
                 backups, layout, identity, dependencies, progress, rounds=rounds, replaces=replaces
             )
         except TransferRefused as error:
-            remedy = salvage_remedy([rounds[0].parent.parent] if rounds else [each.path for each in backups])
+            remedy = advise(
+                BackupsDamaged([rounds[0].parent.parent] if rounds else [each.path for each in backups])
+            )
             reason = error.facts.get("reason", error.detail)
             raise StorageError(
                 f"the backup cannot be restored by this release: {reason}. {remedy}"

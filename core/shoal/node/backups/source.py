@@ -4,20 +4,18 @@ from __future__ import annotations
 
 import asyncio
 import logging
-import shlex
 from collections.abc import AsyncGenerator
 from contextlib import suppress
 from functools import partial
-from pathlib import Path
 from typing import Final
 
 from msgspec.structs import replace
 
 from shoal.errors import Unavailable
-from shoal.model.backup_rounds import FORKED, Changes, Cursor
+from shoal.model.backup_rounds import FORKED, UNKNOWN_FOLDER, Changes, Cursor, FolderFacts
 from shoal.node.backups.files import Backups, origins_of
+from shoal.node.backups.forked import ForkedBackups
 from shoal.node.backups.ports import BackedUpNode
-from shoal.node.forks import Forks
 from shoal.raft.history import history_id
 from shoal.raft.marks import TERM_IDS
 from shoal.storage.disk.workers import run_job
@@ -35,10 +33,10 @@ _log: Final = logging.getLogger("shoal.node")
 class NodeSource:
     """Implements `shoal.storage.backups.keeper.BackupSupplier`."""
 
-    def __init__(self, node: BackedUpNode, journal: Journal, forks: Forks | None) -> None:
+    def __init__(self, node: BackedUpNode, journal: Journal, forked: ForkedBackups | None) -> None:
         self._node = node
         self._journal = journal
-        self._forks = forks
+        self._forked = forked
         self._tail = Tail(journal)
 
     def parts(self, since: str | None) -> AsyncGenerator[bytes, None]:
@@ -46,25 +44,44 @@ class NodeSource:
         self._require_stores()
         return Backups(self._node, is_own=True).parts(since)
 
-    async def changes(self, cursor: Cursor, folder: Path | None = None) -> Changes:
-        """Return what follows `cursor`, whose `folder` is None on another machine. Raises Unavailable."""
+    def note_start(self, backed_up_us: int | None) -> None:
+        """Note where a fork would begin if the disk has just gone back in time."""
+        if self._forked and backed_up_us is not None:
+            self._forked.note_start(self._history(), backed_up_us)
+
+    async def changes(self, cursor: Cursor, folder: FolderFacts = UNKNOWN_FOLDER) -> Changes:
+        """Return what follows `cursor`, and report its folder if a fork has left that behind. Raises Unavailable."""
         self._require_stores()
         changes = await self._changes(cursor)
-        if forks := self._forks:
+        if forked := self._forked:
             is_proof = changes.verdict == "other" and cursor.history == self._history()
-            # A disk that went back twice has left two histories behind.
-            is_sibling = cursor.index == FORKED and cursor.history == forks.left_history
-            if is_proof or (is_sibling and cursor.mark != self._history()):
-                await self._leave_history(forks, cursor, folder)
+            if is_proof or await self._is_of_earlier_fork(forked, cursor, folder):
+                await self._leave_history(forked, cursor, folder)
+                changes = Changes("other")
         return replace(changes, damaged=bool(self._node.engine.damage))
 
-    async def _leave_history(self, forks: Forks, cursor: Cursor, folder: Path | None) -> None:
+    async def _is_of_earlier_fork(self, forked: ForkedBackups, cursor: Cursor, folder: FolderFacts) -> bool:
+        """Return whether a folder has entries that the node lacks, of a history that the node has left already."""
+        if cursor.history == self._history():
+            return False
+        origins = origins_of(self._node)
+        if cursor.index == FORKED:
+            is_sibling = cursor.mark not in (self._history(), *origins)
+            if is_sibling and origins.get(cursor.history):
+                forked.note_forked_origin(cursor.history)
+                return False
+            # A disk that went back twice has left two histories behind.
+            return is_sibling and cursor.history == forked.forks.left_history
+        has_forked = origins.get(cursor.history) == 0 or forked.is_forked_origin(cursor.history)
+        is_news = folder.is_unreported or forked.lacks_details(cursor, folder)
+        return has_forked and is_news and (await self._following(cursor)).verdict == "other"
+
+    async def _leave_history(self, forked: ForkedBackups, cursor: Cursor, folder: FolderFacts) -> None:
         if self._node.consensus.leader is None:  # It may be this member that the others have left behind.
             raise Unavailable(
                 "the backups have other entries than this node, which has no leader: see `shoal status`"
             )
-        pattern = f"DIR/shoal-*-{cursor.mark if cursor.index == FORKED else cursor.history}*"
-        await forks.note_backups(cursor.history, shlex.quote(str(folder)) if folder else pattern)
+        await forked.report(cursor, folder, ends_history=cursor.history == self._history())
         with suppress(TimeoutError):  # Under the former id, the new backups would need a third folder.
             async with asyncio.timeout(NEW_HISTORY_S):
                 while cursor.history == self._history():  # noqa: ASYNC110 - another node may be the leader
@@ -89,12 +106,18 @@ class NodeSource:
             return Changes("successor" if is_origin else "other")
         if cursor.index < int(meta.get(SALVAGED, -1)):
             return Changes("successor")
-        term = self._forks.term_at(cursor.index) if self._forks and cursor.mark else None
+        return await self._following(cursor)
+
+    async def _following(self, cursor: Cursor) -> Changes:
+        """Return what follows an entry in the node's log, whichever history it had then."""
+        node, decider = self._node, self._node.sequencer.decider
+        term = self._forked.forks.term_at(cursor.index) if self._forked and cursor.mark else None
         if cursor.index > decider.applied_index or (
             term and not cursor.mark.startswith(f"{term % TERM_IDS:04x}")
         ):
             return Changes("other")
-        self._journal.backed_up_index = cursor.index
+        if cursor.history == self._history():
+            self._journal.backed_up_index = cursor.index
         return await run_job(node.helper, partial(self._read, cursor, decider.applied_index))
 
     def _read(self, cursor: Cursor, applied: int) -> Changes:

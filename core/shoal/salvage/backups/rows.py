@@ -63,6 +63,8 @@ class Backup:
         self.file, self.history = file, own or file.head.history
         self.index, self.level = 0, LATEST_LEVEL
         self.whole, self.has_heads = True, False
+        self.is_optional = False
+        """Whether the salvage continues if nothing shows that the backup belongs to the directory."""
         self.stores: dict[tuple[str, int], int] = {}
         """The last known position of each store, by its name and index of creation."""
         for body, checked in file:
@@ -93,7 +95,7 @@ class Backup:
 
     def require_related(self) -> None:
         """Raise InvalidRequest if no event has shown that the backup belongs to the damaged directory."""
-        if not self.related:
+        if not (self.related or self.is_optional):
             raise InvalidRequest(
                 f"{self.file.path} is a backup of another store: it has a different history, and none of its events "
                 "can be read in the damaged directory. Leave it out, or use `shoal restore` to get its content",

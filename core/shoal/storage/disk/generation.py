@@ -27,6 +27,10 @@ RESTORING = "restoring"
 _GENERATION = re.compile("g[0-9]+")
 
 
+class BrokenDirectory(StorageError):
+    """Files of a data directory are missing, or do not fit together."""
+
+
 class DataLayout(msgspec.Struct, frozen=True):
     """The directories of a node's databases.
 
@@ -99,9 +103,9 @@ def current_generation(files: Files, layout: DataLayout) -> str:
     name = files.read(root / CURRENT).decode("ascii", "replace").strip()
     require_restored(name, layout.data_dir)
     if _GENERATION.fullmatch(name) is None:
-        raise StorageError(
+        raise BrokenDirectory(
             f"{root / CURRENT} does not name a generation of the database, such as {FIRST_GENERATION}: "
-            f"write the generation directory's name into this file, or restore {layout.data_dir} from a backup"
+            "first try to write the generation directory's name into this file"
         )
     files.mkdir(layout.directory(name))
     return name

@@ -12,7 +12,6 @@ from typing import Final, Literal
 import apsw
 import msgspec
 
-from shoal.base.installation import how_to_salvage
 from shoal.errors import DatabaseCorrupt
 from shoal.storage.disk.files import Files
 from shoal.storage.disk.generation import write_atomically
@@ -87,19 +86,6 @@ def save_damage(files: Files, directory: Path, known: Sequence[Damage]) -> None:
 
 
 # -- messages ------------------------------------------------------------------------------------------
-
-
-def salvage_advice(data_dir: Path | str = "DIR") -> str:
-    """Return the sentence that tells the operator of a node that cannot repair itself what to do."""
-    return f"To save all that can be read, {how_to_salvage(data_dir)}"
-
-
-def copy_advice(data_dir: Path) -> str:
-    """Return the sentences that tell the operator of a damaged member what to do."""
-    return (
-        "The node replaces its databases as soon as a member without damage sends a copy, so start those that are "
-        f"down. If all are damaged, stop the others, {how_to_salvage(data_dir)}. Then follow its report"
-    )
 
 
 def numbered(noun: str, first: int, last: int) -> str:

@@ -19,7 +19,6 @@ from typing import Any, NamedTuple
 import apsw
 import msgspec
 
-from shoal.base.installation import how_to_salvage
 from shoal.errors import DatabaseCorrupt, ShoalError, StorageError
 from shoal.model.machine.commands import (
     CatalogCommand,
@@ -34,6 +33,7 @@ from shoal.model.machine.machine import Change, StoreState, decide
 from shoal.model.machine.shared_tokens import SharedTokens, change, decode_shared, encode_shared
 from shoal.raft.log import Configuration, Kind, feature_level_of
 from shoal.storage.disk.files import Files, make_directory
+from shoal.storage.disk.generation import BrokenDirectory
 from shoal.storage.engine.damage import Damage, is_corrupt, load_damage, save_damage, with_damage
 from shoal.storage.engine.soundness import Misleading, check_file
 from shoal.storage.engine.sql_view import SqlView, fetch_one
@@ -260,10 +260,7 @@ class Engine:
         count = 0
         for record in records:
             if record.index > self.applied_index + 1:
-                raise StorageError(
-                    f"the journal lacks entry {self.applied_index + 1}; restore the data directory as a whole, "
-                    f"or {how_to_salvage()}"
-                )
+                raise BrokenDirectory(f"the journal lacks entry {self.applied_index + 1}")
             count += 1
             if record.kind is Kind.NORMAL:
                 self._replay_entry(record.index, self._decode(record), level)

@@ -15,11 +15,11 @@ from pathlib import Path
 
 import msgspec
 
-from shoal.base.installation import how_to_salvage
-from shoal.errors import DiskFull, JournalCorrupt, StorageError
+from shoal.errors import DiskFull, JournalCorrupt
 from shoal.model.machine.commands import erases
 from shoal.raft.log import Configuration, HardState, Kind
 from shoal.storage.disk.files import Files
+from shoal.storage.disk.generation import BrokenDirectory
 from shoal.storage.journal.segment import (
     ALIGNMENT,
     HEADER_BYTES,
@@ -408,10 +408,7 @@ class Journal:
             self.identity = head.identity
             self._begin_at(head)
         elif head.chain != self._chain or head.sequence != self._segments[-1].sequence + 1:
-            raise JournalCorrupt(
-                f"{path}: this segment does not follow the one before; a segment is missing. "
-                "Restore the data directory from a backup"
-            )
+            raise JournalCorrupt(f"{path}: this segment does not follow the one before; a segment is missing")
         elif (head.first_index - 1, head.last_term) != (self.last_index, self.last_term):
             self._begin_at(head)  # the segment restarts the log after a Raft snapshot
         self._add_segment(path, head, salt)
@@ -423,10 +420,7 @@ class Journal:
     def _adopt(self, path: Path, applied: Callable[[], int], *, last: bool) -> None:
         found = self._segment_files.scan(path, last=last, begin=partial(self._enter, path), take=self._take)
         if found.torn and applied() > self.last_index:
-            raise JournalCorrupt(
-                f"{path}: the record at byte {found.end} was durable and is damaged. Restore the data directory from "
-                "a backup"
-            )
+            raise JournalCorrupt(f"{path}: the record at byte {found.end} was durable and is damaged")
         if last:
             self._fd = self._files.open(path)
             self.notes += self._segment_files.repair_end(path, self._fd, found)
@@ -466,10 +460,7 @@ def open_journal(
     journal = Journal(files, segment_files, Identity("", "", b""), segment_bytes, floor_bytes)
     if not paths:
         if not may_create:
-            raise StorageError(
-                f"{directory}: the journal is missing though the database holds data. "
-                f"Restore the data directory from a backup, or {how_to_salvage()}"
-            )
+            raise BrokenDirectory(f"{directory}: the journal is missing though the database holds data")
         journal.identity = new_identity()
         journal._start_segment(journal._next_head(segment_bytes), spare=False)  # noqa: SLF001 - the class's factory
         return journal

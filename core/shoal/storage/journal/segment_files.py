@@ -150,13 +150,12 @@ def _head_of(path: Path, data: bytes) -> tuple[SegmentHead, int]:
     try:
         return decode_head(data)
     except SegmentError as error:
-        raise JournalCorrupt(f"{path}: {error}. Restore the data directory from a backup") from error
+        raise JournalCorrupt(f"{path}: {error}") from error
 
 
 def _damaged_record(path: Path, offset: int) -> JournalCorrupt:
     return JournalCorrupt(
-        f"{path}: the record at byte {offset} was durable and is damaged; acknowledged events would be lost. "
-        "Restore the data directory from a backup",
+        f"{path}: the record at byte {offset} was durable and is damaged",
         path=str(path),
         offset=offset,
     )

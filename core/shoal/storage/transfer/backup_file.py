@@ -14,9 +14,9 @@ from __future__ import annotations
 
 import base64
 import os
-import shlex
 import struct
 from collections.abc import Callable, Iterator, Sequence
+from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
 from typing import BinaryIO, Final, TypeVar
@@ -266,10 +266,16 @@ def read_start(path: Path) -> tuple[BackupHead, bytes]:
     return msgspec.msgpack.decode(head, type=BackupHead), chunk
 
 
-def salvage_remedy(paths: Sequence[Path]) -> str:
-    """Return the sentence that says how to get the data out of damaged backups."""
-    options = " ".join(f"--backup {shlex.quote(str(path))}" for path in paths)
-    return f"To save what is left, run `mkdir -p empty && shoal salvage --data-dir empty --to salvaged {options}`"
+def members_in_foot(end: bytes) -> int:
+    """Return the number of members that the last bytes of a backup state, or 0. The digest is not checked."""
+    content = end[:-DIGEST_BYTES]
+    at = len(content)
+    while (at := content.rfind(_LENGTH.pack(0), 0, at + _LENGTH.size - 1)) >= 0:
+        foot = content[at + 2 * _LENGTH.size :]
+        if content[at + _LENGTH.size :] == _framed(foot):
+            with suppress(ValueError):
+                return msgspec.msgpack.decode(foot, type=Foot).members
+    return 0
 
 
 def require_chain(files: Sequence[BackupFile]) -> None:

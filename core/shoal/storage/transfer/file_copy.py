@@ -12,8 +12,9 @@ from typing import Any, Final
 
 import apsw
 
-from shoal.base.installation import how_to_salvage
 from shoal.errors import DatabaseCorrupt, DiskFull, ShuttingDown
+from shoal.observe.advice import advise
+from shoal.observe.incidents import Damaged, Setup
 from shoal.raft.log import Configuration
 from shoal.storage.engine.damage import Damage
 from shoal.storage.engine.engine import CATALOG, Engine, store_file
@@ -135,7 +136,5 @@ def remove_identity(path: Path, added: Mapping[str, Any] | None = None) -> None:
 
 
 def _damaged(what: str) -> DatabaseCorrupt:
-    return DatabaseCorrupt(
-        f"this node's databases are damaged ({what}): if other nodes have the data, start this one with an empty "
-        f"data directory. Otherwise {how_to_salvage()}"
-    )
+    advice = advise(Damaged(), Setup(role="cache"))
+    return DatabaseCorrupt(f"this node's databases are damaged ({what}). {advice}")

@@ -11,10 +11,9 @@ from pathlib import Path
 
 import msgspec
 
-from shoal.errors import StorageError
 from shoal.raft.log import Configuration
 from shoal.storage.disk.files import Files
-from shoal.storage.disk.generation import DataLayout, write_atomically, write_current
+from shoal.storage.disk.generation import BrokenDirectory, DataLayout, write_atomically, write_current
 from shoal.storage.engine.engine import remove_database, store_file
 from shoal.storage.journal.journal import Journal
 
@@ -56,10 +55,7 @@ def pending_install(files: Files, layout: DataLayout) -> Install | None:
     try:
         return msgspec.msgpack.decode(files.read(path), type=Install)
     except msgspec.MsgspecError as error:
-        raise StorageError(
-            f"{path} is damaged ({error}): restore the data directory from a backup, "
-            "or remove this node and add it again"
-        ) from error
+        raise BrokenDirectory(f"{path} is damaged ({error})") from error
 
 
 def complete(files: Files, layout: DataLayout, journal: Journal, install: Install) -> None:

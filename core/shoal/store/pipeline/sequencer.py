@@ -14,7 +14,6 @@ from functools import partial
 from typing import Any
 
 from shoal.base.clock import Clock
-from shoal.base.installation import how_to_salvage
 from shoal.errors import DatabaseCorrupt, DiskFull, NotFound, ShuttingDown, StateDiverged, Timeout
 from shoal.model.machine.commands import (
     Append,
@@ -99,6 +98,7 @@ class Sequencer:
         refuse: Callable[[str, Refused], object] = lambda _node_id, _refused: None,
         repairs_itself: Callable[[], bool] = lambda: True,
         is_damaged: Callable[[], bool] = lambda: False,
+        damage_advice: Callable[[], str] = str,
         loop: Loop | None = None,
         lingers: bool = False,
     ) -> None:
@@ -146,6 +146,7 @@ class Sequencer:
         log but cannot be decided would stop such a node for good.
         """
         self._is_damaged = is_damaged
+        self._damage_advice = damage_advice
 
     def _on_catalog(self, command: CatalogCommand) -> None:
         if isinstance(command, DropStore):
@@ -181,8 +182,8 @@ class Sequencer:
     def _require_space(self, command: Command) -> None:
         if self.disk_full is not None and needs_space(command):
             self.decider.counters.refused += 1
-            cause = f". A damaged node frees no space: {how_to_salvage()}"
-            raise DiskFull(self.disk_full.detail + (cause if self._is_damaged() else ""))
+            cause = f". A damaged node frees no space. {self._damage_advice()}" if self._is_damaged() else ""
+            raise DiskFull(self.disk_full.detail + cause)
 
     @property
     def waiting(self) -> int:

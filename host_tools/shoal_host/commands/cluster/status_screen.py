@@ -58,7 +58,7 @@ def screen(report: dict[str, Any], width: int) -> list[str]:
 def _row(label: str, text: str, width: int, colour: str | None = None) -> list[str]:
     """Wrap `text` beside its label. A command in backticks stays on one line, so that it can be copied."""
     # `one_line` escapes NUL, so it can stand for the spaces at which no line may end.
-    glued = re.sub(r"`shoal [^`]*`", lambda found: found[0].replace(" ", "\0"), one_line(text))
+    glued = re.sub(r"`(?:sudo|shoald?) [^`]*`", lambda found: found[0].replace(" ", "\0"), one_line(text))
     wrapped = textwrap.wrap(glued, max(20, width - _INDENT), break_long_words=False, break_on_hyphens=False)
     first, *rest = [line.replace("\0", " ") for line in wrapped] or [""]
     return [click.style(label.ljust(_INDENT), fg=colour, bold=True) + first] + [

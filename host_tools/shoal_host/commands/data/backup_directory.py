@@ -14,8 +14,16 @@ import msgspec
 
 from shoal.base.text import counted
 from shoal.client.problems import error_of
-from shoal.errors import DatabaseCorrupt, NotFound, ShoalError, Timeout, Unavailable, Unreachable
-from shoal.model.backup_rounds import Changes, Cursor
+from shoal.errors import (
+    DatabaseCorrupt,
+    InvalidRequest,
+    NotFound,
+    ShoalError,
+    Timeout,
+    Unavailable,
+    Unreachable,
+)
+from shoal.model.backup_rounds import UNKNOWN_FOLDER, Changes, Cursor, FolderFacts
 from shoal.observe.released_texts import in_health
 from shoal.storage.backups.directory import LOCK, BackupDirectory
 from shoal.storage.backups.keeper import Keeper
@@ -71,9 +79,16 @@ class HttpSource:
         self._client = client
         self._params = params
 
-    async def changes(self, cursor: Cursor, folder: Path | None = None) -> Changes:  # noqa: ARG002 - not the node's
+    async def changes(self, cursor: Cursor, folder: FolderFacts = UNKNOWN_FOLDER) -> Changes:
         """Return what follows `cursor`."""
-        params = {key: str(value) for key, value in msgspec.structs.asdict(cursor).items() if value}
+        fields = msgspec.structs.asdict(cursor)
+        try:
+            return await self._changes(fields | msgspec.structs.asdict(folder) | {"path": ""})
+        except InvalidRequest:  # Earlier releases refuse the facts.
+            return await self._changes(fields)
+
+    async def _changes(self, fields: dict[str, object]) -> Changes:
+        params = {key: str(value).lower() for key, value in fields.items() if value}
         try:
             async with self._client.download("/v1/backup/changes", self._params | params) as pieces:
                 return msgspec.msgpack.decode(b"".join([each async for each in pieces]), type=Changes)

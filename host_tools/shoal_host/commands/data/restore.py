@@ -13,6 +13,8 @@ import msgspec
 
 from shoal.base.portable.machine import require_posix
 from shoal.errors import DiskFull
+from shoal.observe.advice import advise
+from shoal.observe.incidents import ForkRestored
 from shoal.types import timestamp
 from shoal_host.arguments.options import (
     DIRECTORY,
@@ -162,7 +164,10 @@ def restore(
     folder = paths[0].resolve().parent
     sealed = chosen_secrets(folder, (later or folder).resolve(), key_file)
     later = later or next((each.path for each in reversed(relatives_of(folder)[1])), None)
-    _note_later(later)
+    if later and _has_forked(later, folder):
+        note(one_line(advise(ForkRestored(later))))
+    else:
+        _note_later(later)
     if url is None:
         restored = into_service(paths, later, sealed, root or Path("/"), yes=yes)
     else:
@@ -245,6 +250,13 @@ def chosen_files(files: tuple[Path, ...], until_us: int | None) -> tuple[list[Pa
         raise Failure(f"the latest backup cannot be restored. For the last intact one, {how}", DAMAGED)
     note(f"taking the backup of {made}")
     return chosen.paths, chosen.later
+
+
+def _has_forked(later: Path, restored: Path) -> bool:
+    from shoal.storage.backups.selection import folders_in
+
+    histories = [each.line.history for each in folders_in(restored)]
+    return any(each.origins.get(history) == 0 for each in folders_in(later) for history in histories)
 
 
 def _note_later(later: Path | None) -> None:

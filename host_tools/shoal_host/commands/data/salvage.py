@@ -2,17 +2,19 @@
 
 from __future__ import annotations
 
-import os
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING
 
 import click
 import msgspec
 
+from shoal.base.installation import Installation
 from shoal.base.portable.machine import require_posix
 from shoal.errors import ConfigError, DataDirLocked, NotFound
+from shoal.observe.advice import advise
+from shoal.observe.incidents import Salvaged, SalvageRequested, Setup
 from shoal_host.admin.salvage_output import (
     backups_option,
     explaining_failure,
@@ -23,26 +25,11 @@ from shoal_host.arguments.options import DIRECTORY, data_dir_option, examples, j
 from shoal_host.local.data_dir import in_use, refuse_cluster
 from shoal_host.terminal.exits import DAMAGED, exiting_with, one_line
 from shoal_host.terminal.output import note, print_result
-from shoal_host.terminal.progress import steps
 from shoal_host.terminal.prompts import asking
 
 if TYPE_CHECKING:
     from shoal.config import Config
     from shoal.salvage.report import Report
-
-_FROM_THE_CLUSTER: Final = (
-    "This node is a member of a cluster, so repair it from the other members first, which loses nothing: start it "
-    "again, or replace it with a node that has an empty data directory "
-    "(see 'Damaged data' in docs/operate/backup.md)."
-)
-_ADVICE: Final = {
-    "member": _FROM_THE_CLUSTER,
-    "witness": _FROM_THE_CLUSTER,
-    "cache": (
-        "This directory is only a cache of a log in JetStream, so repair it from there first, which loses nothing: "
-        "start the node with an empty data directory."
-    ),
-}
 
 
 @click.command(
@@ -77,6 +64,8 @@ def salvage(
     Stop the node first. The damaged directory is never changed, and the new one needs about twice its space. If a
     salvage is interrupted, run the same command again. For a shoal card, use `shoal device salvage`.
 
+    The node's own backups fill the gaps, if SHOAL_BACKUP_DIR, --config or the service's settings name them.
+
     The report lists what is lost, by stream and versions, and what cannot be known. Each lost event gets a
     placeholder of the type $lost. A single node keeps its identity. A member of a cluster, or a cache of JetStream, is
     better repaired from the others; its salvage makes a new single node.
@@ -84,31 +73,33 @@ def salvage(
     Readable events that cannot be placed go into unplaced-STORE.jsonl in the new directory, for `shoal import`. To
     salvage backups alone, pass an empty --data-dir.
 
-    The exit code is 0 if nothing was lost, and 7 if something was or may have been lost. In both cases the new
-    directory is ready. After any other exit code it is not.
+    The exit code is 0 if nothing is lost, and 7 if something is or may be, also since an earlier salvage. In both cases
+    the new directory is ready. After any other exit code it is not.
 
     With --json it prints one document: {"data_dir", "complete", "cluster_id", "node_id", "identity_kept",
     "level_before", "level", "new_history", "tokens", "stores", "unknown", "notes"}. Each store has {"name", "events",
     "from_backups", "lost", "lost_positions", "estimated", "unverified", "unknown", "kept", "dropped", "export",
-    "exported"}.
+    "exported", "lost_earlier"}.
     """
     require_posix("`shoal salvage`")
     from shoal.__main__ import read_config
+    from shoal.storage.node_setup import read_setup
+    from shoal_host.local.stopped_node import settings_of
 
     _require_directories(data_dir, to, has_backups=bool(backups))
-    damaged = read_config({"config": config, "data_dir": str(data_dir)}, os.environ)
+    damaged, installation = settings_of(data_dir, config)
     names = {"node_id": node_id or damaged.node_id, "cluster_id": cluster_id or damaged.cluster_id}
     # The target does not get the node's configuration, whose store directories hold the damaged files.
     target = read_config({"data_dir": str(to), **names}, {})
     with explaining_failure(after_ctrl_c=f"{to} is not complete yet: run the same command again"):
-        report = asking(lambda *paths: _run(damaged, target, paths, quiet=as_json), backups)
+        report = asking(lambda *paths: _run(damaged, installation, target, paths, quiet=as_json), backups)
     new = shlex.quote(str(to))
     document = {"data_dir": str(to), "complete": report.complete} | msgspec.structs.asdict(report)
     create = f"Create new ones: shoal tokens create --role admin --data-dir {new}"
     with exiting_with(0 if report.complete else DAMAGED):
         print_result(document, *report_lines(report, without_tokens=create, directory=to), as_json=as_json)
         if not as_json:
-            _note_next_step(damaged, to)
+            _note_next_step(damaged, read_setup(damaged, installation), to)
 
 
 def _require_directories(data_dir: Path, to: Path, *, has_backups: bool) -> None:
@@ -129,20 +120,18 @@ def _require_directories(data_dir: Path, to: Path, *, has_backups: bool) -> None
         )
 
 
-def _run(damaged: Config, target: Config, backups: Sequence[Path], *, quiet: bool) -> Report:
+def _run(
+    damaged: Config, installation: Installation, target: Config, backups: Sequence[Path], *, quiet: bool
+) -> Report:
     from shoal.salvage import run
     from shoal.storage.dependencies import Dependencies
+    from shoal.storage.node_setup import read_setup
 
-    dependencies = Dependencies()
+    dependencies = Dependencies(installation=installation)
     try:
         run.mark_incomplete(damaged, target, dependencies.files)
-        with steps(quiet=True) as show:
-            show("examining the damaged directory")
-            role = run.role_of(damaged)
-        if advice := _ADVICE.get(role):
-            note(
-                f"{advice} Use the result of this salvage only if the others are lost: it is a new single node."
-            )
+        if advice := advise(SalvageRequested(), read_setup(damaged, installation)):
+            note(one_line(f"{advice}."))
         with showing_progress(quiet=quiet) as progress:
             return run.salvage(damaged, target, backups, dependencies, progress)
     except ConfigError as error:
@@ -151,13 +140,9 @@ def _run(damaged: Config, target: Config, backups: Sequence[Path], *, quiet: boo
         raise ConfigError("--to", error.detail.removeprefix("data_dir: ")) from error
 
 
-def _note_next_step(damaged: Config, to: Path) -> None:
+def _note_next_step(damaged: Config, setup: Setup, to: Path) -> None:
     from shoal.storage.disk.generation import layout_of
 
-    note(one_line(f"Start the node with: shoald --data-dir {shlex.quote(str(to))}"))
     if layout_of(damaged).other_directories:
-        note("All stores are in that directory now, so remove their own directories from the configuration.")
-    note(one_line(f"For a service, rename {damaged.data_dir}, and move {to} into its place."))
-    note(
-        "Keep the damaged directory until you have checked the result, and replace the disk that damaged it."
-    )
+        note("All stores are in the new directory, so remove their own directories from the configuration.")
+    note(one_line(f"{advise(Salvaged(str(to)), setup)}."))

@@ -2,13 +2,15 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 from pathlib import Path
 
 import click
 import msgspec
 
+from shoal.errors import ConfigError
+from shoal.observe.advice import advise
+from shoal.observe.incidents import Damaged
 from shoal.storage.backups.layout import line_of
 from shoal_host.arguments.options import data_dir_option, examples, json_option
 from shoal_host.arguments.times import backup_until_option
@@ -140,8 +142,12 @@ def _verify_events(path: Path, *, as_json: bool) -> None:
 
 
 def _advice(data_dir: Path) -> str:
-    damaged, new = (shlex.quote(f"{data_dir.resolve()}{suffix}") for suffix in ("", "-salvaged"))
-    return (
-        "To copy everything that can still be read into a healthy directory, run: "
-        f"shoal salvage --data-dir {damaged} --to {new}"
-    )
+    from shoal.config import Config
+    from shoal.storage.node_setup import read_setup
+    from shoal_host.local.stopped_node import settings_of
+
+    try:
+        settings = settings_of(data_dir)
+    except ConfigError:  # A member's settings may be damaged too, and the verdict needs none.
+        settings = Config(data_dir), "plain"
+    return advise(Damaged(), read_setup(*settings))

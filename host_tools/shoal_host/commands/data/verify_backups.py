@@ -12,12 +12,14 @@ import click
 
 from shoal.errors import DatabaseCorrupt, DiskFull, InvalidRequest, StorageError, TransferRefused
 from shoal.model.machine.commands import Append, CodecError, decode
+from shoal.observe.advice import advise
+from shoal.observe.incidents import BackupsDamaged
 from shoal.raft.log import Kind
 from shoal.storage.backups.round_file import decode_round
 from shoal.storage.backups.selection import flaw_of, folders_in, open_files, select
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.tables.verify_store import Verification
-from shoal.storage.transfer.backup_file import BackupFile, LaterFormat, require_chain, salvage_remedy
+from shoal.storage.transfer.backup_file import BackupFile, LaterFormat, require_chain
 from shoal.storage.transfer.chunk_format import ChunkReader, Manifest
 from shoal.storage.transfer.importer import is_supported
 from shoal.storage.transfer.verify_backups import verify_backups
@@ -56,7 +58,7 @@ def report_on_backups(paths: Sequence[Path], *, as_json: bool) -> None:
             click.echo(
                 "the backup is damaged: use another copy, or verify the node and make a new full backup"
             )
-            click.echo(one_line(salvage_remedy([*dict.fromkeys([*bases, *paths])])))
+            click.echo(one_line(advise(BackupsDamaged([*dict.fromkeys([*bases, *paths])]))))
 
 
 def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool) -> None:
@@ -76,7 +78,7 @@ def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool)
         appended = sum(map(_appended, rounds))
     verdict = (
         "the backup is damaged: use another copy, or move the damaged files away and back up again. "
-        + one_line(salvage_remedy([directory]))
+        + one_line(advise(BackupsDamaged([directory])))
     )
     if backups:
         found.merge(content := _verified(backups))

@@ -12,6 +12,8 @@ import msgspec
 
 from shoal.errors import NotFound
 from shoal.firmware.device import SALVAGE_BACKUPS, SalvageStatus, StartSalvage
+from shoal.observe.advice import advise
+from shoal.observe.incidents import Salvaged, Setup
 from shoal.security.tokens import token_id
 from shoal_host.admin.board_job import BoardJob, Show
 from shoal_host.admin.device_client import DeviceClient, with_device
@@ -142,5 +144,4 @@ def _print_report(found: SalvageStatus, *, ready: bool, as_json: bool) -> None:
             )
             if any(store.export for store in report.stores):
                 note("The export is on the board. Fetch it first: ssh root@BOARD cat FILE > unplaced.jsonl")
-            note("Make a backup now, and replace the card soon, because a worn card gets worse.")
-            note("`shoal device salvage --delete-damaged` frees the space of the damaged directory.")
+            note(f"{advise(Salvaged('/data/store'), Setup(installation='card'))}.")

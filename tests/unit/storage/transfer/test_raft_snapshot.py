@@ -540,6 +540,6 @@ def test_a_damaged_install_marker_is_refused(make_target):
     target = make_target()
     target.close()
     (target.places.root / "INSTALL").write_bytes(b"\xc1")
-    with pytest.raises(StorageError, match=r"is damaged .*restore the data directory"):
+    with pytest.raises(StorageError, match=r"INSTALL is damaged"):
         make_target()
     (target.places.root / "INSTALL").unlink()

@@ -25,7 +25,7 @@ const withCode = (sentence) => sentence.split("`").map((part, index) => (index %
 
 /** A problem that the node reports about itself. Its commands are shown as code. */
 export const finding = ({ what, remedy }) =>
-	h("bdi", {}, withCode(visible(remedy ? `${what}. ${remedy}` : what, 2000)));
+	h("bdi", {}, withCode(visible(remedy ? `${what}. ${remedy}` : what, 20000)));
 
 /** A help text. Text between backticks is shown as code. */
 export function hint(...content) {

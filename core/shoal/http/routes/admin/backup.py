@@ -16,7 +16,7 @@ from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.context import BackupSource, Call
 from shoal.http.protocol.params import NoQuery, ReadConsistency
 from shoal.http.protocol.routing import Body, Response, RouteTable
-from shoal.model.backup_rounds import Cursor
+from shoal.model.backup_rounds import Cursor, FolderFacts
 
 
 class BackupQuery(msgspec.Struct, frozen=True):
@@ -36,6 +36,12 @@ class ChangesQuery(Cursor, frozen=True):
     """The last log entry that a directory of backups holds, as the name of its last file gives it."""
 
     consistency: ReadConsistency = "linearizable"
+    last_index: Annotated[int, Meta(ge=0, le=2**62, description="The folder's last log entry.")] = 0
+    made_us: Annotated[int, Meta(ge=0, le=2**57, description="When the folder was last written.")] = 0
+    members: Annotated[int, Meta(ge=0, le=2**32, description="The members in its last backup.")] = 0
+    is_unreported: Annotated[bool, Meta(description="Report the folder if a fork has left it behind.")] = (
+        False
+    )
 
 
 class BackupMade(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -80,7 +86,8 @@ async def backup_changes(call: Call, query: ChangesQuery) -> web.StreamResponse:
     """Respond with the next log entries, without tokens and secrets."""
     _maker(call)
     await _catch_up(call, query)
-    body = msgspec.msgpack.encode(await call.context.node.jobs.backups.changes(query))
+    folder = FolderFacts(query.last_index, query.made_us, query.members, query.is_unreported)
+    body = msgspec.msgpack.encode(await call.context.node.jobs.backups.changes(query, folder))
     return web.Response(body=body, content_type=negotiation.BINARY, headers={"Cache-Control": "no-store"})
 
 

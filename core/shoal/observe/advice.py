@@ -1,0 +1,324 @@
+"""Decides what the owner should do to get damaged or missing data back. This module does no I/O.
+
+The way that loses least comes first. A command stands in backticks, and runs as it is, apart from words in capitals.
+Released commands recognise damage by the words "`shoal salvage".
+"""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from pathlib import PurePosixPath
+from shlex import quote
+from typing import Final
+
+from shoal.base.findings import command
+from shoal.observe.incidents import (
+    BackupsDamaged,
+    BackupsForked,
+    ClusterLeft,
+    Damaged,
+    Disputed,
+    EventsLost,
+    ForkRestored,
+    Incident,
+    LeftFolder,
+    MembersForked,
+    Salvaged,
+    SalvageRequested,
+    Setup,
+)
+
+_ANY_NODE: Final = Setup()
+_MANUAL: Final = "See 'A disk that went back in time' in docs/operate/backup.md"
+_REPEAT: Final = "repeat the deletes and the revocations of tokens that you have made since the image"
+_FORM_CLUSTER: Final = (
+    "To form the cluster again from this result, follow 'From one node to three' in docs/operate/cluster.md, with "
+    "empty other nodes and new certificates. So copy neither of the directories member and shoal-ca"
+)
+_SERVE_COPY: Final = "start that copy with `shoald --data-dir rescued --listen 127.0.0.1:4599`"
+_COPY_EVENTS: Final = (
+    f"{_SERVE_COPY}, and run `shoal export missing.jsonl --url http://127.0.0.1:4599` and "
+    "`shoal import missing.jsonl`. Repeat these two with --store and another file for each further store"
+)
+
+
+def advise(incident: Incident, node: Setup = _ANY_NODE) -> str:
+    """Return the advice as sentences, without the last full stop."""
+    match incident:
+        case Damaged():
+            sentences = _after_damage(incident, node)
+        case BackupsDamaged(paths):
+            options = " ".join(f"--backup {quote(str(path))}" for path in paths)
+            salvage = f"mkdir -p empty && shoal salvage --data-dir empty --to salvaged {options}"
+            sentences = [f"To save what is left, run `{salvage}`"]
+        case SalvageRequested():
+            sentences = _before_salvage(node)
+        case EventsLost():
+            sentences = [_fill_gaps(node)]
+        case ClusterLeft():
+            sentences = [*_before_salvage(node), _FORM_CLUSTER]
+        case Salvaged(to):
+            sentences = _after_salvage(to, node)
+        case BackupsForked(folders, stores):
+            sentences = _after_fork_of_backups(folders, stores, node)
+        case MembersForked(urls):
+            sentences = _after_fork_of_members(urls)
+        case Disputed():
+            sentences = [
+                "Keep the data of all members",
+                "Start those that are down, and update those that run an earlier release",
+                "This finding then says which side continues, and how to get the events of the other",
+                _MANUAL,
+            ]
+        case ForkRestored(other):
+            sentences = _after_restore_of_fork(quote(str(other)))
+    return ". ".join(sentences)
+
+
+# -- damage --------------------------------------------------------------------------------------------
+
+
+def _after_damage(damage: Damaged, node: Setup) -> list[str]:
+    if damage.repair == "restart":
+        return ["Restart the node: it then replaces the damaged files"]
+    if node.role == "single":
+        return [f"To save all that can be read, {_salvage(node)}"]
+    better = [_from_the_others(node)]
+    if damage.repair == "copy":
+        better = [
+            (
+                "The node replaces its databases as soon as a member without damage sends a copy, so start those that "
+                "are down"
+            ),
+            f"If that fails although the other members work, replace this member: {_replace_member(node)}",
+        ]
+    if node.role == "witness":
+        return better
+    return [*better, f"Only if {_all_lost(node)}, keep the others off, {_salvage(node)}"]
+
+
+def _from_the_others(node: Setup) -> str:
+    if node.role == "cache":
+        return (
+            "This directory is only a cache of a log in JetStream, so start the node with an empty data directory, "
+            "which loses nothing"
+        )
+    return f"If the other members work, replace this member, which loses nothing: {_replace_member(node)}"
+
+
+def _all_lost(node: Setup) -> str:
+    return "that log is lost" if node.role == "cache" else "all other members are damaged or lost"
+
+
+def _replace_member(node: Setup) -> str:
+    name, data_dir = quote(node.node_id), quote(node.data_dir)
+    add = f"`shoal cluster add {name}{' --role witness' if node.role == 'witness' else ''}`"
+    invite = f"shoal cluster invite {name} --replace {name}"
+    if node.installation == "card":
+        return f"flash a new card with --node-id {name}, start the board, and run {add}"
+    if node.role == "witness" or not (node.is_invited or node.installation == "service"):
+        return (
+            "stop the node, move its data aside, start it with an empty data directory and --bootstrap-expect 0, "
+            f"and run {add} with another member's --url"
+        )
+    if node.installation == "service":
+        return (
+            f"run `sudo {invite}` on a working member, with --ca-dir and a copy of shoal-ca unless that is the "
+            "first board, and then `sudo shoal cluster join INVITATION` here"
+        )
+    return (
+        f"stop the node, run `{invite}` with another member's --url and with shoal-ca as --ca-dir, and then "
+        f"`shoal cluster join INVITATION --data-dir {data_dir}` here"
+    )
+
+
+def _salvage(node: Setup) -> str:
+    if node.installation == "card":
+        disk = " with the backups on its disk" if node.backup_dir else ""
+        alone = "" if node.role == "single" else " --alone"
+        return f"run `shoal device salvage{alone}` on your computer, which makes the board run `shoal salvage`{disk}"
+    salvage = f"shoal salvage --data-dir {quote(node.data_dir)} --to {quote(node.data_dir + '-salvaged')}"
+    salvage += f" --backup {quote(node.backup_dir)}" if node.backup_dir else ""
+    unknown = "" if node.backup_dir else ". If you have backups, add each file or directory with --backup"
+    if node.installation == "service":
+        return f"run `sudo systemctl stop shoald`, run `{salvage}` as root, and follow its report{unknown}"
+    running = "program" if node.installation == "embedded" else "node"
+    return f"stop the {running}, run `{salvage}`, and follow its report{unknown}"
+
+
+def _before_salvage(node: Setup) -> list[str]:
+    if node.role == "single":
+        return []
+    return [
+        _from_the_others(node),
+        f"A salvage makes a new single node, so use one only if {_all_lost(node)}",
+    ]
+
+
+def _fill_gaps(node: Setup) -> str:
+    if node.installation == "card":
+        return (
+            "If other backups have what is lost, approve their disk or pass their files with --backup, and run "
+            "`shoal device salvage --delete-damaged` and `shoal device salvage`"
+        )
+    return (
+        "If other backups have what is lost, salvage again, and add them with --backup. Do that before you "
+        "start the node: later you must salvage this result instead, and only events come back"
+    )
+
+
+def _after_salvage(to: str, node: Setup) -> list[str]:
+    if node.installation == "card":  # It starts its node by itself.
+        return [
+            "Make a backup now, and replace the card soon, because a worn card gets worse",
+            "`shoal device salvage --delete-damaged` frees the space of the damaged directory",
+        ]
+    start = (
+        f"Start the node with `shoald --data-dir {quote(to)}`, or put the result in the former one's place"
+    )
+    if node.installation == "service":
+        move = f"sudo mv -T --backup=numbered {quote(to)} {quote(node.data_dir)}"
+        start = (
+            f"Run `{move}`, which keeps the damaged directory beside it, and `sudo systemctl start shoald`"
+        )
+    keep = (
+        "Keep the damaged directory until you have checked the result, and replace the disk that damaged it"
+    )
+    if node.role == "single":
+        return [start, keep]
+    return [f"Take the next steps only if {_all_lost(node)}", start, keep]
+
+
+# -- forks ---------------------------------------------------------------------------------------------
+
+
+def _after_fork_of_backups(folders: Sequence[LeftFolder], stores: Sequence[str], node: Setup) -> list[str]:
+    best = max(folders, key=lambda each: each.last_index)
+    original = (
+        "If this card was copied and this node is the original, keep its data: stop the copy, because both use the "
+        "same heartbeats and MQTT sessions, and set that up from a backup"
+    )
+    add_events = (
+        f"run `shoal restore {_folder(best, node)} --data-dir rescued`, {_COPY_EVENTS}"
+        f"{'. Do the same for each other folder' if folders[1:] else ''}. "
+        f"Then run `shoal cluster accept {quote(node.node_id)}`, which ends this finding"
+    )
+    where = ["Commands need this node's --url and an admin token, unless they name another", _MANUAL]
+    if node.installation == "embedded":
+        serve = f"shoald --data-dir {quote(node.data_dir)}"
+        where[0] = f"The commands need a server, so stop your program first, and run `{serve}` meanwhile"
+    # Only another node has begun these histories, so nothing suggests that this one has lost anything.
+    if not any(each.is_own for each in folders):
+        return [
+            original,
+            f"To add the other side's events, {add_events}",
+            f"After a rollback, {_REPEAT}",
+            *where,
+        ]
+    return [
+        original,
+        (
+            "After an old image or a rollback, the backups are usually the better side, because only the side that you "
+            "keep retains its roll-ups, alarms, deletes and subscriptions"
+        ),
+        *_continue_from(best, stores, node),
+        *(["Add the events of the other folders as below"] if folders[1:] else []),
+        f"To keep this node's data instead, and add only the events of the backups, {add_events}",
+        f"Either way, {_REPEAT}",
+        *where,
+    ]
+
+
+def _continue_from(folder: LeftFolder, stores: Sequence[str], node: Setup) -> list[str]:
+    files = {store: f"new-{store}.jsonl" for store in stores}
+    exports = " and ".join(
+        command(store, "export", file, "--after", str(folder.shared.get(store, 0)))
+        for store, file in files.items()
+    )
+    imports = " and ".join(command(store, "import", file, "--no-snapshot") for store, file in files.items())
+    sentences = [
+        (
+            f"To continue from the backups, pause whatever appends, and run `shoal backup before-restore.shoal` "
+            f"and {exports}"
+        )
+    ]
+    if not folder.shared:
+        sentences.append(
+            "It is not known where the sides part, so that exports all events, also those that the backups' side has "
+            "removed"
+        )
+    if likely := [f"--after {at} for {store}" for store, at in folder.shared_by_clock.items() if at]:
+        sentences.append(f"If the clock was right whenever the image ran, use {' and '.join(likely)} instead")
+    if node.role == "single" and folder.members > 1:
+        rejoin = _replace_member(node._replace(is_invited=True))
+        sentences += [
+            f"The backups are of a cluster, so if its other members work, replace this member: {rejoin}",
+            f"Only if they are lost, {_restore(folder, node)}",
+        ]
+    else:
+        sentences.append(f"Then {_restore(folder, node)}")
+    return [*sentences, f"Finally run {imports}"]
+
+
+def _restore(folder: LeftFolder, node: Setup) -> str:
+    restore = f"shoal restore {_folder(folder, node)}"
+    if node.role != "single":
+        return (
+            f"stop all members, run `{restore} --data-dir restored`, and form the cluster again from that node, as "
+            "in 'From one node to three' in docs/operate/cluster.md"
+        )
+    if node.installation == "card":
+        key = " --key-file shoal-ca/backup-key" if node.backup_key_file else ""
+        return f"run `{restore} --url URL{key}` on the computer with the backups, and give the board its disk back"
+    if node.installation == "service":
+        key = f" --key-file {quote(node.backup_key_file)}" if node.backup_key_file else ""
+        return f"run `sudo {restore} --service{key}`"
+    restored = quote(f"{node.data_dir}-restored")
+    names = f"--node-id {quote(node.node_id)} --cluster-id {quote(node.cluster_id)}"
+    return (
+        f"stop the node, run `{restore} --data-dir {restored} {names}`, give that directory new tokens if the node "
+        "has any, start the node on it, and set the secrets again"
+    )
+
+
+def _folder(folder: LeftFolder, node: Setup) -> str:
+    """Return the path under which the owner finds a folder. The disk of a card must move to a computer."""
+    if node.installation == "card" and folder.path.startswith("/"):
+        return f"DISK/shoal/backups/{PurePosixPath(folder.path).name}"
+    return folder.path
+
+
+def _after_restore_of_fork(other: str) -> list[str]:
+    return [
+        f"{other} has what was stored on an old image or a copy",
+        "Import the files that the finding history-forked had you export",
+        (
+            f"If you made none, or events arrived afterwards, run `shoal restore {other} --data-dir rescued`, "
+            f"{_SERVE_COPY}, and export from there, with the finding's --after"
+        ),
+    ]
+
+
+def _after_fork_of_members(urls: Mapping[str, str | None]) -> list[str]:
+    steps = [f"`shoal backup rescued.shoal --local --url {quote(url)}`" for url in urls.values() if url]
+    rescue = ["A witness cannot give events back, so take them from your backups"]
+    if steps:
+        rescue = [
+            (
+                "These steps add only events. If that side has roll-ups, alarms or subscriptions that you need, "
+                "keep it instead, as the manual describes"
+            ),
+            (
+                f"To get the events back, run {steps[0]} and `shoal restore rescued.shoal --data-dir rescued`, "
+                f"{_COPY_EVENTS}"
+            ),
+            *(f"Do the same in another directory with {each}" for each in steps[1:]),
+        ]
+    removals = " and ".join(f"`shoal cluster remove {name}`" for name in urls)
+    return [
+        *rescue,
+        f"Also {_REPEAT}",
+        f"Then stop {' and '.join(urls)}, and run {removals}, which ends this finding",
+        "Add a removed member again with an empty data directory, and in its former role",
+        _MANUAL,
+    ]
