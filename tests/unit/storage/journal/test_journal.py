@@ -186,7 +186,7 @@ def test_damage_to_durable_records_is_refused_and_named(tmp_path):
     data = bytearray(path.read_bytes())
     data[HEADER_BYTES + 57] ^= 1
     path.write_bytes(data)
-    with pytest.raises(JournalCorrupt, match=f"byte {HEADER_BYTES}.*backup") as caught:
+    with pytest.raises(JournalCorrupt, match=f"byte {HEADER_BYTES} was durable and is damaged") as caught:
         journal_in(tmp_path / "j")
     assert caught.value.facts == {"path": str(path), "offset": HEADER_BYTES}
 
