@@ -112,7 +112,8 @@ async def test_a_follower_forwards_a_request_with_an_absolute_url(cluster: InPro
 async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: InProcessCluster) -> None:
     leader, follower = await two(cluster)
     node = follower.http
-    await node.call("PUT", ONE, {**ALL, "strategy": "round_robin"})
+    # A lease that expires during the setup would give its event to one of the waiting pulls.
+    await node.call("PUT", ONE, {**ALL, "strategy": "round_robin", "ack_timeout_ms": 300_000})
     await node.append("orders", 1)
     pulled = await node.call("POST", f"{ONE}/pull", {"wait_ms": 5_000, "consumer": "0"})
     count = 260
@@ -120,7 +121,7 @@ async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: InProcessClus
         url = f"{node.url}{ONE}/pull"
 
         async def wait(consumer: str) -> None:
-            async with session.post(url, json={"wait_ms": 60_000, "consumer": consumer}) as response:
+            async with session.post(url, json={"wait_ms": 300_000, "consumer": consumer}) as response:
                 pytest.fail(f"{consumer} stopped waiting: {await response.text()}")
 
         waits: list[asyncio.Task[None]] = []

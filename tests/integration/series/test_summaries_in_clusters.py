@@ -104,11 +104,15 @@ async def test_a_follower_stays_exact_when_it_catches_up_from_a_copy(
         assert await exact(cluster.up["n2"].node.node, leader) == AFTER
 
         missed = leader.consensus.commit_index
-        while leader._journal.first_index <= missed:
+        nodes = [
+            each.node.node for each in cluster.up.values()
+        ]  # On a busy machine, either may come to lead.
+        while any(each._journal.first_index <= missed for each in nodes):
             await leader.store("main").streams.append(
                 "pad", ANY_VERSION, [NewEvent("pad", "x" * (SEGMENT // 2))]
             )
-            await commit(leader)
+            for each in nodes:
+                await commit(each)
         assert await exact(await start_from_a_copy(cluster, "n3"), leader) == AFTER
 
 
