@@ -10,19 +10,22 @@ import asyncio
 import os
 import shutil
 import signal
+from functools import partial
 from pathlib import Path
 from random import Random
 
+import nats
 import pytest
 
 import shoal
 from shoal.errors import Unavailable
+from shoal.jetstream.names import Names
 from shoal.types import ANY_VERSION, NewEvent
 from shoal_host.local.cluster import LocalCluster
 from shoal_host.local.cluster_layout import places_on_free_ports
 from tests.support.servers.nats import nats_servers
 from tests.support.simulation.seeds import FIRST_SEED
-from tests.support.waiting import at_least, eventually
+from tests.support.waiting import eventually
 
 KILLS = 3
 
@@ -37,6 +40,16 @@ async def write(urls: list[str], acknowledged: list[int]) -> None:
                 continue
             acknowledged.append(number)
             await asyncio.sleep(0.01)
+
+
+async def until_purged(urls: list[str]) -> None:
+    """Wait until the log has lost its next entry. The nodes' own lines about copies are rate limited."""
+    async with await nats.connect([*urls]) as client:
+        info = partial(client.jsm(timeout=1).stream_info, Names("default").stream)
+        # Without a leader, a server may respond with an outdated state.
+        before = await eventually(info, lambda found: found.cluster.leader, ignoring=nats.errors.Error)
+        following = before.state.last_seq + 1
+        await eventually(info, lambda found: found.state.first_seq > following, ignoring=nats.errors.Error)
 
 
 @pytest.mark.slow
@@ -69,8 +82,7 @@ async def test_nodes_that_are_killed_while_they_copy_come_back_with_everything(
             servers.kill()  # Restart NATS to discard the entries that it buffers for the paused node.
             servers.start()
             downloads = logged("downloading the databases")
-            wanted = logged("stored a copy") + 3
-            await eventually(lambda: logged("stored a copy"), at_least(wanted))
+            await until_purged(servers.urls)
             os.kill(paused, signal.SIGCONT)
             assert not writing.done()
             writing.cancel()
