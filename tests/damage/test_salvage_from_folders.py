@@ -5,15 +5,17 @@ from __future__ import annotations
 import asyncio
 import json
 import shutil
+from contextlib import closing
 from pathlib import Path
 
+import apsw
 import pytest
 
 from shoal.errors import StreamNotFound, StreamTombstoned
 from shoal.types import ANY_VERSION, NewEvent
 from shoal_host.local import service
 from shoal_host.local.stopped_node import settings_of
-from tests.damage.worn_store import contents, zero_a_page
+from tests.damage.worn_store import PAGE_BYTES, contents, database_of, zero_a_page
 from tests.support.backup_directories import one_round
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.nodes import image, opened, small
@@ -189,3 +191,14 @@ async def test_backups_of_an_unnoticed_fork_fill_gaps_but_replace_no_new_event(c
     zero_a_page(old)
     new, report = await salvage(old, "new", stick, code=0)
     assert (await numbers(new), "has forked from this node" in report) == ([*ALL, 100], True)
+
+
+async def test_the_report_names_backups_although_only_subscriptions_are_lost(card):
+    with closing(apsw.Connection(str(database_of(card)))) as connection:
+        page = connection.execute("SELECT rootpage FROM sqlite_schema WHERE name = 'subscription'").get
+    with database_of(card).open("r+b") as file:
+        file.seek((page - 1) * PAGE_BYTES)
+        file.write(bytes(PAGE_BYTES))
+    new, report = await salvage(card, "new", code=7)
+    assert "add them with --backup. Do that before you start the node" in report
+    assert await numbers(new) == ALL

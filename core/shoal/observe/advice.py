@@ -17,8 +17,8 @@ from shoal.observe.incidents import (
     BackupsForked,
     ClusterLeft,
     Damaged,
+    DataLost,
     Disputed,
-    EventsLost,
     ForkRestored,
     Incident,
     LeftFolder,
@@ -53,7 +53,7 @@ def advise(incident: Incident, node: Setup = _ANY_NODE) -> str:
             sentences = [f"To save what is left, run `{salvage}`"]
         case SalvageRequested():
             sentences = _before_salvage(node)
-        case EventsLost():
+        case DataLost():
             sentences = [_fill_gaps(node)]
         case ClusterLeft():
             sentences = [*_before_salvage(node), _FORM_CLUSTER]

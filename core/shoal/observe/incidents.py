@@ -43,8 +43,8 @@ class SalvageRequested(NamedTuple):
     """The owner wants to salvage the node. There is advice only if another way is better."""
 
 
-class EventsLost(NamedTuple):
-    """The result of a salvage lacks events, or may lack some."""
+class DataLost(NamedTuple):
+    """The result of a salvage lacks events or other data, or may lack some."""
 
 
 class ClusterLeft(NamedTuple):
@@ -100,7 +100,7 @@ Incident = (
     Damaged
     | BackupsDamaged
     | SalvageRequested
-    | EventsLost
+    | DataLost
     | ClusterLeft
     | Salvaged
     | BackupsForked

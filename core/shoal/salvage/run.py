@@ -19,7 +19,7 @@ from shoal.model.machine.shared_tokens import encode_shared
 from shoal.node.backups.replacement import require_replaceable
 from shoal.node.backups.restore import begin_restoring, claiming, make_journal
 from shoal.observe.advice import advise
-from shoal.observe.incidents import ClusterLeft, Damaged, EventsLost, Role
+from shoal.observe.incidents import ClusterLeft, Damaged, DataLost, Role
 from shoal.raft.history import history_id
 from shoal.raft.log import Configuration
 from shoal.salvage.backups.earlier import SCRATCH, EarlierFolders
@@ -139,10 +139,8 @@ def salvage(
         report.notes += given.notes
         if directory.role == "member":
             report.notes.append(f"{advise(ClusterLeft(), setup)}.")
-        if report.unknown or any(
-            each.lost_events or each.lost_earlier or each.unknown for each in report.stores
-        ):
-            report.notes.append(f"{advise(EventsLost(), setup)}.")
+        if report.unknown or not all(each.complete for each in report.stores):
+            report.notes.append(f"{advise(DataLost(), setup)}.")
         return report
 
 

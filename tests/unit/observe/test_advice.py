@@ -28,7 +28,7 @@ INCIDENTS = [
     *map(Damaged, (None, "restart", "copy")),
     incidents.BackupsDamaged([Path("my file")]),
     incidents.SalvageRequested(),
-    incidents.EventsLost(),
+    incidents.DataLost(),
     incidents.ClusterLeft(),
     incidents.Salvaged("new"),
     BackupsForked([FOLDER], ["main", "shop"]),
