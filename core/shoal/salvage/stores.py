@@ -99,7 +99,7 @@ class StoreSalvage:
         ahead = any(each.same_history and each.stores[key] > new.state.position for each in backups)
         has_lost = ahead or losses.has_gaps or report.unknown
         earlier = self._earlier.stores(key, has_gaps=report.lost_earlier > 0)
-        earlier = [each for each in earlier if each.folder.is_prefix or each.folder.has_lost_entries]
+        earlier = [each for each in earlier if each.folder.precedes_salvage]
         if has_lost or earlier:
             total = examination.evidence.one("SELECT 2 * count(*) FROM candidate")
             unplaced = Unplaced(examination, new, self._step(f"exporting what {store.name} lacks", total))

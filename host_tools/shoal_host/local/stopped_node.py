@@ -20,9 +20,8 @@ def settings_of(
 ) -> tuple[Config, Installation]:
     """Return the settings and the installation of the node in `data_dir`. Raises ConfigError."""
     config = read_config({"config": config_file, "data_dir": str(data_dir)}, os.environ)
-    with suppress(
-        ShoalError, OSError
-    ):  # There is no service, or only root may read its settings and its data.
+    # There is no service, or only root may read its settings and its data.
+    with suppress(ShoalError, OSError):
         service = installed_config(System(root, running=False))
         if service.data_dir.samefile(data_dir):
             own = DATA_DIR / service.backup_dir if service.backup_dir else None

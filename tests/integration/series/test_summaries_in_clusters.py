@@ -104,9 +104,8 @@ async def test_a_follower_stays_exact_when_it_catches_up_from_a_copy(
         assert await exact(cluster.up["n2"].node.node, leader) == AFTER
 
         missed = leader.consensus.commit_index
-        nodes = [
-            each.node.node for each in cluster.up.values()
-        ]  # On a busy machine, either may come to lead.
+        # On a busy machine, either may come to lead.
+        nodes = [each.node.node for each in cluster.up.values()]
         while any(each._journal.first_index <= missed for each in nodes):
             await leader.store("main").streams.append(
                 "pad", ANY_VERSION, [NewEvent("pad", "x" * (SEGMENT // 2))]

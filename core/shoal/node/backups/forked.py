@@ -67,9 +67,8 @@ class ForkedBackups(Job):
 
     async def start(self) -> None:
         self._state = await self._file.load(if_lost="the advice after a fork is less exact") or _State()
-        for finding in await self.findings(
-            names=True
-        ):  # The log is all that the owner of an embedded store sees.
+        # The log is all that the owner of an embedded store sees.
+        for finding in await self.findings(names=True):
             _log.error("%s", finding)
 
     def note_start(self, history: str, backed_up_us: int) -> None:

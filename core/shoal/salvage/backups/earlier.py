@@ -51,6 +51,11 @@ class EarlierFolder(NamedTuple):
     has_lost_entries: bool
     """Whether it may have appends and deletes that the node's last salvage has lost without a placeholder."""
 
+    @property
+    def precedes_salvage(self) -> bool:
+        """Whether a salvage has ended it, so that all its events and deletes are the node's own."""
+        return self.is_prefix or self.has_lost_entries
+
 
 class EarlierStore:
     """One store as it is at the end of an earlier folder."""
@@ -156,7 +161,7 @@ def fill_gaps(
     evidence: Evidence, stores: Sequence[EarlierStore], withheld: Collection[str], *, placeholders: bool
 ) -> None:
     """Fill the gaps outside the `withheld` streams. Those of earlier salvages are filled only with `placeholders`."""
-    ancestors = [each for each in stores if each.folder.is_prefix or each.folder.has_lost_entries]
+    ancestors = [each for each in stores if each.folder.precedes_salvage]
     for store in stores:
         sql = f"{_GAPS} AND k.position <= ? ORDER BY k.position"
         for position, number, name, version, own_id, is_old in evidence.execute(

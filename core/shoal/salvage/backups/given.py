@@ -157,8 +157,7 @@ def open_backups(
     given = Given(directory, history, progress)
     for path in named:
         given.add_named(path)
-    if own is not None and (
-        history or not named
-    ):  # Without a history, the named backups say which store is meant.
+    # Without a history, the named backups say which store is meant.
+    if own is not None and (history or not named):
         given.add_own(own)
     return given

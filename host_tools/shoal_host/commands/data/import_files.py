@@ -127,9 +127,8 @@ async def _create_if_missing(store: Store) -> None:
     from shoal.client.remote import RemoteStore
 
     if isinstance(store, RemoteStore):
-        with suppress(
-            Forbidden
-        ):  # Only an admin may learn of stores. The first append reports a missing one.
+        # Only an admin may learn of stores. The first append reports a missing one.
+        with suppress(Forbidden):
             if all(each["name"] != store.name for each in (await store.ask("GET", "/v1/stores"))["stores"]):
                 await store.ask("PUT", f"/v1/stores/{store.name}")
                 note(one_line(f"shoal: created the store {store.name}"))
