@@ -121,7 +121,7 @@ async def test_waiting_pulls_do_not_block_a_forwarded_ack(cluster: InProcessClus
         url = f"{node.url}{ONE}/pull"
 
         async def wait(consumer: str) -> None:
-            async with session.post(url, json={"wait_ms": 300_000, "consumer": consumer}) as response:
+            async with session.post(url, json={"wait_ms": 60_000, "consumer": consumer}) as response:
                 pytest.fail(f"{consumer} stopped waiting: {await response.text()}")
 
         waits: list[asyncio.Task[None]] = []
