@@ -304,9 +304,10 @@ async def age(data_dir: Path, environ: Mapping[str, str]) -> None:
             await node.start()
             writer = Writer(session, node.url)
             for batch in range(60):
+                # Random ids would not compress, and the recording is kept in the repository.
                 events = [
-                    {"event_type": "aged", "data": {"n": 10 * batch + n, "note": "cold " * 100}}
-                    for n in range(10)
+                    {"event_id": f"e{n}", "event_type": "aged", "data": {"n": n, "note": "cold " * 100}}
+                    for n in range(10 * batch, 10 * batch + 10)
                 ]
                 await writer.append(f"aged-{batch % 3}", events)
             async with asyncio.timeout(30):
