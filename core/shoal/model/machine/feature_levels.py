@@ -15,7 +15,7 @@ import msgspec
 from shoal.errors import InvalidRequest, StorageError
 
 FIRST_LEVEL: Final = 1
-LATEST_LEVEL: Final = 7
+LATEST_LEVEL: Final = 8
 
 CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
     2: (
@@ -76,6 +76,7 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "A store records how far each site's output has come, so that they continue from there after its restore.",
     ),
     7: ("A store can have default targets for its alarms (`shoal alarm notify`, `--notify none`).",),
+    8: ("An alarm can send reminders (`--remind`), and can be muted (`shoal alarm mute`).",),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
 
@@ -175,6 +176,9 @@ BACKUPS_EXPECTED: Final = 6
 
 DEFAULT_TARGETS: Final = 7
 """From this level on, a store's alarms can have default targets, and an alarm's `notify` can be `none`."""
+
+REMINDERS_AND_MUTES: Final = 8
+"""From this level on, an alarm can have `remind_ms` and mutes."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

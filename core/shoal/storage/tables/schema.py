@@ -154,7 +154,8 @@ STORE_MIGRATIONS: tuple[str, ...] = (
         PRIMARY KEY (stream, life)
     ) WITHOUT ROWID
     """,
-    # Levels 5 to 7 change no table. The schema version tells a salvage the level if the catalogue is destroyed.
+    # Levels 5 to 8 change no table. The schema version tells a salvage the level if the catalogue is destroyed.
+    "",
     "",
     "",
     "",
@@ -198,6 +199,8 @@ CATALOG_MIGRATIONS: tuple[str, ...] = (
     "",
     # Feature level 7: older releases cannot decode the default targets of alarms.
     "",
+    # Feature level 8: older releases cannot decode the reminders of alarms, and would ignore their mutes.
+    "",
 )
 
 TOKENS: Final = "tokens"
@@ -230,6 +233,7 @@ SCHEMAS: Final[Mapping[int, Schemas]] = {
     5: Schemas(5, 7),
     6: Schemas(6, 8),
     7: Schemas(7, 9),
+    8: Schemas(8, 10),
 }
 """The schema versions of the catalogue and of a store's database at each feature level.
 
