@@ -61,6 +61,11 @@ def guess(field: LatestField, stream: Surroundings) -> Guess:
     return found._replace(known=known)
 
 
+def hazard_named(name: str) -> table.Hazard | None:
+    """Return what a state with this name, label or quantity detects, if that is a hazard."""
+    return _by_name((name,), "boolean").known.hazard
+
+
 def _unit(key: str, field: LatestField, stream: Surroundings, components: tuple[str, ...]) -> str | None:
     if field.kind != "number":
         return None

@@ -12,7 +12,7 @@ from shoal.model.descriptions.types import FieldDescription, FieldOverride, Over
 from shoal.model.series.latest import Kind, LatestField, LatestStream
 from shoal.model.series.series import field_path
 from shoal.sensors import well_known as table
-from shoal.sensors.guesses import BARE, Guess, Surroundings, guess
+from shoal.sensors.guesses import BARE, Guess, Surroundings, guess, hazard_named
 from shoal.sensors.silence import silence
 from shoal.sensors.states import states_of, stored_text
 from shoal.sensors.topics import ENTITY, Topic, readable, series_names, topic_of
@@ -38,6 +38,7 @@ class ShownField(LatestField, frozen=True, kw_only=True):
     `unit` is null unless it is certain. A lower `rank` comes first. A `diagnostic` is about the sensor itself, and a
     `counter` grows with consumption. `words` maps states to what they mean. `warning` appears while it applies.
     `states` lists the stored texts that the field is known to take, and `alarm_state` is the one that means trouble.
+    `hazard` appears for the state of a detector, and `battery_percent` for the level of a battery.
 
     `silent_after_us` is the longest normal pause between readings, and the field counts as silent from the time
     `silent_at_us` on. Both are null if any pause is normal. `valid` and `ignore` repeat the overrides, for
@@ -57,6 +58,8 @@ class ShownField(LatestField, frozen=True, kw_only=True):
     silent_at_us: int | None = None
     valid: tuple[float | None, float | None] | UnsetType = UNSET
     ignore: tuple[tuple[int | str, int | str], ...] | UnsetType = UNSET
+    hazard: table.Hazard | UnsetType = UNSET
+    battery_percent: float | UnsetType = UNSET
 
 
 class ShownStream(LatestStream, frozen=True, kw_only=True):
@@ -244,9 +247,11 @@ def _field(
     states, words, alarming = states_of(field, known, said)
     # Theengs names an entity after its model and its field, as in `LYWSD03MMC-hum`.
     is_generated = guessed.is_exact and (said.label or "").endswith(f"-{field.field}")
+    label = override.label or (label if is_generated else said.label or label)
+    percent = _battery_percent(field, known, unit)
     return ShownField(
         **asdict(field),
-        label=override.label or (label if is_generated else said.label or label),
+        label=label,
         unit=unit or None,
         rank=_first(override.rank, rank),
         diagnostic=diagnostic,
@@ -256,7 +261,9 @@ def _field(
         ignore=override.ignore or UNSET,
         states=states or UNSET,
         alarm_state=alarming or UNSET,
-        warning="low battery" if _is_low(field, known, unit, words) else UNSET,
+        warning="low battery" if _is_low(field, known, percent, words) else UNSET,
+        hazard=known.hazard or _hazard_on_tile(label, states, words) or UNSET,
+        battery_percent=UNSET if percent is None else percent,
     )
 
 
@@ -275,7 +282,13 @@ def _with_quantity(field: LatestField, guessed: Guess, said: FieldDescription) -
     return known._replace(unit=guessed.known.unit), (known.label or label) if field.field == BARE else label
 
 
-def _is_low(field: LatestField, known: Known, unit: str | None, words: dict[str, str]) -> bool:
+def _hazard_on_tile(label: str, states: list[str], words: dict[str, str]) -> table.Hazard | None:
+    if any(words.get(each, each).lower() == "wet" for each in states):
+        return "leak"
+    return hazard_named(label) if states else None
+
+
+def _is_low(field: LatestField, known: Known, percent: float | None, words: dict[str, str]) -> bool:
     if known.words == table.LOW:
         # rtl_433 may give `battery_ok` as a level between 0 and 1.
         is_level = known.inverted and field.kind == "number"
@@ -284,11 +297,15 @@ def _is_low(field: LatestField, known: Known, unit: str | None, words: dict[str,
             if is_level
             else words.get(stored_text(field.value)) == "low"
         )
+    return percent is not None and percent <= table.LOW_BATTERY_PERCENT
+
+
+def _battery_percent(field: LatestField, known: Known, unit: str | None) -> float | None:
     if known.label != table.BATTERY.label or field.kind != "number":
-        return False
+        return None
     level = float(field.value)
     # Without a unit, a number such as 3.1 is probably a voltage.
-    return (unit == "%" or (unit is None and level.is_integer())) and 0 <= level <= table.LOW_BATTERY_PERCENT
+    return level if (unit == "%" or (unit is None and level.is_integer())) and 0 <= level <= 100 else None
 
 
 def _told_apart(fields: list[ShownField], override: Override) -> list[ShownField]:

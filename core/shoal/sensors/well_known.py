@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import Final, NamedTuple
+from typing import Final, Literal, NamedTuple
 
 from shoal.sensors.topics import Publisher
 
@@ -18,6 +18,8 @@ DIAGNOSTIC: Final = 900
 OTHER_DIAGNOSTIC: Final = 950
 LOW_BATTERY_PERCENT: Final = 15
 
+Hazard = Literal["leak", "smoke", "gas", "carbon_monoxide"]
+
 
 class Known(NamedTuple):
     """What a name says about a field. Without a `label`, the name itself is shown.
@@ -31,6 +33,7 @@ class Known(NamedTuple):
     counter: bool = False
     words: tuple[str, str] | None = None
     inverted: bool = False
+    hazard: Hazard | None = None
 
 
 def _table(rows: dict[str, Known]) -> dict[str, Known]:
@@ -44,8 +47,10 @@ LOW: Final = ("low", "OK")
 
 STATES: Final = _table(
     {
-        "smoke gas carbon_monoxide": Known(10, words=_DETECTED),
-        "water_leak leak flood moisture": Known(20, words=("wet", "dry")),
+        "smoke": Known(10, words=_DETECTED, hazard="smoke"),
+        "gas": Known(10, words=_DETECTED, hazard="gas"),
+        "carbon_monoxide": Known(10, words=_DETECTED, hazard="carbon_monoxide"),
+        "water_leak leak flood moisture": Known(20, words=("wet", "dry"), hazard="leak"),
         "contact": Known(30, words=_OPEN, inverted=True),
         "door window opening garage_door": Known(30, words=_OPEN),
         "open": Known(30, "State", words=_OPEN),

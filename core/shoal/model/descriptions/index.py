@@ -43,6 +43,10 @@ class DescriptionIndex:
                 name, group = self._devices.get(each.device, (None, None))
                 self._devices[each.device] = name or each.device_name, group or each.group
 
+    def layers(self, stream_id: str) -> tuple[StreamDescription, Override]:
+        """Return a stream's description and its override."""
+        return self.described(stream_id), self.overrides.get(stream_id, Override())
+
     def described(self, stream_id: str) -> StreamDescription:
         """Return what all sources together say about a stream. Those that name it win over patterns."""
         if stream_id not in self.exact:  # these are not cached, because their number has no limit

@@ -24,7 +24,9 @@ ROLLED_UP_ROWS: Final = 8
 SEARCHED_ROWS: Final = 400
 _DAY_US: Final = 86_400_000_000
 _BURST_US: Final = 20_000_000
-_STATE_WORDS: Final = frozenset({"on", "off", "open", "closed", "online", "offline", "true", "false"})
+_STATE_WORDS: Final = frozenset(
+    {"on", "off", "open", "closed", "online", "offline", "wet", "dry", "true", "false"}
+)
 _FAULT: Final = re.compile(r"offline|unknown|none|err|fail|fault|timeout", re.IGNORECASE)
 _ID_OR_TIME: Final = re.compile(r"\d\d")
 
