@@ -14,7 +14,7 @@ import shoal
 from shoal.errors import InvalidRequest
 from shoal.features.alarms.rules import AlarmRule, ProblemCondition
 from shoal.model.machine.feature_levels import LATEST_LEVEL
-from tests.support.fixtures.alarms import HOT, hurry, measure, set_alarm, shown, webhook
+from tests.support.fixtures.alarms import HOT, accept_from_now_on, hurry, measure, set_alarm, shown, webhook
 from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.processes.shoald import Shoald
 from tests.support.released.build import NoHistory, build, environ_of
@@ -128,6 +128,40 @@ async def test_default_targets_wait_for_the_confirmation_and_then_serve_earlier_
 
 
 @pytest.mark.slow
+async def test_reminders_and_mutes_wait_for_the_confirmation_and_repeats_do_not(tmp_path):
+    release, data_dir = await asyncio.to_thread(built, "0ed3285"), tmp_path / "board"
+    reminding = AlarmRule(ProblemCondition(), remind_ms=10_000)
+
+    async def check_refusals(node):
+        async with shoal.connect(node.url) as store:
+            with pytest.raises(InvalidRequest, match="needs feature level 8: update every node"):
+                await store.alarms.set("trouble", reminding)
+            with pytest.raises(InvalidRequest, match="needs feature level 8: update every node"):
+                await store.alarms.mute("hot", 1_000)
+            await store.alarms.set("trouble", AlarmRule(ProblemCondition(), remind_ms=None))
+
+    async with webhook() as hook:
+        hook.status = 503
+        async with released_node(data_dir, release) as node:
+            await measure(node, "oven", 31)
+            await set_alarm(node, "hot", HOT)
+            await shown(node, "hot", "firing")
+            await check_refusals(node)
+        async with running_node(data_dir) as node:
+            await check_refusals(node)
+            await set_alarm(node, "hot", HOT, hook.url)
+            await shown(node, "hot", "delivery_error")
+        async with released_node(data_dir, release) as node:
+            await accept_from_now_on(node, "hot", hook)
+            assert "firing since" in await hook.next()
+        async with running_node(data_dir) as node, shoal.connect(node.url) as store:
+            await node.call("POST", "/v1/cluster/confirm", {"level": LATEST_LEVEL})
+            assert (await store.alarms.set("trouble", reminding)).remind_ms == 10_000
+            await store.alarms.mute("hot", 1)
+            assert "firing since" in await hook.next()
+
+
+@pytest.mark.slow
 @pytest.mark.parametrize("commit", ["b6116b1", "0c4588e", "7f06faf"])
 async def test_the_released_client_lists_alarms_with_new_fields(commit, tmp_path):
     release = await asyncio.to_thread(built, commit)
@@ -136,6 +170,10 @@ async def test_the_released_client_lists_alarms_with_new_fields(commit, tmp_path
         await node.call("PUT", "/v1/alarm-targets", {"notify": ["http://127.0.0.1:1/a"]})
         await set_alarm(node, "leak", LEAK, "none")
         await set_alarm(node, "quiet", QUIET, for_ms=60_000)
+        await node.call(
+            "PUT", "/v1/alarms/hot", {"condition": HOT, "remind_ms": 10_000}, raise_for_status=True
+        )
+        await node.call("PUT", "/v1/alarms/hot/mute", {"for_ms": 600_000}, raise_for_status=True)
         program = "from shoal_host.group import main; main()"
         client = await asyncio.create_subprocess_exec(
             *(sys.executable, "-c", program, "alarm", "list", "--url", node.url),

@@ -13,13 +13,17 @@ from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.features.alarms.rules import (
     AlarmRule,
+    MuteRule,
     ProblemCondition,
     check_defaults_level,
     check_level_2,
+    check_mute_level,
     check_nobody,
+    check_reminder,
+    without_nulls,
 )
 from shoal.features.alarms.views import Alarm, AlarmList, AlarmTest, DefaultTargets
-from shoal.model.machine.feature_levels import DEFAULT_TARGETS, HEARTBEATS, require_level
+from shoal.model.machine.feature_levels import DEFAULT_TARGETS, HEARTBEATS, REMINDERS_AND_MUTES, require_level
 from shoal.outbound.attempt import TIMEOUT_S
 
 
@@ -31,14 +35,14 @@ class RemoteAlarms:
 
     async def set(self, name: str, rule: AlarmRule) -> Alarm:
         """Create or replace an alarm."""
-        if rule.heartbeat is None:  # earlier releases refuse the field
-            rule = msgspec.structs.replace(rule, heartbeat=msgspec.UNSET)
-        request = Request("PUT", _path(name), Effect.KEYED, body=msgspec.json.encode(rule))
+        request = Request("PUT", _path(name), Effect.KEYED, body=msgspec.json.encode(without_nulls(rule)))
         try:
             return await self._transport.fetch(request, Alarm)
         except InvalidRequest as error:
             if lacks_field(error, "heartbeat"):
                 require_level(HEARTBEATS - 1, HEARTBEATS, "a heartbeat", pointer="/heartbeat")
+            if lacks_field(error, "remind_ms"):
+                check_reminder(rule, REMINDERS_AND_MUTES - 1)
             if lacks(
                 error, "problem-alarms" if isinstance(rule.condition, ProblemCondition) else "alarm-filters"
             ):
@@ -56,6 +60,24 @@ class RemoteAlarms:
         """Send a test notification to each of the alarm's target URLs."""
         request = Request("POST", f"{_path(name)}/test", Effect.ONCE, wait_ms=round(2 * TIMEOUT_S * 1_000))
         return await self._transport.fetch(request, AlarmTest)
+
+    async def mute(self, name: str, for_ms: int, *, subject: str | None = None) -> Alarm:
+        """Hold back the alarm's `firing` notifications for up to 30 days, or only those of one stream or node."""
+        body = msgspec.json.encode(MuteRule(for_ms, subject))
+        return await self._change_mutes(Request("PUT", f"{_path(name)}/mute", Effect.KEYED, body=body))
+
+    async def unmute(self, name: str, *, subject: str | None = None) -> Alarm:
+        """End all mutes of the alarm, or that of one subject. What is still firing is notified again."""
+        params = {} if subject is None else {"subject": subject}
+        return await self._change_mutes(Request("DELETE", f"{_path(name)}/mute", Effect.KEYED, params))
+
+    async def _change_mutes(self, request: Request) -> Alarm:
+        try:
+            return await self._transport.fetch(request, Alarm)
+        except NotFound as error:
+            if lacks_route(error):
+                check_mute_level(REMINDERS_AND_MUTES - 1)
+            raise
 
     async def remove(self, name: str) -> None:
         """Remove an alarm."""

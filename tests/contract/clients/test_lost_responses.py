@@ -73,6 +73,8 @@ RECOVERED = [
     call("subscriptions.extend", "sub", leases=[Lease(1)]),
     call("subscriptions.leave", "sub", "default"),
     call("alarms.set", "new", RULE),
+    call("alarms.mute", "alarm", 60_000),
+    call("alarms.unmute", "alarm"),
     call("connectors.set", "new"),
     call("connectors.test", "out"),
     call("host.confirm"),
@@ -265,7 +267,7 @@ class Trial:
         return outcome.replace(self._target.store, "").replace(self._target.urls[0].rpartition(":")[2], "")
 
 
-_OF_A_TRIAL = {"attempt", "status", "since"}
+_OF_A_TRIAL = {"attempt", "status", "since", "until"}
 
 
 @asynccontextmanager

@@ -165,7 +165,7 @@ async def without_targets(home, condition, for_s=0):
     await home.alarms.set("a", type(rule)(rule.condition, rule.for_ms))
 
 
-async def test_new_defaults_neither_restart_a_wait_nor_repeat_a_notification(tmp_path):
+async def test_new_defaults_restart_no_wait_and_only_an_added_one_repeats_what_fires(tmp_path):
     async with stepped(tmp_path, FakeClock()) as home:
         await home.alarms.set_defaults((A,))
         await without_targets(home, {"kind": "away"}, for_s=600)
@@ -173,7 +173,10 @@ async def test_new_defaults_neither_restart_a_wait_nor_repeat_a_notification(tmp
         assert await home.after(30) == []  # too short a wait to be stored
         await home.alarms.set_defaults((B,))
         assert await home.after(571) == ["firing: n2 does not respond"]
-        await home.alarms.set_defaults((C, A))
+        await home.alarms.set_defaults((C,))
+        (repeat,) = await home.after(601)
+        assert repeat.startswith("firing: n2 does not respond, firing since ")
+        await home.alarms.set_defaults((C,))
         assert await home.after(601) == []
 
 
@@ -251,12 +254,16 @@ async def test_a_new_leader_delivers_what_waits_for_a_default_target(tmp_path, m
         assert "a loopback address" in remedy
         assert "`shoal alarm notify URL`" in remedy
         await alarm(node, f"notify {hook.url} {masked(late.url)}")
+        assert (repeat := await hook.next()).startswith(f"{FIRING}, firing since")
         await cluster.restore_leader("n2")
         await measure(node, "oven", 20)
-        assert await hook.next() == "[over] hot: celsius in oven is 20"
+        over = "[over] hot: celsius in oven is 20"
+        # The new leader may not know that the repeat was delivered, and then sends it with the same id.
+        await eventually(lambda: hook.attempts[-1]["text"], equal_to(over))
+        assert len({each["id"] for each in hook.attempts}) == 2
         late.status = 200
-        assert [await late.next(), await late.next()] == [FIRING, "[over] hot: celsius in oven is 20"]
-        assert len({each["id"] for each in late.attempts}) == 2
+        assert [await late.next() for _ in range(3)] == [FIRING, repeat, over]
+        assert len({each["id"] for each in late.attempts}) == 3
 
 
 @pytest.mark.slow

@@ -11,7 +11,7 @@ from shoal.base.findings import Finding
 from shoal.features.alarms import value_probe
 from shoal.model.descriptions.overrides import OverrideChange
 from shoal.testing.clock import FakeClock
-from tests.support.fixtures.alarms import GOOD, HOT, report, stepped, with_inputs
+from tests.support.fixtures.alarms import GOOD, HOT, report, stepped, surveyed, with_inputs
 
 COLD = {"kind": "value", "field": "celsius", "below": 3}
 
@@ -28,11 +28,7 @@ async def override(node, stream, title="Freezer", **celsius):
 
 
 async def lost(node, after_s=1):
-    await node.after(after_s)
-    for alarm in node.alarms._alarms.values():
-        await alarm._sensors.survey()
-    await node.after()
-    return [each.data.get("stream", each.kind) for each in node.alarms.findings()]
+    return [each.data.get("stream", each.kind) for each in await surveyed(node, after_s)]
 
 
 @pytest.mark.parametrize(

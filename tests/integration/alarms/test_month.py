@@ -14,7 +14,7 @@ import msgspec
 import pytest
 
 from shoal.features.alarms import running_alarm, value_probe
-from shoal.features.alarms.rules import AlarmRule
+from shoal.features.alarms.rules import AlarmRule, MuteRule
 from shoal.features.alarms.runner import AlarmRunner
 from shoal.features.connectors.definitions import InputDefinition
 from shoal.features.connectors.mqtt.packets import Message
@@ -37,12 +37,14 @@ ROOMS = ("attic", "bath", "hall", "study")
 RUSH = 30  # openings of the door within ten minutes
 ALARMS = {
     "hot": {"kind": "value", "field": "temperature", "above": 30},
-    "frost": {"kind": "value", "field": "temperature", "below": -30},
+    "warm": {"kind": "value", "stream": "*/freezer", "field": "temperature", "above": -10},
     "overload": {"kind": "value", "field": "power", "above": 3_000},
     "leak": {"kind": "value", "field": "water_leak", "equals": "wet"},
     "door": {"kind": "value", "field": "contact", "equals": "open"},
     "trouble": {"kind": "problem", "warnings": True},
 }
+REMINDING = ("warm", "leak")
+MUTED_STEPS = 4
 POLLING_TASKS = 13  # one for each alarm, the two `silent` ones included, and the surveys of five
 BRIDGE = "Zigbee2MQTT (zigbee2mqtt) at 127.0.0.1:1883"
 NEWS = {
@@ -61,7 +63,9 @@ NEWS = {
         ["attic has been silent", "attic has had no event"],
         ["attic reports again", "attic gets events again"],
     ),
-    "leak": (["Cellar is wet"], ["Cellar is dry"]),
+    "weekend": (["Cellar is wet"], ["Cellar is dry"]),
+    "defrosted": ([], []),
+    "left off": ([], ["[over] warm"]),
     "retired": (
         ["shed is 35", "shed has been silent", "shed has had no event"],
         [
@@ -71,6 +75,9 @@ NEWS = {
         ],
     ),
 }
+
+# The hours after the start of a cause in which the phone is told that it still lasts.
+REPEATS = {"weekend": [DAY, 2 * DAY], "left off": [MUTED_STEPS, MUTED_STEPS + DAY]}
 
 
 class Home:
@@ -104,6 +111,8 @@ class Home:
         if "bridge" in changed:
             state = b"offline" if "bridge" in causes else b"online"
             self.bridges.hear(Message(b"zigbee2mqtt/bridge/state", state, len(state)))
+        if changed & causes & {"defrosted", "left off"}:  # the owner mutes an hour before the freezer is warm
+            await self.alarms.mute("warm", MuteRule((1 + MUTED_STEPS) * STEP_MS))
         if "retired" in changed - causes:
             await self.store.descriptions.change_override(
                 "home/zigbee2mqtt/room/shed", OverrideChange(hidden=True)
@@ -115,9 +124,9 @@ class Home:
         await self.stack.aclose()
 
     async def set(self, name, condition, url, for_ms=0):
-        await self.alarms.set(
-            name, msgspec.convert({"condition": condition, "notify": [url], "for_ms": for_ms}, AlarmRule)
-        )
+        remind_ms = DAY * STEP_MS if name in REMINDING else None
+        rule = {"condition": condition, "notify": [url], "for_ms": for_ms, "remind_ms": remind_ms}
+        await self.alarms.set(name, msgspec.convert(rule, AlarmRule))
 
     async def poll(self, after_ms=0):
         await eventually(lambda: len(self.sleepers), equal_to(POLLING_TASKS))
@@ -149,6 +158,8 @@ class Home:
     async def report(self, step, causes, changed):
         draw = self.draw
         probe = self.failure if "probe" in causes else {"temperature": draw.uniform(-20, -17)}
+        if {"defrosted", "left off"} & {*causes}:
+            probe = {"temperature": draw.uniform(10, 18)}
         sent = [self.send("freezer", {"uptime": step} | probe, is_wired=True)]
         sent += [
             self.send(f"room/{room}", {"temperature": draw.uniform(18, 24)})
@@ -159,11 +170,11 @@ class Home:
             sent.append(
                 self.send("room/shed", {"temperature": draw.uniform(18, 24) if self.has_shed else 35})
             )
-        if step % DAY in {7, 17}:
+        if step % DAY in {7, 17} and "weekend" not in causes:
             count = RUSH if step % (7 * DAY) == 17 else 1
             sent.append(self.send("porch", *[{"contact": False}, {"contact": True}] * count))
-        if "leak" in changed or step % 12 == 0:
-            sent.append(self.send("cellar", {"water_leak": "leak" in causes, "battery": 90}))
+        if "weekend" in changed or step % 12 == 0:
+            sent.append(self.send("cellar", {"water_leak": "weekend" in causes, "battery": 90}))
         for plug in ("washer", "dryer"):
             if draw.random() < 1 / DAY:
                 sent.append(
@@ -182,7 +193,6 @@ def plan(draw):
         "broker",
         "restart",
         "restart",
-        "leak",
         "battery",
         "bridge",
         "retired",
@@ -194,7 +204,15 @@ def plan(draw):
         length = 1 if cause == "restart" else draw.randint(1 if cause == "cut" else 8, DAY + 10)
         periods.append((cause, range(first, first + length)))
     first = 2 * DAY + SLOT * draw.randrange(4) - 6
-    return [*periods, ("probe", range(first, first + 15 * DAY))]
+    last = 2 * DAY + SLOT * len(causes) - 4
+    return [
+        *periods,
+        ("probe", range(first, first + 15 * DAY)),
+        ("defrosted", range(last, last + MUTED_STEPS - 1)),
+        # After a second defrosting, nobody switches the freezer on. Then the cellar leaks while the owner is away.
+        ("left off", range(last + 8, last + 8 + DAY + draw.randint(6, 12))),
+        ("weekend", range(last + 16, last + 16 + 2 * DAY + draw.randint(2, 8))),
+    ]
 
 
 @pytest.fixture
@@ -264,7 +282,10 @@ async def test_the_phone_hears_of_every_cause_and_of_nothing_else(home):
                 ]
                 assert len(told) == 1, (cause, steps, words, unexplained)
                 unexplained.remove(told[0])
-    assert unexplained == []
+    repeats = [steps.start + hours for cause, steps in periods for hours in REPEATS.get(cause, ())]
+    assert [(step, ", firing since " in line) for step, line in unexplained] == [
+        (step, True) for step in sorted(repeats)
+    ]
     assert home.program.attempts == []
 
 

@@ -18,7 +18,6 @@ import subprocess
 from contextlib import asynccontextmanager, suppress
 from urllib.parse import quote
 
-import msgspec
 import pytest
 from aiosmtpd.smtp import SMTP, AuthResult
 from paho.mqtt.client import CallbackAPIVersion, Client
@@ -140,7 +139,7 @@ async def test_a_webhook_needs_a_trusted_certificate_and_is_not_redirected(tls, 
         assert await send(hook.url, NOTE) is None
         hook.status = 307
         assert "redirects are not followed" in await send(hook.url, NOTE)
-        assert hook.attempts == [msgspec.to_builtins(NOTE)] * 2
+        assert hook.attempts == [NOTE.body()] * 2
 
 
 @pytest.mark.parametrize(("scheme", "option"), [("smtp", "starttls"), ("smtps", "tls")])
@@ -206,7 +205,7 @@ async def test_a_subscriber_of_a_broker_gets_the_notification(broker, trust):
         trust()
         assert await send(url, NOTE) is None
         await eventually(lambda: client.loop_read() or len(got) == 2)
-    assert got == [(1, msgspec.to_builtins(NOTE))] * 2
+    assert got == [(1, NOTE.body())] * 2
 
 
 @pytest.mark.parametrize("url", URLS)

@@ -10,7 +10,9 @@ _SOLVED: Final = "the problem with {} is solved"
 """For what the owner may have removed instead of repairing it."""
 _BY_CAUSE: Final = {
     "alarm-blind": "the problem with alarm {} is solved",
+    "alarm-sensor-battery": "the battery warning of {} has ended",
     "alarm-sensor-lost": _SOLVED,
+    "alarm-sensor-unwatched": "alarm {} no longer warns of unwatched sensors",
     "alarm-undelivered": _SOLVED,
     "archive": "the problem with archive {} is solved",
     "backup-failed": "backups work again",

@@ -44,7 +44,7 @@ class Observation(NamedTuple):
     next leader can detect new events.
 
     If the check is based on an event, `age_ms` is the event's age at the time `at_ms`. `held_ms` is how long the
-    condition had been true before that event.
+    condition had been true before that event. `remedy` is the end of `message` that says what to do.
     """
 
     subject: str
@@ -54,6 +54,7 @@ class Observation(NamedTuple):
     version: int | None = None
     held_ms: int | None = None
     age_ms: int = 0
+    remedy: str = ""
 
 
 @dataclass(slots=True)
@@ -166,9 +167,10 @@ class Evaluator:
         """Return whether a subject met the condition when last observed."""
         return name in self._subjects and self._subjects[name].latest.holds
 
-    def latest(self, name: str) -> str:
-        """Return the message of a subject's last observation, which is empty if this leader has made none."""
-        return self._subjects[name].latest.message if name in self._subjects else ""
+    def latest(self, name: str) -> Observation | None:
+        """Return a subject's last observation, unless this leader has made none."""
+        subject = self._subjects.get(name)
+        return subject.latest if subject and subject.latest.message else None
 
     def observe(self, observation: Observation) -> None:
         """Record an observation, which stays valid until the same subject is observed again."""

@@ -11,8 +11,6 @@ from collections.abc import Callable, Collection, Mapping, Sequence
 from itertools import chain
 from typing import Final, Generic, NamedTuple, Protocol, TypeVar
 
-from msgspec.structs import replace
-
 from shoal.base.clock import Clock
 from shoal.base.findings import Finding
 from shoal.errors import InvalidRequest, NotFound, ShoalError, StreamNotFound, StreamTombstoned
@@ -41,7 +39,13 @@ C = TypeVar("C")
 REDISCOVERY_MS: Final = 20_000
 """How long a node that has begun to lead gets to find a known problem again, before the problem counts as over."""
 SLOW_REDISCOVERY_MS: Final = 660_000
-_SLOW_KINDS: Final = ("subscription-stalled", "retention-held", "retention-roll-ups", "alarm-undelivered")
+_SLOW_KINDS: Final = (
+    "subscription-stalled",
+    "retention-held",
+    "retention-roll-ups",
+    "alarm-undelivered",
+    "alarm-sensor-unwatched",
+)
 """These take up to ten minutes to be found."""
 _STARTING_KINDS: Final = ("connector-failing", "member-down", "no-margin")
 """These are normal just after an outage, while the broker and the other boards start too."""
@@ -118,6 +122,7 @@ class Probe(ABC, Generic[C]):
         self._store, self._members, self._clock = sources.store, sources.members, sources.clock
         self._fields, self._outages = sources.fields, sources.outages
         self._now_ms = self._clock.monotonic_ms
+        self._began_ms = self._now_ms()
         self.position = state.position
         self.warning: str | None = None
         """Set if the alarm's condition cannot be checked as intended, for example because no event has its field."""
@@ -149,6 +154,13 @@ class Probe(ABC, Generic[C]):
         return {
             name: now_ms - max(0, now_us - at_us) // 1_000 for name, at_us in self._stored_since_us.items()
         }
+
+    def is_in_doubt(self, subject: str) -> bool:
+        """Return whether an earlier leader's incident may be over, so that it should not be repeated yet."""
+        return self.scanning and self.evaluator.latest(subject) is None and self._is_starting()
+
+    def _is_starting(self) -> bool:
+        return self._now_ms() - self._began_ms < REDISCOVERY_MS
 
     @abstractmethod
     async def poll(self) -> None:
@@ -225,7 +237,9 @@ class ProblemProbe(Probe[ProblemCondition]):
         super().__init__(condition, state, sources)
         self._firing, self._is_reporting = state.firing, sources.is_reporting
         self._inherited = set(state.firing)
-        self._began_ms = self._now_ms()
+
+    def is_in_doubt(self, subject: str) -> bool:
+        return subject in self._inherited and self._is_starting()
 
     async def poll(self) -> None:
         members, was_cut_off = self._members.responding(), self.is_cut_off()
@@ -251,11 +265,16 @@ class ProblemProbe(Probe[ProblemCondition]):
         """Pass a finding on if it is news, and return the subjects that it keeps from ending."""
         node_id = finding.data.get("node")
         name = f"{finding.cause} on {node_id}" if node_id else finding.cause
-        text = str(replace(finding, remedy=finding.remedy[:1].upper() + finding.remedy[1:]))
-        subject, message = f"{finding.level}: {name}", f"{node_id}: {text}" if node_id else text
+        subject = f"{finding.level}: {name}"
         if finding.kind not in ignored and (finding.level == "critical" or self._condition.warnings):
-            message = message[:_PROBLEM_CHARACTERS]
-            self.evaluator.observe(Observation(subject, holds=True, message=message, at_ms=self._now_ms()))
+            what = f"{node_id}: {finding.what}" if node_id else finding.what
+            remedy = finding.remedy and f". {finding.remedy[0].upper()}{finding.remedy[1:]}"
+            message = (what + remedy)[:_PROBLEM_CHARACTERS]
+            self.evaluator.observe(
+                Observation(
+                    subject, holds=True, message=message, at_ms=self._now_ms(), remedy=message[len(what) :]
+                )
+            )
         return {subject, f"warning: {name}"}  # a warning that has got worse is not over
 
     def _ignored_kinds(self, *, is_cut_off: bool) -> list[str]:
@@ -276,12 +295,15 @@ class ProblemProbe(Probe[ProblemCondition]):
     async def _ending(self, subject: str, lasting: Collection[str], members: Collection[str]) -> str:
         name = subject.partition(": ")[2]
         place = next((f" on {each}" for each in members if name.endswith(f" on {each}")), "")
-        began = self._firing[subject].message.partition(". ")[0] if subject in self._firing else ""
+        incident = self._firing.get(subject)
+        began = incident.message.removesuffix(incident.remedy) if incident else ""
         if f"warning: {name}" in lasting:
             return f"this is no longer critical, but still a warning: {began}"
         if (stream_id := name.removeprefix(f"alarm-sensor-lost {self._store.name}/")) != name:
             state = "reports again" if self._is_reporting(stream_id) else "is no longer watched"
             return f"{await self._title(stream_id)} {state}"
+        if (stream_id := name.removeprefix(f"alarm-sensor-battery {self._store.name}/")) != name:
+            return f"the battery warning of {await self._title(stream_id)} has ended"
         news = all_clear(name.removesuffix(place))
         return (
             f"this problem is solved: {began}" if news is None else news + (place if len(members) > 1 else "")

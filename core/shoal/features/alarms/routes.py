@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
-from typing import Final
+from typing import Annotated, Final
 
+import msgspec
 from aiohttp import web
 
 from shoal.errors import NotFound
 from shoal.features.alarms.rules import (
     AlarmRule,
     DefaultsRule,
+    MuteRule,
     check_defaults_level,
     check_level,
+    check_mute_level,
     check_nobody,
+    check_reminder,
 )
 from shoal.features.alarms.runner import AlarmRunner
 from shoal.features.alarms.store_alarms import StoreAlarms
@@ -39,6 +43,7 @@ def _explain_refusal(call: Call, body: bytes) -> None:
         rule = decode(body, call.request.headers.get("Content-Type"), AlarmRule, call.context.limits)
         check_level(rule.condition, level)
         check_nobody(rule, level)
+        check_reminder(rule, level)
         if rule.heartbeat:
             require_level(level, HEARTBEATS, "a heartbeat", pointer="/heartbeat")
 
@@ -93,6 +98,43 @@ async def send_test(call: Call, query: NoQuery) -> web.StreamResponse:
     await call.refuse_body("a test request")
     alarms = await _alarms(call)
     return call.respond(await alarms.get(call.ids["name"]).test())
+
+
+def _explain_refused_mute(call: Call, _body: bytes) -> None:
+    check_mute_level(call.context.node.feature_level.status().confirmed)
+
+
+@ROUTES.add(
+    "PUT",
+    f"{_ONE}/mute",
+    "admin",
+    "Mute an alarm",
+    _ALARM,
+    Body(MuteRule),
+    explain_refusal=_explain_refused_mute,
+)
+async def mute(call: Call, query: NoQuery) -> web.StreamResponse:
+    """Hold back the `firing` notifications of an alarm, or of one of its subjects, for a while."""
+    rule = await call.decoded(MuteRule)
+    alarms = await _alarms(call)
+    return call.respond(await alarms.mute(call.ids["name"], rule))
+
+
+class UnmuteQuery(msgspec.Struct, frozen=True):
+    """The parameters for ending mutes."""
+
+    subject: (
+        Annotated[str, msgspec.Meta(min_length=1, description="End only the mute of this subject.")] | None
+    ) = None
+
+
+@ROUTES.add(
+    "DELETE", f"{_ONE}/mute", "admin", "End an alarm's mutes", _ALARM, explain_refusal=_explain_refused_mute
+)
+async def unmute(call: Call, query: UnmuteQuery) -> web.StreamResponse:
+    """End mutes early. What is still firing is notified again."""
+    alarms = await _alarms(call)
+    return call.respond(await alarms.unmute(call.ids["name"], query.subject))
 
 
 @ROUTES.add("GET", "/alarm-targets", "read", "List the default targets of alarms", _DEFAULTS)

@@ -16,6 +16,7 @@ from shoal.model.machine.feature_levels import (
     DEFAULT_TARGETS,
     HEARTBEATS,
     PROBLEM_ALARMS,
+    REMINDERS_AND_MUTES,
     SEPARATE_ALARMS,
     require_level,
 )
@@ -28,6 +29,9 @@ MAX_TYPES: Final = 16
 MAX_TARGETS: Final = 8
 TEXT_CHARACTERS: Final = 256
 URL_CHARACTERS: Final = 2048
+SUBJECT_CHARACTERS: Final = 1024
+SHORTEST_REMINDER_MS: Final = 10_000
+LONGEST_MUTE_MS: Final = 30 * 86_400_000
 NOBODY: Final = ("none",)
 """The `notify` of an alarm that does not even use the default targets."""
 
@@ -133,12 +137,24 @@ class AlarmRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     default targets, unless `notify` is `["none"]`.
 
     A `problem` alarm can have a `heartbeat`: a URL that the leader requests every minute while it can write.
+
+    With `remind_ms`, the notification of an incident is repeated at that interval until it ends or is muted.
     """
 
     condition: AlarmCondition
     for_ms: Annotated[int, Meta(ge=0, le=MAX_VERSION)] = 0
     notify: _Targets = ()
     heartbeat: Annotated[str, Meta(max_length=URL_CHARACTERS)] | msgspec.UnsetType | None = msgspec.UNSET
+    remind_ms: Annotated[int, Meta(ge=SHORTEST_REMINDER_MS, le=MAX_VERSION)] | msgspec.UnsetType | None = (
+        msgspec.UNSET
+    )
+
+
+class MuteRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """Holds back an alarm's `firing` notifications for `for_ms`, or with a `subject` those of one stream or node."""
+
+    for_ms: Annotated[int, Meta(ge=1, le=LONGEST_MUTE_MS)]
+    subject: Annotated[str, Meta(min_length=1, max_length=SUBJECT_CHARACTERS)] | None = None
 
 
 class DefaultsRule(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -186,10 +202,27 @@ def check_defaults_level(level: int = DEFAULT_TARGETS - 1) -> None:
     require_level(level, DEFAULT_TARGETS, "a default target", instead="give each alarm its own --notify URL")
 
 
+def check_reminder(rule: AlarmRule, level: int) -> None:
+    """Raise InvalidRequest, with upgrade advice, if the rule has a reminder and `level` is too low for that."""
+    if rule.remind_ms:
+        require_level(level, REMINDERS_AND_MUTES, "a reminder", pointer="/remind_ms", instead="leave it out")
+
+
+def check_mute_level(level: int) -> None:
+    """Raise InvalidRequest, with upgrade advice, if `level` is too low for mutes."""
+    require_level(level, REMINDERS_AND_MUTES, "muting an alarm")
+
+
+def without_nulls(rule: AlarmRule) -> AlarmRule:
+    """Return `rule` without its empty options, which earlier releases refuse even if they are null."""
+    empty = (name for name in ("heartbeat", "remind_ms") if getattr(rule, name) is None)
+    return msgspec.structs.replace(rule, **dict.fromkeys(empty, msgspec.UNSET))
+
+
 def check_rule(rule: AlarmRule, former_targets: Sequence[str], limits: Limits) -> AlarmRule:
     """Validate an alarm rule, and return it with complete notification URLs. Raises InvalidRequest.
 
-    A URL whose secrets are masked is replaced by the matching URL from the rule's previous version (`former_targets`).
+    A URL whose secrets are masked is replaced by the matching URL from `former_targets`.
     """
     match rule.condition:
         case SilentCondition(stream, types):
@@ -223,7 +256,7 @@ def check_targets(urls: Sequence[str], former_targets: Sequence[str]) -> tuple[s
 def check_heartbeat(rule: AlarmRule, former: AlarmRule | None, level: int) -> AlarmRule:
     """Return `rule` with the complete URL of its heartbeat, as `check_rule` does for targets. Raises InvalidRequest."""
     if not isinstance(url := rule.heartbeat, str):
-        return msgspec.structs.replace(rule, heartbeat=msgspec.UNSET)  # earlier releases refuse even null
+        return rule
     require_level(level, HEARTBEATS, "a heartbeat", pointer="/heartbeat")
     if not isinstance(rule.condition, ProblemCondition):
         raise InvalidRequest("only an alarm of the kind problem can have a heartbeat", pointer="/heartbeat")

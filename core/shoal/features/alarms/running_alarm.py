@@ -9,11 +9,13 @@ from contextlib import suppress
 from typing import Any, Final, NamedTuple
 
 import msgspec
+from msgspec.structs import replace
 
-from shoal.base.findings import Finding
+from shoal.base.findings import Finding, label
 from shoal.base.polling import sleep_in_step
 from shoal.errors import NotFound, ShoalError
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, and_more
+from shoal.features.alarms.notify.ages import firing_since
 from shoal.features.alarms.notify.heartbeat import Heartbeat
 from shoal.features.alarms.notify.outbox import AlarmHandle, Outbox, SharedQueues
 from shoal.features.alarms.probes import (
@@ -35,14 +37,16 @@ from shoal.features.alarms.rules import (
     ValueCondition,
     describe,
 )
+from shoal.features.alarms.schedule import Schedule
 from shoal.features.alarms.silence_probe import PAUSE_FACTOR, SilenceProbe
-from shoal.features.alarms.state import MAX_WAITING, AlarmState, Incident, Notice
+from shoal.features.alarms.state import MAX_WAITING, WHOLE_ALARM, AlarmState, Incident, Notice, StoredMute
 from shoal.features.alarms.value_probe import ValueProbe
 from shoal.features.alarms.views import (
     Alarm,
     AlarmTest,
     Firing,
     More,
+    Mute,
     Notification,
     Status,
     notice_of,
@@ -81,7 +85,8 @@ _log = logging.getLogger("shoal.alarms")
 class AlarmContext(NamedTuple):
     """The dependencies of an alarm. `changed` marks the alarm's state as dirty, and `save` persists all changes.
 
-    `stores_waits` returns whether the cluster's feature level allows storing `AlarmState.pending`.
+    `stores_waits` returns whether the cluster's feature level allows storing `AlarmState.pending`. `rules` returns the
+    rules of all alarms of the store.
     """
 
     sources: Sources
@@ -89,15 +94,17 @@ class AlarmContext(NamedTuple):
     save: Callable[[], Awaitable[None]]
     stores_waits: Callable[[], bool]
     queues: SharedQueues
+    rules: Callable[[], Mapping[str, AlarmRule]]
 
 
 class RunningAlarm:
     """An alarm that is being evaluated. Its rule is fixed: changing the rule creates a new instance."""
 
-    def __init__(self, name: str, state: AlarmState, context: AlarmContext) -> None:
+    def __init__(self, name: str, state: AlarmState, context: AlarmContext, schedule: Schedule) -> None:
         self.name = name
         self.state = state
-        sources, self._changed, self._save, self._stores_waits, self._queues = context
+        self.schedule = schedule
+        sources, self._changed, self._save, self._stores_waits, self._queues, self._rules = context
         self._store, self._clock = sources.store, sources.clock
         self._probe = _PROBES[type(state.rule.condition)](state.rule.condition, state, sources)
         self._sensors = self._probe.sensors if isinstance(self._probe, ValueProbe) else None
@@ -131,14 +138,26 @@ class RunningAlarm:
             self._connect()
             self._retargeted.set()
 
+    def set_mutes(self, mutes: dict[str, StoredMute]) -> None:
+        """Replace the mutes. The next check notifies what they no longer hold back."""
+        if mutes != self.state.mutes:
+            self.state.set_mutes(mutes)
+            self._changed()
+
     def view(self) -> Alarm:
         """The alarm as clients see it."""
         rule = self.state.rule
         targets = [hide_secrets(url) for url in rule.notify]
-        firing = [self._firing(name, each) for name, each in sorted(self.state.firing.items())]
+        mute_ends = self.schedule.mute_ends(self.state)
+        firing = [self._firing(name, each, mute_ends) for name, each in sorted(self.state.firing.items())]
         beyond = [*self._probe.evaluator.overflow.subjects]
         more = More(len(beyond), and_more(beyond)) if beyond else None
-        warnings = (self._sensors.warning() if self._sensors else None, self._warning())
+        unwatched = self._unwatched()
+        warnings = (
+            unwatched and ": ".join(unwatched),
+            self._sensors.warning() if self._sensors else None,
+            self._warning(),
+        )
         warning = "; ".join(filter(None, warnings)) or None
         error = self._delivery_error(self._heartbeat.error if self._heartbeat else None)
         return Alarm(
@@ -155,14 +174,35 @@ class RunningAlarm:
             heartbeat=self._heartbeat.shown if self._heartbeat else msgspec.UNSET,
             sensors=self._sensors.view() if self._sensors else msgspec.UNSET,
             default_targets=[*map(hide_secrets, self.state.defaults.values())] or msgspec.UNSET,
+            remind_ms=rule.remind_ms or msgspec.UNSET,
+            mutes=[Mute(key or None, until) for key, until in sorted(mute_ends.items())] or msgspec.UNSET,
         )
 
-    def _firing(self, subject: str, incident: Incident) -> Firing:
+    def _firing(self, subject: str, incident: Incident, mute_ends: Mapping[str, str]) -> Firing:
+        latest = "".join(self._current(subject, incident))
+        ends = [mute_ends[each] for each in self.state.mutes_of(subject) if each in mute_ends]
+        return Firing(
+            subject,
+            incident.since,
+            incident.message,
+            msgspec.UNSET if latest == incident.message else latest,
+            max(ends) if ends else msgspec.UNSET,
+        )
+
+    def _current(self, subject: str, incident: Incident) -> tuple[str, str]:
+        """Describe a firing subject as it is now, and return that text and the remedy that follows it."""
         latest = self._probe.evaluator.latest(subject)
-        if latest and not self._probe.evaluator.holds(subject):
-            latest += ", and the incident ends if that lasts"
-        is_news = latest not in {"", incident.message}
-        return Firing(subject, incident.since, incident.message, latest if is_news else msgspec.UNSET)
+        if latest and not latest.holds:
+            return f"{latest.message}, and the incident ends if that lasts", ""
+        known = latest or incident
+        return known.message.removesuffix(known.remedy), known.remedy
+
+    def _unwatched(self) -> tuple[str, str] | None:
+        return (
+            self._sensors.unwatched.warning(self.name, self.state.rule, self._rules())
+            if self._sensors
+            else None
+        )
 
     def findings(self) -> list[Finding]:
         """Say if the alarm fires, cannot notify, or may fail to fire."""
@@ -185,6 +225,14 @@ class RunningAlarm:
             name = qualified(namesakes_of(self._store), stream_id, title)
             lost = Finding("alarm-sensor-lost", "warning", f"{name} {what}", remedy, stream_id, data)
             found.append(lost.in_store(store))
+        if self._sensors:
+            found += self._sensors.batteries.findings()
+        if unwatched := self._unwatched():
+            what, remedy = unwatched
+            what = f"{label(store, 'alarm', self.name)} {what}"
+            found.append(
+                Finding("alarm-sensor-unwatched", "warning", what, remedy, self.name).in_store(store)
+            )
         return found
 
     def is_reporting(self, stream_id: str) -> bool:
@@ -215,12 +263,12 @@ class RunningAlarm:
         """Return this alarm's state, adapted to the new `rule`. A changed condition ends all current incidents."""
         state = self.state.with_rule(rule, defaults)
         if rule.condition != self.state.rule.condition:
-            state.position, state.pending, state.overflow = self._store.head, {}, 0
+            state.position, state.pending = self._store.head, {}
             message = "the condition of the alarm was changed"
             for subject in self.state.firing:
                 state.record(self._notice("over", subject, message))
             if self.state.overflow:
-                state.queue(self._notice("over", "", message))
+                state.record_overflow(self._notice("over", WHOLE_ALARM, message), 0)
             state.announced = ()
             state.silent = self._sensors.silent(rule.condition) if self._sensors else {}
             state.past = ()  # old incidents must not appear in charts of the new condition
@@ -310,6 +358,15 @@ class RunningAlarm:
             await sleep_in_step(self._probe.interval_s)
 
     async def _evaluate(self) -> None:
+        self.set_mutes(self.schedule.lasting_mutes(self.state))
+        try:
+            await self._check_condition()
+        except (ShoalError, OSError):
+            self._repeat_due()  # what is firing must not go quiet because it cannot be read
+            raise
+        self._repeat_due()
+
+    async def _check_condition(self) -> None:
         probe, state = self._probe, self.state
         deletes = self._store.deletes
         await probe.poll()
@@ -326,14 +383,15 @@ class RunningAlarm:
         for change in probe.evaluator.changes(now_ms):
             self._record(change)
         if (message := probe.evaluator.overflow.announce(now_ms, scanning=probe.scanning)) is not None:
-            state.overflow = probe.evaluator.overflow.announced
-            notice = self._notice("firing" if state.overflow else "over", "", message)
-            self._announce(notice)
-            state.queue(notice)
-        if self._sensors is not None:
-            known = self._sensors.announced, self._sensors.silent(state.rule.condition)
-            if known != (state.announced, state.silent):
-                state.announced, state.silent = known
+            beyond = probe.evaluator.overflow.announced
+            self._announce(notice := self._notice("firing" if beyond else "over", WHOLE_ALARM, message))
+            state.record_overflow(notice, beyond)
+            if beyond:
+                self.schedule.told(state, WHOLE_ALARM)
+        if (sensors := self._sensors) is not None:
+            known = sensors.announced, sensors.silent(state.rule.condition), {**sensors.batteries.low}
+            if known != (state.announced, state.silent, state.low_batteries):
+                state.announced, state.silent, state.low_batteries = known
                 self._changed()
         if self._stores_waits():
             self._store_waits(now_ms)
@@ -371,7 +429,25 @@ class RunningAlarm:
     def _record(self, change: Observation) -> None:
         notice = self._notice("firing" if change.holds else "over", change.subject, change.message)
         self._announce(notice)
-        self.state.record(notice, change.version)
+        self.state.record(replace(notice, remedy=change.remedy), change.version)
+        if change.holds:
+            self.schedule.told(self.state, change.subject)
+
+    def _repeat_due(self) -> None:
+        """Queue what is firing and not muted, if a reminder is due, a mute has ended or a target was added."""
+        for subject in self.schedule.due(self.state):
+            if self._probe.is_in_doubt(subject):
+                continue
+            if incident := self.state.firing.get(subject):
+                what, remedy = self._current(subject, incident)
+                what += firing_since(incident.since)
+            elif beyond := self._probe.evaluator.overflow.subjects:
+                what, remedy = and_more([*beyond]), ""
+            else:
+                continue
+            self._announce(notice := self._notice("firing", subject, what + remedy))
+            self.state.repeat(replace(notice, remedy=remedy))
+            self.schedule.told(self.state, subject)
 
     def _announce(self, notice: Notice) -> None:
         """Log a notice that is about to be queued, mark the state as dirty, and wake the delivery tasks."""

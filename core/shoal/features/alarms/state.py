@@ -6,13 +6,14 @@ A node without alarms never loads this module.
 from __future__ import annotations
 
 from collections.abc import Mapping
+from copy import copy
 from itertools import count, product
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
-from shoal.features.alarms.rules import NOBODY, AlarmRule
+from shoal.features.alarms.rules import NOBODY, AlarmRule, ProblemCondition
 from shoal.features.alarms.views import Notice as Notice  # noqa: PLC0414 - this form exports it
 from shoal.features.alarms.views import PastIncident as PastIncident  # noqa: PLC0414 - likewise
 from shoal.model.encoding.names import DEFAULT_TARGETS_ITEM
@@ -25,8 +26,11 @@ MAX_WAITING: Final = 200
 MAX_PAST: Final = 100
 """The maximum number of ended incidents that an alarm keeps. Beyond that, the oldest are dropped."""
 
+WHOLE_ALARM: Final = ""
+"""The key of a mute for all subjects. It is also the subject of the notification that counts the overflow."""
 
-class Incident(msgspec.Struct, frozen=True):
+
+class Incident(msgspec.Struct, frozen=True, omit_defaults=True):
     """When and why an alarm began to fire for one stream, node or subscription.
 
     If the alarm fired because a stream stopped receiving events, `version` is that stream's version.
@@ -35,6 +39,26 @@ class Incident(msgspec.Struct, frozen=True):
     since: str
     message: str
     version: int | None
+    remedy: str = ""
+
+
+class StoredMute(msgspec.Struct, frozen=True):
+    """The length of a mute, and when it began. `since_us` is None until the leader can trust its clock."""
+
+    for_ms: int
+    since_us: int | None
+
+
+class LowBattery(msgspec.Struct, frozen=True):
+    """A battery that was found low, with the stream that reports it, and its lowest level if it has one.
+
+    `fine_since_us` is when its tile stopped warning.
+    """
+
+    stream: str
+    title: str
+    percent: float | None
+    fine_since_us: int | None = None
 
 
 class AlarmState(msgspec.Struct, omit_defaults=True):
@@ -50,7 +74,13 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     - `announced`: the streams of a value alarm that have had a description. Earlier releases ignore it.
     - `silent`: the time of the last reading of each sensor that it has reported as silent. They ignore that too.
     - `defaults`: the default targets that it uses, by their ids. Their secrets are not stored with the alarm.
+    - `untold`: the firing subjects of which no target has been notified. They get no all-clear.
+    - `due`: the firing subjects that are notified as soon as they are not muted.
+    - `low_batteries`: the low batteries of a value alarm's sensors, by the streams that it watches.
+    - `told_us`: when each firing subject was last notified, if the alarm has reminders.
+    - `mutes`: the mutes by their subjects.
 
+    Earlier releases ignore `untold`, `due` and `low_batteries`. `told_us` and `mutes` need feature level 8.
     `pending`, `overflow` and `past` are stored only at feature level 3 or higher.
     """
 
@@ -66,23 +96,87 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     announced: tuple[str, ...] = ()
     silent: dict[str, int] = {}
     defaults: dict[int, str] = {}
+    untold: set[str] = set()
+    due: set[str] = set()
+    low_batteries: dict[str, LowBattery] = {}
+    told_us: dict[str, int] = {}
+    mutes: dict[str, StoredMute] = {}
+
+    @property
+    def subjects(self) -> list[str]:
+        """What the alarm fires for. All of the overflow is one subject."""
+        return [*self.firing, WHOLE_ALARM] if self.overflow else [*self.firing]
 
     @property
     def targets(self) -> tuple[str, ...]:
         """The URLs that are notified."""
         return () if self.rule.notify == NOBODY else self.rule.notify or (*self.defaults.values(),)
 
-    def record(self, notice: Notice, version: int | None = None) -> None:
-        """Record that the alarm started or stopped firing for a subject, such as a stream or a node.
+    def mutes_of(self, subject: str) -> list[str]:
+        """Return the keys of the mutes that hold back a subject's notifications."""
+        names = {WHOLE_ALARM, subject}
+        if isinstance(self.rule.condition, ProblemCondition):
+            # Such a subject ends with what it is about: `... main/attic`, `... on board-1` or `member-down board-1`.
+            _, slash, in_store = subject.partition("/")
+            _, on, node_id = subject.rpartition(" on " if slash else " ")
+            names |= {in_store, node_id if on else subject}
+        return [name for name in names if name in self.mutes]
 
-        The notification is also queued for each of the alarm's destinations.
-        """
+    def set_mutes(self, mutes: dict[str, StoredMute]) -> None:
+        """Replace the mutes. What they hold back is due when they end."""
+        self.mutes = mutes
+        for subject in filter(self.mutes_of, self.subjects):
+            self.due.add(subject)
+            self._drop_repeat(subject)
+
+    def record(self, notice: Notice, version: int | None = None) -> None:
+        """Record that the alarm started or stopped firing for a subject, such as a stream or a node, and notify."""
         if notice.state == "firing":
-            self.firing[notice.subject] = Incident(notice.time, notice.message, version)
+            self.firing[notice.subject] = Incident(notice.time, notice.message, version, notice.remedy)
+            self.untold.add(notice.subject)
         else:
             ended = PastIncident(notice.subject, self.firing.pop(notice.subject).since, notice.time)
             self.past = (*self.past, ended)[-MAX_PAST:]
-        self.queue(notice)
+        self._notify(notice)
+
+    def record_overflow(self, notice: Notice, subjects: int) -> None:
+        """Record how many subjects exceed `MAX_FIRING`, and notify."""
+        if not self.overflow:
+            self.untold.add(WHOLE_ALARM)
+        self.overflow = subjects
+        self._notify(notice)
+
+    def repeat(self, notice: Notice) -> None:
+        """Queue an incident again. So that nothing piles up, at most its first notice and one repeat wait."""
+        subject = notice.subject
+        is_repeat = subject not in self.untold
+        waiting_for_all = self.outbox[len(self.outbox) - min(self.waiting) :]
+        if is_repeat and any(each.subject == subject for each in waiting_for_all):
+            self.due.discard(subject)
+        else:
+            self._drop_repeat(subject)
+            self._notify(replace(notice, repeat=is_repeat))
+
+    def _notify(self, notice: Notice) -> None:
+        subject = notice.subject
+        if notice.state == "firing" and (self.mutes_of(subject) or not self.targets):
+            self.due.add(subject)
+            return
+        if notice.state == "firing" or subject not in self.untold:
+            self.queue(notice)
+        self.untold.discard(subject)
+        self.due.discard(subject)
+        self.told_us.pop(subject, None)
+
+    def _drop_repeat(self, subject: str) -> None:
+        """Take a subject's latest notice out of the queue, if it is a repeat."""
+        from_end = next(
+            (at for at, each in enumerate(reversed(self.outbox), 1) if each.subject == subject), 0
+        )
+        if from_end and self.outbox[-from_end].repeat:
+            del self.outbox[-from_end]
+            self.waiting = [each - (each >= from_end) for each in self.waiting]
+            self._trim()
 
     def queue(self, notice: Notice) -> None:
         """Queue a notification for each of the alarm's destinations."""
@@ -112,7 +206,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
 
     def with_rule(self, rule: AlarmRule, defaults: Mapping[int, str] | None = None) -> AlarmState:
         """Return a copy of this state that uses `rule`, and the store's `defaults` if that has no targets."""
-        state = replace(self, outbox=[*self.outbox], firing={**self.firing}, pending={**self.pending})
+        state = AlarmState(*map(copy, astuple(self)))
         state.retarget(rule, defaults or {})
         return state
 
@@ -130,6 +224,8 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         # A new target takes over from a removed one, which may have been replaced because it did not work.
         orphaned = max((waiting for url, waiting in before if url not in targets), default=0)
         self.waiting = [dict(before).get(url, orphaned) for url in targets]
+        if not {*targets} <= {*former}:
+            self.due.update(self.subjects)
         self.groups = {
             targets.index(url): numbers
             for at, numbers in self.groups.items()

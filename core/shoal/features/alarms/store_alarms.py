@@ -15,14 +15,18 @@ from shoal.errors import InvalidRequest, NotFound
 from shoal.features.alarms.fields import FieldCache
 from shoal.features.alarms.rules import (
     AlarmRule,
+    MuteRule,
     ProblemCondition,
     ValueCondition,
     check_defaults_level,
     check_heartbeat,
     check_level,
+    check_mute_level,
     check_nobody,
+    check_reminder,
     check_rule,
     check_targets,
+    without_nulls,
 )
 from shoal.features.alarms.views import Alarm, AlarmList, DefaultTargets
 from shoal.model.encoding.names import ALARM_COLLECTION, DEFAULT_TARGETS_ITEM
@@ -36,9 +40,11 @@ if TYPE_CHECKING:
     from shoal.features.alarms.notify.outbox import SharedQueues
     from shoal.features.alarms.probes import Members
     from shoal.features.alarms.running_alarm import RunningAlarm
-    from shoal.features.alarms.state import AlarmState
+    from shoal.features.alarms.state import AlarmState, StoredMute
 
 MAX_ALARMS: Final = 50
+MAX_MUTED_SUBJECTS: Final = 100
+_OF_SENSORS: Final = ("alarm-sensor-lost", "alarm-sensor-battery")
 TROUBLE: Final = "trouble"
 """The name of the `problem` alarm that comes with default targets."""
 
@@ -107,10 +113,10 @@ class StoreAlarms:
         await cancel_and_wait(*self._tasks.values())  # `_ended` reports errors
 
     def findings(self) -> Iterator[Finding]:
-        """Yield the findings of all alarms. A sensor that several of them have lost is reported once."""
+        """Yield the findings of all alarms. The problem of a sensor that several of them watch is reported once."""
         found = (each for name in sorted(self._alarms) for each in self._alarms[name].findings())
         yield from {
-            each.subject if each.kind == "alarm-sensor-lost" else (each.what,): each for each in found
+            (each.kind, each.subject if each.kind in _OF_SENSORS else each.what): each for each in found
         }.values()
 
     def states(self) -> dict[str, AlarmState]:
@@ -144,7 +150,11 @@ class StoreAlarms:
         await self._writer.save_changes()
         async with self._writer.lock:
             former = self._alarms.get(name)
-            rule = check_rule(rule, () if former is None else former.state.rule.notify, self._store.limits)
+            # A new alarm may repeat another's target with its secrets hidden, as the commands in warnings do.
+            holders = [former] if former else self._alarms.values()
+            known_targets = [*dict.fromkeys(url for each in holders for url in each.state.rule.notify)]
+            rule = check_rule(without_nulls(rule), known_targets, self._store.limits)
+            check_reminder(rule, self._store.feature_level)
             check_level(rule.condition, self._store.feature_level)
             check_nobody(rule, self._store.feature_level)
             rule = check_heartbeat(rule, former.state.rule if former else None, self._store.feature_level)
@@ -159,6 +169,40 @@ class StoreAlarms:
             alarm = self._alarms[name]
         await alarm.until_checked()
         return alarm.view()
+
+    async def mute(self, name: str, rule: MuteRule) -> Alarm:
+        """Begin a mute, which replaces one of the same subject. Raises InvalidRequest, NotFound, Unavailable."""
+        from shoal.features.alarms.state import WHOLE_ALARM
+
+        check_mute_level(self._store.feature_level)
+        await self._writer.save_changes()
+        async with self._writer.lock:
+            alarm, subject = self.get(name), rule.subject or WHOLE_ALARM
+            mutes = alarm.state.mutes | {subject: alarm.schedule.new_mute(rule.for_ms)}
+            if len(mutes.keys() - {WHOLE_ALARM}) > MAX_MUTED_SUBJECTS:
+                raise InvalidRequest(
+                    f"an alarm can have at most {MAX_MUTED_SUBJECTS} muted subjects: mute the whole alarm instead",
+                    pointer="/subject",
+                )
+            await self._set_mutes(alarm, mutes)
+            alarm.schedule.muted(subject)
+            return alarm.view()
+
+    async def unmute(self, name: str, subject: str | None) -> Alarm:
+        """End the mute of a subject, or else all mutes of the alarm. Raises NotFound, Unavailable."""
+        await self._writer.save_changes()
+        async with self._writer.lock:
+            alarm = self.get(name)
+            kept = {key: mute for key, mute in alarm.state.mutes.items() if subject not in {None, key}}
+            await self._set_mutes(alarm, kept)
+            return alarm.view()
+
+    async def _set_mutes(self, alarm: RunningAlarm, mutes: dict[str, StoredMute]) -> None:
+        # Save a copy first, so that a request that fails silences nothing.
+        copy = alarm.state_with(alarm.state.rule, self._defaults)
+        copy.set_mutes(mutes)
+        await self._writer.write({alarm.name: self._encode(copy)})
+        alarm.set_mutes(mutes)
 
     def defaults(self, created: str | None = None) -> DefaultTargets:
         """Return the default targets, and the alarms that they concern."""
@@ -202,17 +246,18 @@ class StoreAlarms:
     async def _replace(self, name: str, state: AlarmState | None) -> None:
         """Save an alarm's new state, or delete the alarm if `state` is None. Apply the change only after saving."""
         await self._writer.write({name: None if state is None else self._encode(state)})
-        if name in self._alarms:
-            self._alarms.pop(name).withdraw()
+        if former := self._alarms.pop(name, None):
+            former.withdraw()
         if name in self._tasks:
             self._tasks.pop(name).cancel()
         if state is not None:
-            self._start(name, state)
+            self._start(name, state, former)
 
-    def _start(self, name: str, state: AlarmState) -> None:
+    def _start(self, name: str, state: AlarmState, former: RunningAlarm | None = None) -> None:
         # Imported late, so that a node without alarms never loads these modules.
         from shoal.features.alarms.probes import Sources
         from shoal.features.alarms.running_alarm import AlarmContext, RunningAlarm
+        from shoal.features.alarms.schedule import Schedule
 
         context = AlarmContext(
             Sources(self._store, self._members, self._clock, self._fields, self._outages, self._is_reporting),
@@ -220,8 +265,10 @@ class StoreAlarms:
             self._writer.save_changes,
             lambda: self._collection.separate,
             self._queues,
+            lambda: {each.name: each.state.rule for each in self._alarms.values()},
         )
-        alarm = self._alarms[name] = RunningAlarm(name, state, context)
+        schedule = former.schedule if former else Schedule(self._clock)
+        alarm = self._alarms[name] = RunningAlarm(name, state, context, schedule)
         conditions = (each.state.rule.condition for each in self._alarms.values())
         self._fields.watch(each.field for each in conditions if isinstance(each, ValueCondition))
         if not self._closed:

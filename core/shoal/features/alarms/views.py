@@ -21,14 +21,19 @@ _SUBJECTS_NAMED: Final = 3
 Status = Literal["firing", "over", "test"]
 
 
-class Notice(msgspec.Struct, frozen=True):
-    """The stored part of an alarm notification. Its `id` stays the same across retries and recipients."""
+class Notice(msgspec.Struct, frozen=True, omit_defaults=True):
+    """The stored part of an alarm notification. Its `id` stays the same across retries and recipients.
+
+    `repeat` says that the incident has been notified before. `remedy` is the end of `message` that says what to do.
+    """
 
     id: str
     state: Status
     subject: str
     message: str
     time: str
+    repeat: bool = False
+    remedy: str = ""
 
 
 class PastIncident(msgspec.Struct, frozen=True):
@@ -42,13 +47,22 @@ class PastIncident(msgspec.Struct, frozen=True):
 class Firing(msgspec.Struct, frozen=True):
     """A stream, node or subscription for which an alarm fires, with the start time (RFC 3339) and the cause.
 
-    `latest` describes the subject as it is now, if that differs from `message`.
+    `latest` describes the subject as it is now, if that differs from `message`. `muted_until` appears while a mute
+    holds back its notifications.
     """
 
     subject: str
     since: str
     message: str
     latest: str | msgspec.UnsetType = msgspec.UNSET
+    muted_until: str | msgspec.UnsetType = msgspec.UNSET
+
+
+class Mute(msgspec.Struct, frozen=True):
+    """A mute of one subject, or of the whole alarm if `subject` is null. It ends at `until` (RFC 3339)."""
+
+    subject: str | None
+    until: str
 
 
 class More(msgspec.Struct, frozen=True):
@@ -98,6 +112,8 @@ class Alarm(msgspec.Struct, frozen=True):
     heartbeat: str | msgspec.UnsetType = msgspec.UNSET
     sensors: Sensors | msgspec.UnsetType = msgspec.UNSET
     default_targets: list[str] | msgspec.UnsetType = msgspec.UNSET
+    remind_ms: int | msgspec.UnsetType = msgspec.UNSET
+    mutes: list[Mute] | msgspec.UnsetType = msgspec.UNSET
 
     def listed(self) -> Alarm:
         """Return the form for a list, which the clients of all releases can read."""
@@ -135,13 +151,24 @@ class AlarmTest(msgspec.Struct, frozen=True):
     results: list[TargetResult]
 
 
-class Notification(Notice, frozen=True):
-    """The notification that is sent to a target. `text` is a summary, with one line unless it is of a group."""
+class Notification(msgspec.Struct, frozen=True):
+    """A `Notice` as it is sent to a target. `text` is a summary, with one line unless it is of a group."""
 
+    id: str
+    state: Status
+    subject: str
+    message: str
+    time: str
     store: str
     alarm: str
     description: str
     text: str
+    repeat: bool = False
+    remedy: str = ""
+
+    def body(self) -> dict[str, Any]:
+        """Return the fields that programs get. `message` has the remedy already, and ntfy limits a body's size."""
+        return {name: value for name, value in msgspec.structs.asdict(self).items() if name != "remedy"}
 
 
 def notice_of(store: str, history: str, now_us: int, status: Status, subject: str, message: str) -> Notice:
@@ -171,7 +198,10 @@ def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> It
 
     # A `problem` alarm only repeats other findings.
     if alarm["firing"] and (alarm.get("problem") or alarm["condition"])["kind"] != "problem":
-        shown = [each.get("latest", each["message"]) for each in alarm["firing"][:_SUBJECTS_NAMED]]
+        shown = [
+            each.get("latest", each["message"]) + (" (muted)" if "muted_until" in each else "")
+            for each in alarm["firing"][:_SUBJECTS_NAMED]
+        ]
         more = len(alarm["firing"]) - len(shown) + (alarm.get("more") or {"count": 0})["count"]
         what = f"is firing: {'; '.join(shown)}{f'; and {more:,} more' if more else ''}"
         yield finding("alarm-firing", "warning", what, f"remove the cause; {details} shows the rule")

@@ -12,17 +12,20 @@ from msgspec.structs import replace
 
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import ShoalError
+from shoal.features.alarms.batteries import Batteries, is_battery
+from shoal.features.alarms.detectors import names_of
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
 from shoal.features.alarms.probes import Sources, qualified, uptime_behind
 from shoal.features.alarms.retirement import why_retired
 from shoal.features.alarms.rules import AlarmCondition, ValueCondition
 from shoal.features.alarms.state import AlarmState
+from shoal.features.alarms.unwatched_sensors import UnwatchedSensors
 from shoal.features.alarms.views import Sensors
 from shoal.features.alarms.wording import Wording
 from shoal.model.descriptions.index import DescriptionIndex
-from shoal.model.descriptions.types import Override, StreamDescription
+from shoal.model.descriptions.types import StreamDescription
 from shoal.model.series.latest import is_unusable
-from shoal.model.series.series import field_name, field_path, interpretations, number_in
+from shoal.model.series.series import field_path, number_in
 from shoal.model.series.sieve import Sieve
 from shoal.sensors.guesses import BARE
 from shoal.sensors.home_assistant import described_by
@@ -102,7 +105,7 @@ class WatchedSensors:
         self._condition, self._store, self._clock = condition, sources.store, sources.clock
         self._matches = compile_wildcard(condition.stream or "*")
         self._members, self._path = sources.members, field_path(condition.field, "field")
-        self._names = [*map(field_name, interpretations(self._path))]
+        self._names = names_of(condition)
         self._index = DescriptionIndex((), {})
         self._namesakes, self._qualifiers = namesakes_of(self._store), dict[str, str]()
         self._successors: dict[str, list[str]] = {}
@@ -114,6 +117,11 @@ class WatchedSensors:
             self._sensors[name] = _Sensor(loss=Loss(name, "is silent", "check the sensor"), silent_us=at_us)
         if condition.stream and not {"*", "?"} & {*condition.stream}:
             self._sensors.setdefault(condition.stream, _Sensor(has_field=False))
+        low = {name: each for name, each in state.low_batteries.items() if self._matches(name)}
+        for name in low:
+            self.consider(name)
+        self.batteries = Batteries(self._store.name, self._namesakes, low)
+        self.unwatched = UnwatchedSensors(condition, sources)
         self._deletes = self._store.deletes
         self._reworded: set[str] = set()
         self._outages, self._began_ms = sources.outages, self._clock.monotonic_ms()
@@ -138,7 +146,7 @@ class WatchedSensors:
         """Count and name the sensors."""
         known = {name: each.title for name, each in self._sensors.items() if each.has_field}
         titles = {
-            name: known[name] or heading(name, *_layers(self._index, name)).title
+            name: known[name] or heading(name, *self._index.layers(name)).title
             for name in nsmallest(MAX_FIRING, known)
         }
         return Sensors(
@@ -181,6 +189,7 @@ class WatchedSensors:
 
     def heard(self, stream_id: str) -> None:
         """Note that a stream has had an event."""
+        self.unwatched.heard(stream_id)
         if (sensor := self._sensors.get(stream_id)) is not None:
             pause_ms = max(sensor.pause_ms, BATCH_MS) if sensor.field else sensor.pause_ms
             sensor.due_ms = min(sensor.due_ms, sensor.read_ms + (0 if sensor.loss else pause_ms))
@@ -257,7 +266,7 @@ class WatchedSensors:
         return self._wordings[key]
 
     def _wording(self, stream_id: str, event_type: str, value: float | str) -> Wording:
-        said, override = _layers(self._index, stream_id)
+        said, override = self._index.layers(stream_id)
         sensor = self._sensors.get(stream_id, _Sensor())
         said = said if said.fields else sensor.said or said
         described = next(
@@ -294,7 +303,7 @@ class WatchedSensors:
             return
         following = successors(index)
         for name, sensor in self._sensors.items():
-            if _layers(index, name) != _layers(self._index, name):
+            if index.layers(name) != self._index.layers(name):
                 self._reworded.add(name)
                 sensor.field, sensor.due_ms = None, 0
             if following.get(name) != self._successors.get(name):
@@ -303,10 +312,16 @@ class WatchedSensors:
         self._wordings.clear()
 
     async def survey(self) -> None:
-        """Read the sensors that are due, and decide which are lost. Raises ShoalError."""
+        """Read what is due, to find lost and unwatched sensors, and low batteries. Raises ShoalError."""
         await self._follow_descriptions()
+        await self._read_due_sensors()
+        await self.unwatched.search(self._index, self._successors)
+
+    async def _read_due_sensors(self) -> None:
+        if self._sensors:
+            await self._namesakes.refresh(self._store)
         now_ms = self._clock.monotonic_ms()
-        if self._deletes != self._store.deletes:
+        if self.batteries.follow(self._index) or self._deletes != self._store.deletes:
             self._deletes = self._store.deletes
             for sensor in self._sensors.values():
                 sensor.due_ms = min(sensor.due_ms, now_ms)
@@ -319,17 +334,39 @@ class WatchedSensors:
         for sensor in due.values():  # before the read, so that what happens during it makes them due again
             sensor.read_ms, sensor.due_ms = now_ms, now_ms + REREAD_MS
             sensor.pause_ms = min(2 * sensor.pause_ms, REREAD_MS)
-        names = sorted({*due, *(self._successors[name][0] for name in due if name in self._successors)})
+        following = (self._successors[name][0] for name in due if name in self._successors)
+        names = sorted(
+            {*due, *following, *(each for name in due for each in self.batteries.streams_of(name))}
+        )
         try:
             read = await read_latest(self._store, names, Scope(system=True), watched=self._names)
             await self._namesakes.refresh(self._store, read)
             streams = {each.stream_id: each for each in read}
             for name, sensor in due.items():
                 sensor.loss = await self._loss(name, sensor, streams)
+                self._judge_battery(name, sensor, streams)
+                if sensor.field:
+                    self.unwatched.learn(sensor.field)
         except (ShoalError, OSError):
             for sensor in due.values():
                 sensor.due_ms = now_ms
             raise
+
+    def _judge_battery(self, name: str, sensor: _Sensor, streams: dict[str, ShownStream]) -> None:
+        stream, field = streams.get(name), sensor.field
+        if stream and stream.incomplete == "indexing" and not field:
+            return
+        is_retired = stream and (
+            (stream.hidden and name != self._condition.stream) or sensor.replaced_us == stream.epoch_us
+        )
+        # An alarm for the battery itself has the owner's own limit.
+        has_own_limit = field and is_battery(field)
+        if stream is None or not sensor.has_field or is_retired or has_own_limit:
+            self.batteries.low.pop(name, None)
+        elif sensor.loss is None:  # the values of a lost sensor say nothing new
+            self.batteries.judge(stream, streams, self._clock.wall().epoch_us)
+            if self.batteries.streams_of(name):  # the alarm does not hear of events in those
+                sensor.due_ms = min(sensor.due_ms, sensor.read_ms + BATCH_MS)
 
     async def _loss(self, name: str, sensor: _Sensor, streams: dict[str, ShownStream]) -> Loss | None:
         is_chosen = name == self._condition.stream
@@ -490,7 +527,3 @@ def _silence(stream: ShownStream, field: ShownField | None) -> str:
     if field.epoch_us < since_us and (field.regular or field.unusable_since_us):
         what, since_us = f"has had no usable reading of {short(field.label)}", field.epoch_us
     return f"{what} since {timestamp(since_us)[:16].replace('T', ' ')} UTC"
-
-
-def _layers(index: DescriptionIndex, stream_id: str) -> tuple[StreamDescription, Override]:
-    return index.described(stream_id), index.overrides.get(stream_id, Override())

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import sys
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
+from datetime import datetime
 from math import isfinite
 from typing import TYPE_CHECKING, Any, Final, TypeVar, cast
 
@@ -13,14 +14,17 @@ import msgspec
 from shoal.base.findings import command
 from shoal.base.text import counted
 from shoal.features.alarms.rules import (
+    LONGEST_MUTE_MS,
     MAX_TARGETS,
     MAX_TYPES,
     NOBODY,
+    SHORTEST_REMINDER_MS,
     TEXT_CHARACTERS,
     URL_CHARACTERS,
     AlarmRule,
 )
 from shoal.features.alarms.views import Sensors
+from shoal.model.time.timestamps import duration
 from shoal_host.arguments.amounts import DURATIONS_MS, Amount
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.selection import type_option
@@ -60,7 +64,7 @@ def alarm() -> None:
     epilog=examples(
         "shoal alarm set trouble problem --warnings --for 5m",
         "shoal alarm set quiet silent --stream 'board-*' --for 10m",
-        "shoal alarm set hot value --field celsius --above 30",
+        "shoal alarm set hot value --field celsius --above 30 --remind 1d",
         "shoal alarm set leak value --field state --equals ON",
         "shoal alarm set full disk --above 90 --notify https://example.org/hook",
         "shoal alarm set slow lag --subscription mail --above 1000 --for 5m",
@@ -83,6 +87,11 @@ def alarm() -> None:
     help="How long the condition must hold: 30s, 10m, 2h.",
 )
 @click.option(
+    "--remind",
+    type=Amount("duration", DURATIONS_MS, "1d"),
+    help="Repeat the notification at this interval while the alarm fires: 4h, 1d. By default nothing repeats.",
+)
+@click.option(
     "--notify",
     multiple=True,
     metavar="URL",
@@ -100,7 +109,14 @@ def alarm() -> None:
 )
 @target_options
 def set_(
-    target: Target, name: str, kind: str, *, notify: tuple[str, ...], as_json: bool, **options: Any
+    target: Target,
+    name: str,
+    kind: str,
+    *,
+    notify: tuple[str, ...],
+    remind: int | None,
+    as_json: bool,
+    **options: Any,
 ) -> None:
     """Create or replace the alarm NAME.
 
@@ -122,25 +138,23 @@ def set_(
         raise click.UsageError("--notify default cannot be combined with other targets")
     given = {option: value for option, value in options.items() if value is not None}
     rule = _rule(kind, given, () if "default" in notify else notify)
+    if remind is not None and remind < SHORTEST_REMINDER_MS:
+        raise click.UsageError(f"--remind takes at least {duration(SHORTEST_REMINDER_MS)}")
 
-    async def replace(alarms: RemoteAlarms) -> tuple[Alarm, tuple[str, ...]]:
-        listed = [] if notify else (await alarms.list()).alarms
-        own = tuple(url for each in listed if each.name == name for url in each.notify)
-        if own and rule.heartbeat:
-            return await alarms.set(name, msgspec.structs.replace(rule, notify=own)), ()
-        return await alarms.set(name, rule), own
+    async def replace(alarms: RemoteAlarms) -> tuple[Alarm | None, Alarm]:
+        former = await _find(alarms, name)
+        targets = tuple(former.notify) if former and rule.heartbeat and not notify else rule.notify
+        return former, await alarms.set(name, msgspec.structs.replace(rule, notify=targets, remind_ms=remind))
 
-    made, dropped = _with_alarms(target, replace)
-    if dropped:
-        note(
-            one_line(
-                f"{name} no longer has --notify {' '.join(dropped)}, because this command did not repeat it"
-            )
-        )
+    former, made = _with_alarms(target, replace)
+    for dropped in _dropped(former, made, has_notify=bool(notify)) if former else ():
+        note(one_line(f"{name} no longer has {dropped}, because this command did not repeat it"))
     if as_json:
         print_json(made)
         return
-    click.echo(one_line(f"{name}: {made.description}"))
+    click.echo(one_line(f"{name}: {_described(made)}"))
+    for each in _mutes(made):
+        note(one_line(f"{name} is {each}"))
     if made.sensors:
         click.echo(one_line(f"It watches {_watched(made.sensors)}"))
     if made.warning is not None:
@@ -151,6 +165,19 @@ def set_(
         note(one_line(f"{name} notifies {_told(made)}"))
     else:
         note(f"nobody is notified: {_how_to_notify(target)}")
+
+
+async def _find(alarms: RemoteAlarms, name: str) -> Alarm | None:
+    return next((each for each in (await alarms.list()).alarms if each.name == name), None)
+
+
+def _dropped(former: Alarm, made: Alarm, *, has_notify: bool) -> Iterator[str]:
+    if former.notify and not (made.notify or has_notify):
+        yield f"--notify {' '.join(former.notify)}"
+    if former.heartbeat and not made.heartbeat:
+        yield f"--heartbeat {former.heartbeat}"
+    if former.remind_ms and not made.remind_ms:
+        yield f"its reminder (--remind '{duration(former.remind_ms)}')"
 
 
 def _how_to_notify(target: Target) -> str:
@@ -240,7 +267,7 @@ def list_(target: Target, *, as_json: bool) -> None:
         print_json(found)
         return
     rows = [
-        (each.name, state, each.description, _targets(each), _watched(each.sensors) if each.sensors else "")
+        (each.name, state, _described(each), _targets(each), _watched(each.sensors) if each.sensors else "")
         for each in found.alarms
         for state in _states(each)
     ]
@@ -248,6 +275,23 @@ def list_(target: Target, *, as_json: bool) -> None:
     for each in found.alarms:
         if each.delivery_error is not None:
             note(one_line(f"{each.name} cannot notify {each.delivery_error}"))
+
+
+def _described(shown: Alarm) -> str:
+    if not shown.remind_ms:
+        return shown.description
+    return f"{shown.description} Reminds every {duration(shown.remind_ms).removeprefix('1 ')}."
+
+
+def _mutes(shown: Alarm) -> list[str]:
+    return [
+        f"muted until {_local(each.until)}" + (f" for {each.subject}" if each.subject else "")
+        for each in shown.mutes or ()
+    ]
+
+
+def _local(time: str) -> str:
+    return f"{datetime.fromisoformat(time).astimezone():%Y-%m-%d %H:%M:%S %Z}"
 
 
 def _told(shown: Alarm) -> str:
@@ -274,7 +318,82 @@ def _states(shown: Alarm) -> list[str]:
         states.append(f"firing: {shown.more.message}")
     if shown.warning is not None:
         states.append(f"warning: {shown.warning}")
-    return states or ["ok"]
+    return (states or ["ok"]) + _mutes(shown)
+
+
+@alarm.command(
+    epilog=examples("shoal alarm mute warm --for 2h", "shoal alarm mute warm --for 3d --subject freezer")
+)
+@click.argument("name", metavar="NAME", type=NAME)
+@click.option(
+    "--for",
+    "for_ms",
+    required=True,
+    type=Amount("duration", DURATIONS_MS, "2h"),
+    help="How long: 30m, 2h, at most 30d.",
+)
+@click.option("--subject", type=NAME, help="Mute only this sensor or node.")
+@target_options
+def mute(target: Target, name: str, *, for_ms: int, subject: str | None, as_json: bool) -> None:
+    """Hold back the notifications of the alarm NAME for a while.
+
+    The alarm is still evaluated. When the mute ends, you are told of what is firing then.
+    """
+    if for_ms > LONGEST_MUTE_MS:
+        raise click.UsageError(
+            f"--for takes at most {duration(LONGEST_MUTE_MS)}, so that no mute is forgotten"
+        )
+
+    async def begin(alarms: RemoteAlarms) -> tuple[Alarm, str | None]:
+        meant = await _subject_meant(alarms, name, subject)
+        return await alarms.mute(name, for_ms, subject=meant), meant
+
+    muted, meant = _with_alarms(target, begin)
+    _print_mutes(muted, as_json=as_json)
+    ends = {each.until for each in muted.mutes or () if each.subject == meant}
+    is_firing = any(each.subject == meant or each.muted_until in ends for each in muted.firing)
+    if meant and not is_firing and not (muted.sensors and meant in muted.sensors.titles):
+        firing = ", ".join(repr(each.subject) for each in muted.firing[:_NAMED_SENSORS])
+        others = f". It fires for {firing}" if firing else ""
+        note(
+            one_line(
+                f"warning: {name} is not firing for {meant!r}: check that this is a stream's or a node's id{others}"
+            )
+        )
+
+
+@alarm.command(epilog=examples("shoal alarm unmute warm"))
+@click.argument("name", metavar="NAME", type=NAME)
+@click.option("--subject", type=NAME, help="End only the mute of this sensor or node.")
+@target_options
+def unmute(target: Target, name: str, *, subject: str | None, as_json: bool) -> None:
+    """End the mutes of the alarm NAME, which then tells what is firing."""
+
+    async def end(alarms: RemoteAlarms) -> Alarm:
+        return await alarms.unmute(name, subject=await _subject_meant(alarms, name, subject))
+
+    _print_mutes(_with_alarms(target, end), as_json=as_json)
+
+
+async def _subject_meant(alarms: RemoteAlarms, name: str, typed: str | None) -> str | None:
+    """Return the stream of the sensor whose title was typed, since messages show no ids. Otherwise return `typed`."""
+    found = await _find(alarms, name) if typed else None
+    if not (typed and found and found.sensors) or typed in found.sensors.titles:
+        return typed
+    streams = [each for each, title in found.sensors.titles.items() if title.casefold() == typed.casefold()]
+    if len(streams) > 1:
+        raise click.UsageError(
+            one_line(f"several sensors are called {typed}: give one of {', '.join(streams)}")
+        )
+    return streams[0] if streams else typed
+
+
+def _print_mutes(shown: Alarm, *, as_json: bool) -> None:
+    if as_json:
+        print_json(shown)
+        return
+    for each in _mutes(shown) or ["not muted"]:
+        click.echo(one_line(f"{shown.name} is {each}"))
 
 
 @alarm.command("test", epilog=examples("shoal alarm test hot"))

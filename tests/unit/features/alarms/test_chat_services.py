@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import msgspec
 import pytest
 
 from shoal.features.alarms.notify.chat_services import compose
@@ -24,7 +23,7 @@ def note(text):
 )
 def test_a_plain_webhook_gets_exactly_the_notification(url):
     notification = note("<*>" * 1000)
-    assert compose(url, notification, " (at 08:00 UTC)")[:2] == (url, msgspec.to_builtins(notification))
+    assert compose(url, notification, " (at 08:00 UTC)")[:2] == (url, notification.body())
 
 
 @pytest.mark.parametrize("url", [DISCORD, SLACK, TELEGRAM])
@@ -32,7 +31,7 @@ def test_a_receiver_with_the_path_of_a_service_keeps_its_url_and_all_fields(url)
     url = f"http://x.test/{url.split('/', 3)[3]}"
     post = compose(url, note("hot"))
     assert post.url == url
-    assert post.body.items() > msgspec.to_builtins(note("hot")).items()
+    assert post.body.items() > note("hot").body().items()
 
 
 def test_discord_mentions_nobody_and_shows_markup_as_text():

@@ -80,19 +80,20 @@ def test_every_group_fits_and_no_name_makes_a_line():
 def problems(kind, messages):
     return [
         notification_of(
-            Notice(name, "firing", f"warning: {kind} main/{name}", message, "t"),
+            Notice(name, "firing", f"warning: {kind} main/{name}", what + remedy, "t", remedy=remedy),
             "main",
             "trouble",
             AlarmRule(ProblemCondition()),
         )
-        for name, message in messages.items()
+        for name, (what, remedy) in messages.items()
     ]
 
 
 def lost(titles):
     advice = "Check the sensor, or hide its tile if it is retired"
     return problems(
-        "alarm-sensor-lost", {f"s{n}": f"{each} was removed. {advice}" for n, each in enumerate(titles)}
+        "alarm-sensor-lost",
+        {f"s{n}": (f"{each} was removed", f". {advice}") for n, each in enumerate(titles)},
     )
 
 
@@ -110,7 +111,7 @@ def test_advice_of_several_sentences_goes_completely_and_a_name_stays():
     found = {
         name: parked_events("main", "subscription", name, 2) for name in (f"St. Ann{n}" for n in range(9))
     }
-    messages = {name: f"{each.what}. {each.remedy.capitalize()}" for name, each in found.items()}
+    messages = {name: (each.what, f". {each.remedy.capitalize()}") for name, each in found.items()}
     lines = combine(problems("subscription-parked", messages), 990).text.splitlines()
     assert lines[1:] == [f"[firing] trouble: {each.what}" for each in found.values()]
 

@@ -8,6 +8,7 @@ from typing import Final
 from shoal.base.clock import BUILD_EPOCH_US, Clock
 from shoal.base.text import counted
 from shoal.features.alarms.state import AlarmState, Notice
+from shoal.features.alarms.views import Notification
 
 LATE_MS: Final = 15_000
 
@@ -28,13 +29,13 @@ class Ages:
             for each in self._state.outbox
         }
 
-    def age_ms(self, notice: Notice) -> int:
+    def age_ms(self, notice: Notice | Notification) -> int:
         """Return how long a notice has waited. One that is dated in the future is from before a clock was reset."""
         if (began_ms := self._began_ms.get(notice.id)) is not None:
             return self._clock.monotonic_ms() - began_ms
         return abs(self._clock.epoch_ms() - round(datetime.fromisoformat(notice.time).timestamp() * 1_000))
 
-    def when(self, notice: Notice) -> str:
+    def when(self, notice: Notice | Notification) -> str:
         """Return what a late notice's text ends with, such as ` (at 08:05 CET)`, in the machine's time zone."""
         if (age_ms := self.age_ms(notice)) <= LATE_MS:
             return ""
@@ -48,5 +49,18 @@ class Ages:
             return " (earlier, when the clock was not set)"
         at, today = at.astimezone(), datetime.fromtimestamp(now.epoch_us / 1e6, UTC).astimezone().date()
         day = "" if at.date() == today and now.quality != "unknown" else f"{at.date()} "
-        zone = at.tzname() or ""  # some zones have no abbreviation, and Windows gives a translated name
-        return f" (at {day}{at:%H:%M} {zone if zone.isascii() and zone.isalpha() else f'UTC{at:%z}'})"
+        return f" (at {day}{_time_of_day(at)})"
+
+
+def firing_since(time: str) -> str:
+    """Return how a repeat tells when its incident began, such as `, firing since 2027-01-01 08:05 CET`."""
+    at = datetime.fromisoformat(time)
+    if at.timestamp() * 1e6 < BUILD_EPOCH_US:
+        return ", firing since a time when the clock was not set"
+    at = at.astimezone()
+    return f", firing since {at.date()} {_time_of_day(at)}"
+
+
+def _time_of_day(at: datetime) -> str:
+    zone = at.tzname() or ""  # some zones have no abbreviation, and Windows gives a translated name
+    return f"{at:%H:%M} {zone if zone.isascii() and zone.isalpha() else f'UTC{at:%z}'}"

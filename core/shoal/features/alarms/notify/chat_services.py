@@ -12,8 +12,6 @@ from collections.abc import Mapping
 from typing import Any, Final, NamedTuple
 from urllib.parse import SplitResult, parse_qs, urlsplit
 
-import msgspec
-
 from shoal.features.alarms.views import Notification
 
 MAX_CHARACTERS: Final = 990
@@ -43,7 +41,7 @@ class Post(NamedTuple):
 
 def compose(url: str, notification: Notification, when: str = "") -> Post:
     """Build the request that posts `notification` to the webhook at `url`. ntfy shows `when` after the text."""
-    parts, fields = urlsplit(url), msgspec.structs.asdict(notification)
+    parts, fields = urlsplit(url), notification.body()
     host, text = parts.hostname or "", shorten(notification.text)
     if discord := _DISCORD_PATH.fullmatch(parts.path):
         content = _DISCORD_MARKUP.sub(r"\\\g<0>", text)

@@ -55,6 +55,7 @@ def combine(waiting: Sequence[Notification], room: int, when: _When = lambda _: 
         time=max(each.time for each in waiting),
         description="These notifications were waiting together.",
         text=f"{heading}\n{message}",
+        repeat=all(each.repeat for each in waiting),
     )
 
 
@@ -75,8 +76,8 @@ def _by_subject(waiting: Sequence[Notification]) -> list[list[Notification]]:
 
 
 def _lines(groups: Sequence[Sequence[Notification]], room: int, when: _When) -> str:
-    """List all notifications if they fit, at least without advice, and otherwise the latest of many subjects."""
-    brief = [[_without_advice(each) for each in group] for group in groups]
+    """List all notifications if they fit, at least without remedies, and otherwise the latest of many subjects."""
+    brief = [[_without_remedy(each) for each in group] for group in groups]
     for form in (groups, brief):
         if len(whole := "\n".join(each.text + when(each) for group in form for each in group)) <= room:
             return whole
@@ -94,14 +95,8 @@ def _lines(groups: Sequence[Sequence[Notification]], room: int, when: _When) -> 
     return "\n".join([*lines, _MORE.format(total - len(lines))] if total > len(lines) else lines)
 
 
-def _without_advice(notification: Notification) -> Notification:
-    """Remove the remedy, if this tells of a finding. Only the text is stored, in which it follows a full stop."""
-    text, subject = notification.text, notification.subject
-    stops = [found.start() + 1 for found in re.finditer(r".\. [^a-z]", text) if found[0] not in subject]
-    if not stops or notification.state != "firing" or not subject.startswith(("warning: ", "critical: ")):
-        return notification
-    # The findings of alarms quote titles, such as "St. Mary", and have remedies of one sentence. Others have more.
-    return replace(notification, text=text[: stops[-1 if ": alarm-" in subject else 0]])
+def _without_remedy(notification: Notification) -> Notification:
+    return replace(notification, text=notification.text.removesuffix(one_line(notification.remedy)))
 
 
 def _shortened(notification: Notification, characters: int) -> str:
