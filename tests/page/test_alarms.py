@@ -53,6 +53,7 @@ def test_a_new_user_sets_a_phone_and_an_alarm_and_gets_its_message(
     expect(dialog).to_contain_text("It notifies nobody")
     press(page, "Cancel")
     press(page, "Set targets")
+    expect(dialog).to_contain_text("Install the app ntfy")
     expected_errors.append("alarm-targets")
     fill(page, {"Notify": "my phone"})
     press(page, "Save")
@@ -77,6 +78,57 @@ def test_a_new_user_sets_a_phone_and_an_alarm_and_gets_its_message(
     assert texts.get(timeout=20) == "[firing] hot: celsius in attic is 31, above 30"
     check_view(page, "defaults")
     assert "secret-topic" not in page.content()
+
+
+def test_a_user_mutes_an_incident_on_a_phone_and_is_told_again_when_the_mute_ends(
+    page, visit, store, phone
+) -> None:
+    url, texts = phone
+    dialog, banner = page.get_by_role("dialog"), page.locator("#status .alarm", has_text="Alarm warm")
+    page.set_viewport_size({"width": 360, "height": 740})
+    measure(store, "freezer", celsius=12)
+    visit("alarms")
+    press(page, "New alarm")
+    fill(page, {"Name": "warm", "Field": "celsius", "Above": "-10", "Notify": url})
+    press(page, "Save")
+    expect(card(page, "warm")).to_contain_text("every 24 hours")
+    assert "freezer is 12" in texts.get(timeout=20)
+    confirm(banner, "Mute", "celsius in freezer is 12")
+    expect(banner).to_contain_text("muted until")
+    expect(card(page, "warm")).to_contain_text("freezer is muted until")
+    measure(store, "fridge", celsius=5)
+    assert "fridge is 5" in texts.get(timeout=20)
+    expect(banner).to_contain_text("fridge")
+    check_view(page, "muted")
+    press(banner, "Mute")
+    fill(dialog, {"Mute for": "721"})
+    press(dialog, "Mute")
+    expect(dialog).to_contain_text("at most 30 days")
+    fill(dialog, {"Mute for": "0.02"})
+    dialog.get_by_label("Unit").select_option("minutes")
+    check_view(page, "mute-form")
+    press(dialog, "Mute")
+    assert "fridge is 5, above -10, firing since" in texts.get(timeout=20)
+    confirm(page.locator("main .notice", has_text="freezer is muted"), "Unmute", "This mute ends")
+    assert "freezer is 12, above -10, firing since" in texts.get(timeout=20)
+
+
+def test_a_tab_in_the_background_shows_a_firing_alarm(page, visit, node, store, store_name) -> None:
+    node.call("PUT", f"/v1/stores/{store_name}/alarms/hot", HOT)
+    visit("alarms")
+    page.evaluate("() => { Object.defineProperty(document, 'hidden', {value: true}) }")
+    for celsius, title in ((31, "^◆ Alarm firing: hot · Alarms"), (20, "^Alarms")):
+        measure(store, "attic", celsius=celsius)
+        expect(page).to_have_title(re.compile(title))
+
+
+def test_a_phone_shows_the_whole_link_of_every_view(page, visit) -> None:
+    page.set_viewport_size({"width": 360, "height": 740})
+    visit("board")
+    links = page.get_by_role("navigation", name="Views").get_by_role("link")
+    expect(links).to_have_count(8)
+    for link in links.all():
+        expect(link).to_be_in_viewport(ratio=0.99)
 
 
 def test_editing_keeps_an_alarm_with_the_defaults_or_with_nobody(page, visit, node, store_name) -> None:
@@ -206,9 +258,9 @@ def test_a_leak_comes_first_and_each_problem_is_shown_once_in_its_colour(
     visit("alarms")
     red, orange = page.locator("#status .alarm"), page.locator("#status .warning")
     expect(red).to_have_text(
-        ["Alarm water: Washer is wet", "Critical: A page is torn", "Critical: No tokens"]
+        ["Alarm water: Washer is wet Mute", "Critical: A page is torn Mute", "Critical: No tokens Mute"]
     )
-    expect(orange).to_have_text(["Not watched: Attic is silent", "Warning: No disk"])
+    expect(orange).to_have_text(["Not watched: Attic is silent Mute", "Warning: No disk Mute"])
     assert red.last.bounding_box()["y"] < orange.first.bounding_box()["y"]
     expect(page.locator(".cards h2")).to_have_text(["water", "trouble", "mild", "calm"])
     expect(card(page, "mild").locator(".alarm")).to_have_count(0)

@@ -36,7 +36,7 @@ def test_a_banner_shows_the_current_value_and_only_a_new_subject_is_announced(
     expect(banner).to_contain_text("attic is 58")
     assert page.evaluate("announced") == []
     measure("shed", 40)
-    expect(banner).to_have_text("Alarm hot: celsius in shed is 40, above 30, and 1 more")
+    expect(banner).to_have_text("Alarm hot: celsius in shed is 40, above 30, and 1 more Mute")
     assert "shed is 40" in page.evaluate("announced")[-1]
 
 
@@ -60,11 +60,11 @@ def test_five_alarms_are_shown_with_the_latest_first(page, visit, node, store_na
     visit("streams")
     expect(page.locator("#status .alarm")).to_have_text(
         [
-            "Alarm leak: Water leak in Cellar is wet, and 1 more",
-            "Alarm battery: Battery in Room 8 is 8 %, below 15 %, and 8 more",
-            "Alarm hot: Temperature in Attic is 58 °C",
-            "Alarm door: Contact in Front door is open",
-            "Alarm frost: Temperature in Greenhouse is 1 °C, below 3 °C",
+            "Alarm leak: Water leak in Cellar is wet, and 1 more Mute",
+            "Alarm battery: Battery in Room 8 is 8 %, below 15 %, and 8 more Mute",
+            "Alarm hot: Temperature in Attic is 58 °C Mute",
+            "Alarm door: Contact in Front door is open Mute",
+            "Alarm frost: Temperature in Greenhouse is 1 °C, below 3 °C Mute",
             *rest,
         ]
     )

@@ -8,6 +8,7 @@ import { pause } from "./polling.js";
 import { watchStatus } from "./status.js";
 import "./views/now.js"; // usually the first view
 import { signIn } from "./sign-in.js";
+import { showInTab } from "./tab.js";
 import { button, heading, hint, link, problem, stack } from "./widgets.js";
 
 const RETRY_MS = 2000;
@@ -58,14 +59,13 @@ async function showView(event) {
 	}
 	for (const entry of document.querySelectorAll("header nav a")) {
 		entry.ariaCurrent = entry.hash === `#/${section === "retention" ? "streams" : section}` ? "page" : null;
-		if (entry.ariaCurrent) entry.parentNode.scrollLeft = entry.offsetLeft - 100; // a phone shows only some
 	}
 	document.querySelector("dialog")?.close();
 	main.replaceChildren(hint("Loading…"));
 	const content = await withRetries(render, signal);
 	if (signal.aborted) return;
 	if (content) main.replaceChildren(stack(content));
-	document.title = `${main.querySelector("h1").textContent} · ${session.info.node.node_id} · shoal`;
+	showInTab({ view: `${main.querySelector("h1").textContent} · ${session.info.node.node_id} · shoal` });
 	if (event) main.querySelector("h1").focus(); // so that screen readers announce the new view
 }
 

@@ -10,12 +10,12 @@ export async function untilVisible() {
 	await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true }));
 }
 
-/** Call `step` repeatedly while the tab is visible, until `signal` is aborted. */
-export async function repeat(signal, pauseMs, step) {
+/** Call `step` repeatedly until `signal` is aborted. A hidden tab pauses, unless `whileHidden` is set. */
+export async function repeat(signal, pauseMs, step, { whileHidden } = {}) {
 	while (!signal?.aborted) {
 		await step();
 		await pause(pauseMs);
-		await untilVisible();
+		if (!whileHidden) await untilVisible();
 	}
 }
 

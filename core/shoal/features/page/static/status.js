@@ -3,7 +3,9 @@
 import { hasGlobalRole, inStore, queryString, request, session } from "./api.js";
 import { h, patch } from "./dom.js";
 import { count, duration, offset } from "./format.js";
-import { repeat } from "./polling.js";
+import { muteOf } from "./mutes.js";
+import { coalesced, repeat } from "./polling.js";
+import { showInTab } from "./tab.js";
 import { address, finding, firingNotice, link, noticeOf, stack, text, warning } from "./widgets.js";
 
 const NO_RESPONSE = "The node does not respond, so this page may be out of date. It keeps trying.";
@@ -20,17 +22,20 @@ export const status = Object.assign(new EventTarget(), { cluster: null, alarms: 
 /** Events carry the node's time, which may differ from the viewer's. */
 export const nodeNowMs = () => Date.now() + status.aheadMs;
 
+const refreshes = new Map();
+
 export function watchStatus(parent) {
-	if (hasGlobalRole("read")) watch(parent, 3000, alarmWarnings);
+	// The title of a tab in the background shows firing alarms too.
+	if (hasGlobalRole("read")) watch(parent, 3000, alarmWarnings, { whileHidden: true });
 	watch(parent, 500, clusterWarnings);
 	watch(parent, 30_000, clockWarning);
 	watch(parent, 5000, urgentFindings);
 	if (hasGlobalRole("read")) watch(parent, 5000, connectorWarnings);
 }
 
-function watch(parent, pauseMs, check) {
+function watch(parent, pauseMs, check, options) {
 	const element = parent.appendChild(stack());
-	repeat(null, pauseMs, async () => {
+	const refresh = coalesced(async () => {
 		try {
 			patch(element, await check(element));
 		} catch (error) {
@@ -38,7 +43,23 @@ function watch(parent, pauseMs, check) {
 			if (!error.retryable) patch(element, warning(text(error.message, 300)));
 		}
 	});
+	refreshes.set(check, refresh);
+	repeat(null, pauseMs, refresh, options);
 }
+
+const refreshBanners = () => refreshes.get(alarmWarnings)().then(refreshes.get(urgentFindings));
+const mute = (incident) => incident && muteOf(incident.alarm, incident, refreshBanners);
+const incidentsOf = ({ name, firing }) => firing.map((each) => ({ ...each, alarm: name }));
+const problems = () =>
+	status.alarms
+		.filter((alarm) => alarm.problem)
+		.flatMap(incidentsOf)
+		.sort(mostUrgentFirst);
+const causeOf = ({ kind, subject, data }) =>
+	(data.cause ?? `${kind} ${subject}`.trim()) + (data.node ? ` on ${data.node}` : "");
+
+/** The incident of a `problem` alarm that tells of a finding. */
+const incidentFor = (found) => problems().find(({ subject }) => subject === `${found.level}: ${causeOf(found)}`);
 
 function setCluster(cluster) {
 	status.cluster = cluster;
@@ -92,33 +113,39 @@ async function urgentFindings() {
 	const lost = findings.filter(({ kind }) => kind === "alarm-sensor-lost");
 	const urgent = findings.map((each) => {
 		if (ELSEWHERE.includes(each.kind)) return null;
-		if (each.level === "critical") return firingNotice("Critical: ", finding(each));
+		if (each.level === "critical") return firingNotice("Critical: ", finding(each), mute(incidentFor(each)));
 		if (each.kind !== "disk-filling") return null;
-		return warning(link("board", {}, "Disk"), ": ", finding(each), retentionLinks(each.data.policies ?? []));
+		return warning(
+			link("board", {}, "Disk"),
+			": ",
+			finding(each),
+			mute(incidentFor(each)),
+			retentionLinks(each.data.policies ?? []),
+		);
 	});
 	const more = lost.length > 1 && `, and ${lost.length - 1} more`;
 	const shown = findings.filter((each, index) => urgent[index] || ELSEWHERE.includes(each.kind));
 	return [
 		urgent,
-		lost.length > 0 && warning(link("alarms", {}, "Not watched"), ": ", text(lost[0].what, 300), more),
+		lost.length > 0 &&
+			warning(link("alarms", {}, "Not watched"), ": ", text(lost[0].what, 300), more, mute(incidentFor(lost[0]))),
 		otherProblems(shown),
 	];
 }
 
 /** What the `problem` alarms add to the `shown` findings and the other warnings, such as another node's damage. */
 function otherProblems(shown) {
-	const causeOf = ({ kind, subject, data }) => data.cause ?? `${kind} ${subject}`.trim();
-	const seen = new Set(shown.map((each) => causeOf(each) + (each.data.node ? ` on ${each.data.node}` : "")));
+	const seen = new Set(shown.map(causeOf));
 	const isNew = ({ subject }) => {
 		const cause = subject.replace(/^\w+: /, "");
 		const hasWarning = ["member-down ", `connector-failing ${session.store}/`].some((each) => cause.startsWith(each));
 		return !hasWarning && !seen.has(cause) && seen.add(cause);
 	};
-	const cases = status.alarms.flatMap((alarm) => (alarm.problem ? alarm.firing : [])).sort(latestFirst);
+	const cases = problems();
 	return Object.entries({ critical: "Critical", warning: "Warning" }).map(([level, title]) => {
 		const [first, ...others] = cases.filter((each) => each.subject.startsWith(level) && isNew(each));
 		const more = others.length > 0 && `, and ${others.length} more`;
-		return first && noticeOf(level)(link("alarms", {}, title), ": ", current(first, 100), more);
+		return first && noticeOf(level)(link("alarms", {}, title), ": ", current(first, 100), more, mute(first));
 	});
 }
 
@@ -132,7 +159,8 @@ function retentionLinks(suggested) {
 	return (links.length ? links : [link("retention", {}, "Set retention")]).map((each) => [h("br"), each]);
 }
 
-const latestFirst = (a, b) => Date.parse(b.since) - Date.parse(a.since);
+const mostUrgentFirst = (a, b) =>
+	Boolean(a.muted_until) - Boolean(b.muted_until) || Date.parse(b.since) - Date.parse(a.since);
 
 /** What a firing subject says now. Screen readers announce it once, and not whenever its value changes. */
 function current({ since, message, latest }, limit) {
@@ -146,10 +174,11 @@ async function alarmWarnings() {
 		status.alarms = alarms;
 		status.dispatchEvent(new Event("alarms"));
 	}
+	showInTab({ firing: alarms.filter((alarm) => alarm.firing.length).map((alarm) => alarm.name) });
 	const firing = alarms
 		.filter((alarm) => alarm.firing.length && !alarm.problem)
-		.map((alarm) => ({ alarm, first: [...alarm.firing].sort(latestFirst)[0] }))
-		.sort((a, b) => latestFirst(a.first, b.first));
+		.map((alarm) => ({ alarm, first: incidentsOf(alarm).sort(mostUrgentFirst)[0] }))
+		.sort((a, b) => mostUrgentFirst(a.first, b.first));
 	const shown = firing.slice(0, SHOWN_ALARMS).map(({ alarm, first }) => {
 		const others = alarm.firing.length - 1 + (alarm.more?.count ?? 0);
 		return firingNotice(
@@ -157,6 +186,7 @@ async function alarmWarnings() {
 			": ",
 			current(first, 200),
 			others > 0 && `, and ${others.toLocaleString("en")} more`,
+			mute(first),
 		);
 	});
 	return [

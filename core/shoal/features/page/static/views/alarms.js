@@ -1,9 +1,10 @@
 // Shows, creates, edits, tests and removes alarms.
 
-import { get, hasGlobalRole, inStore, request } from "../api.js";
+import { get, hasGlobalRole, inStore, request, session } from "../api.js";
 import { h, patch } from "../dom.js";
-import { count, qualified } from "../format.js";
-import { confirmButton, field, folded, labelled, openDialog, select } from "../forms.js";
+import { count, duration, qualified } from "../format.js";
+import { confirmButton, FieldError, field, folded, labelled, openDialog, select } from "../forms.js";
+import { muteButton, muteOf } from "../mutes.js";
 import { polled } from "../polling.js";
 import {
 	badge,
@@ -11,6 +12,7 @@ import {
 	card,
 	cards,
 	facts,
+	finding,
 	firingBadge,
 	firingNotice,
 	heading,
@@ -28,6 +30,9 @@ import { offerChoices } from "./alarm-fields.js";
 import { pastIncidents } from "./incidents.js";
 
 const SHOWN_SUBJECTS = 10;
+const REMINDERS_LEVEL = 8;
+const SHORTEST_REMINDER_MS = 10_000;
+const HOUR_MS = 3_600_000;
 const SEVERITIES = [
 	["", "Critical problems"],
 	["true", "Critical problems and warnings"],
@@ -35,6 +40,17 @@ const SEVERITIES = [
 
 const TARGET_FORMS =
 	"One address per line: https://ntfy.sh/TOPIC, https://HOST/PATH, mqtt://HOST/TOPIC or smtp://USER:PASSWORD@HOST?from=ADDRESS&to=ADDRESS";
+
+const phoneSteps = () => [
+	h(
+		"ol",
+		{},
+		h("li", {}, "Install the app ntfy on your phone."),
+		h("li", {}, "In the app, subscribe to a topic whose name nobody can guess."),
+		h("li", {}, "Enter ", h("code", {}, "https://ntfy.sh/"), " below, followed by that name."),
+	),
+	hint("For Discord, Slack or Google Chat, create a webhook in a channel's settings, and enter its address."),
+];
 
 const words = (typed) => typed.match(/\S+/g) ?? [];
 const lines = (targets) => targets.map((target) => h("div", {}, text(target, 200)));
@@ -93,7 +109,9 @@ export function alarmsView(_parameters, signal) {
 		alarms.sort((one, other) => urgency(other) - urgency(one));
 		if (alarms.length)
 			return [
-				cards(alarms.map((alarm) => alarmCard(alarm, hasGlobalRole("admin") && actions(alarm, results, refresh)))),
+				cards(
+					alarms.map((alarm) => alarmCard(alarm, refresh, hasGlobalRole("admin") && actions(alarm, results, refresh))),
+				),
 				await incidents(alarms),
 			];
 		return card(
@@ -127,12 +145,14 @@ function defaultsCard({ notify, alarms }, results, refresh) {
 		await refresh();
 	}
 	const change = () =>
-		openDialog("Default targets", labelled("Notify", targetsArea(notify), TARGET_FORMS), "Save", save);
+		openDialog("Default targets", [phoneSteps(), labelled("Notify", targetsArea(notify), TARGET_FORMS)], "Save", save);
 	return card(
 		"Default targets",
 		notify.length
 			? facts({ Notifies: lines(notify), "Used by": text(alarms.join(", ") || "no alarm", 2000) })
-			: hint("None yet. Enter the address of your phone once, and every alarm without its own targets notifies it."),
+			: hint(
+					"None yet. Set up your phone once, such as with the app ntfy, and every alarm without its own targets notifies it.",
+				),
 		hasGlobalRole("admin") &&
 			row(button("Set targets", change), notify.length > 0 && alarms.length > 0 && testButton(alarms[0], results)),
 	);
@@ -150,7 +170,19 @@ const isWarning = (alarm, { subject }) => alarm.problem && subject.startsWith("w
 const isRed = (alarm) => alarm.firing.some((each) => !isWarning(alarm, each));
 const urgency = (alarm) => (isRed(alarm) ? (alarm.problem ? 2 : 3) : Math.sign(alarm.firing.length));
 
-function alarmCard(alarm, controls) {
+function muteNotice({ name, sensors }, { subject, until }, refresh) {
+	const unmute = () => request("DELETE", inStore("alarms", name, "mute"), { query: { subject } }).then(refresh);
+	const title = Object.hasOwn(sensors?.titles ?? {}, subject) ? sensors.titles[subject] : subject;
+	const ending = subject ? "This mute ends" : "All mutes of this alarm end";
+	return notice(
+		subject ? [text(title), " is muted until "] : "Muted until ",
+		time(until),
+		" ",
+		hasGlobalRole("admin") && confirmButton("Unmute", `${ending}, and you are told of what is still firing.`, unmute),
+	);
+}
+
+function alarmCard(alarm, refresh, controls) {
 	const { name, description, firing, more, delivery_error } = alarm;
 	const targets = targetsOf(alarm);
 	const caseOf = (each) =>
@@ -159,11 +191,12 @@ function alarmCard(alarm, controls) {
 			h("br"),
 			"Since ",
 			time(each.since),
+			each.muted_until ? " (muted)" : muteOf(name, each, refresh),
 		);
 	// The top of the page already shows lost sensors.
 	const lost = firing.filter(({ subject }) => alarm.problem && subject.startsWith("warning: alarm-sensor-lost "));
 	const others = firing.filter((each) => !lost.includes(each));
-	const doubt = alarm.warning && warning(text(alarm.warning[0].toUpperCase() + alarm.warning.slice(1), 1000));
+	const doubt = alarm.warning && warning(finding({ what: alarm.warning[0].toUpperCase() + alarm.warning.slice(1) }));
 	const warns = alarm.warning || firing.length;
 	const state = isRed(alarm) ? firingBadge() : badge(!warns, warns ? "warning" : "ok");
 	return card(
@@ -173,9 +206,11 @@ function alarmCard(alarm, controls) {
 			Rule: text(description, 400),
 			...(alarm.sensors && { Watches: watched(alarm.sensors) }),
 			Notifies: alarm.default_targets ? "the default targets" : targets.length ? lines(targets) : "only on this page",
+			Reminds: alarm.remind_ms && `every ${duration(alarm.remind_ms / 1000)}`,
 			Heartbeat: alarm.heartbeat && text(alarm.heartbeat, 200),
 		}),
 		stack(
+			alarm.mutes?.map((each) => muteNotice(alarm, each, refresh)),
 			others.slice(0, SHOWN_SUBJECTS).map(caseOf),
 			others.length > SHOWN_SUBJECTS && hint(`It fires in ${count(others.length - SHOWN_SUBJECTS, "more case")}.`),
 			more && (isRed(alarm) ? firingNotice : warning)(text(more.message, 500)),
@@ -207,7 +242,7 @@ function actions(alarm, results, refresh) {
 	const { name } = alarm;
 	return row(
 		button("Edit", () => openAlarmDialog(refresh, alarm)),
-		targetsOf(alarm).length > 0 && testButton(name, results),
+		targetsOf(alarm).length > 0 && [muteButton(name, null, refresh), testButton(name, results)],
 		confirmButton("Remove", [text(name), " is deleted, and notifies nobody from now on."], () =>
 			request("DELETE", inStore("alarms", name)).then(refresh),
 		),
@@ -240,7 +275,10 @@ export function openAlarmDialog(refresh, existing, suggested) {
 		for (const input of details.querySelectorAll("input")) input.value = values?.[input.name] ?? input.value;
 		offerChoices(details);
 	}
-	async function save({ name, minutes, notify, ...typed }) {
+	async function save({ name, minutes, remind, notify, ...typed }) {
+		const remind_ms = Number(remind) ? Math.round(remind * HOUR_MS) : undefined;
+		if (remind_ms < SHORTEST_REMINDER_MS)
+			throw new FieldError("remind", "Reminders must be at least ten seconds apart.");
 		const { alarms } = await get(inStore("alarms"));
 		if (!existing && alarms.some((alarm) => alarm.name === name))
 			throw new Error("An alarm has this name already. Choose another, or edit that alarm.");
@@ -252,7 +290,7 @@ export function openAlarmDialog(refresh, existing, suggested) {
 		condition.warnings &&= true;
 		const heartbeat = (condition.kind === "problem" && existing?.heartbeat) || undefined;
 		await request("PUT", inStore("alarms", name), {
-			body: { condition, for_ms: Math.round(minutes * 60_000), notify: words(notify), heartbeat },
+			body: { condition, for_ms: Math.round(minutes * 60_000), notify: words(notify), heartbeat, remind_ms },
 		});
 		await refresh();
 	}
@@ -262,6 +300,7 @@ export function openAlarmDialog(refresh, existing, suggested) {
 	choose(values?.kind ?? "value", values);
 	const kinds = Object.entries(KINDS).map(([kind, { label }]) => [kind, label]);
 	const targets = targetsArea(existing?.notify);
+	const suggestedHours = session.info.node.feature_level >= REMINDERS_LEVEL && 24;
 	const content = [
 		whoIsTold(targets),
 		field("Name", "name", {
@@ -272,6 +311,11 @@ export function openAlarmDialog(refresh, existing, suggested) {
 		}),
 		labelled("When", select({ name: "kind", onchange: ({ target }) => choose(target.value) }, kinds, values?.kind)),
 		details,
+		limit("Remind every (hours)", "remind", {
+			min: 0,
+			value: existing ? existing.remind_ms && existing.remind_ms / HOUR_MS : suggestedHours,
+			help: "Repeats the notification while the alarm fires. Once a day suits most alarms. Empty for never.",
+		}),
 		labelled("Notify", targets, `Empty for the default targets, or none for nobody. ${TARGET_FORMS}`),
 	];
 	openDialog(existing ? "Edit the alarm" : "New alarm", content, "Save", save);
