@@ -120,6 +120,9 @@ def test_a_tab_in_the_background_shows_a_firing_alarm(page, visit, node, store, 
     for celsius, title in ((31, "^◆ Alarm firing: hot · Alarms"), (20, "^Alarms")):
         measure(store, "attic", celsius=celsius)
         expect(page).to_have_title(re.compile(title))
+        icon = page.evaluate("document.querySelector('link[rel=icon]').href")
+        assert page.request.get(icon).ok
+        assert ("firing" in icon) == ("firing" in title)
 
 
 def test_a_phone_shows_the_whole_link_of_every_view(page, visit) -> None:

@@ -21,7 +21,9 @@ export function muteButton(name, incident, refresh) {
 	const content = () => [
 		incident && h("p", {}, text(incident.latest ?? incident.message, 200)),
 		hint(
-			incident ? "The alarm still notifies you of anything else." : "The alarm sends neither new incidents nor reminders.",
+			incident
+				? "The alarm still notifies you of anything else."
+				: "The alarm sends neither new incidents nor reminders.",
 			" When the mute ends, you are told of what is still firing.",
 		),
 		h(
