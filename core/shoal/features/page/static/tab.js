@@ -2,8 +2,6 @@
 
 import { visible } from "./format.js";
 
-const icon = document.querySelector("link[rel=icon]");
-const usualIcon = icon.href;
 const shown = { view: document.title, firing: [] };
 
 /** `change` has the title of the `view`, or the names of the `firing` alarms. */
@@ -11,6 +9,7 @@ export function showInTab(change) {
 	const { view, firing } = Object.assign(shown, change);
 	document.title = firing.length ? `◆ Alarm firing: ${visible(firing.join(", "), 60)} · ${view}` : view;
 	// A pinned tab has no title.
-	const href = firing.length ? new URL("icon-firing.svg", usualIcon).href : usualIcon;
+	const icon = document.querySelector("link[rel=icon]");
+	const { href } = new URL(firing.length ? "icon-firing.svg" : "icon.svg", icon.href);
 	if (icon.href !== href) icon.href = href;
 }
