@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from shoal.model.descriptions.index import DescriptionIndex
-from shoal.model.descriptions.types import Override
 from shoal.model.machine.retention_policies import share_streams
 from shoal.model.series.latest import StreamSearch
 from shoal.sensors.shown import heading
@@ -11,9 +10,7 @@ from shoal.sensors.shown import heading
 
 def matches(index: DescriptionIndex, stream_id: str, text: str) -> bool:
     """Whether the stream's id, title or group contains `text`, in any case."""
-    title, group, _ = heading(
-        stream_id, index.described(stream_id), index.overrides.get(stream_id, Override())
-    )
+    title, group, _ = heading(stream_id, *index.layers(stream_id))
     return any(text.casefold() in each.casefold() for each in (stream_id, title, group or ""))
 
 

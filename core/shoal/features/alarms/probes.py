@@ -25,7 +25,6 @@ from shoal.features.alarms.rules import (
     ValueCondition,
 )
 from shoal.features.alarms.state import AlarmState
-from shoal.model.descriptions.types import Override
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.sensors.inputs import Uptime
 from shoal.sensors.namesakes import Namesakes, namesakes_of
@@ -172,9 +171,7 @@ class Probe(ABC, Generic[C]):
             await namesakes_of(self._store).refresh(self._store)
         except ShoalError:  # the notification matters more than the name
             return short(stream_id)
-        title = heading(
-            stream_id, index.described(stream_id), index.overrides.get(stream_id, Override())
-        ).title
+        title = heading(stream_id, *index.layers(stream_id)).title
         return qualified(namesakes_of(self._store), stream_id, title)
 
     def _observe_now(self, subject: str, predicate: str, *, holds: bool) -> None:

@@ -48,7 +48,8 @@ class UnwatchedSensors:
     """The detectors with other field names among one alarm's streams. For other alarms, it reads nothing."""
 
     def __init__(self, condition: ValueCondition, sources: Sources) -> None:
-        self._condition, self._store, self._clock = condition, sources.store, sources.clock
+        self._condition = condition
+        self._store, self._clock = sources.store, sources.clock
         self._matches, self._names = compile_wildcard(condition.stream or "*"), names_of(condition)
         self._hazards = {hazard} if (hazard := hazard_of(condition)) else set()
         self._namesakes = namesakes_of(self._store)
@@ -117,7 +118,7 @@ class UnwatchedSensors:
         self._titles, self._index = titles, index
 
     def _changed(self, titles: Mapping[str, str], index: DescriptionIndex) -> dict[str, int]:
-        """Return when to read each stream that is new or described anew. Likely detectors come first."""
+        """Return when to read each stream that is new or has another description. Likely detectors come first."""
         changed = {}
         for name in filter(self._matches, titles):
             is_known = name in self._streams
