@@ -36,6 +36,8 @@ MODES: Final = (
 )
 _EVENTS: Final = 20_000
 _PULL: Final = 1_000
+_MIN_CALLS: Final = 20
+"""A slow machine takes longer than the given time for these. With fewer, the final flush would outweigh the acks."""
 
 
 async def acks(bench: Bench) -> list[Row]:
@@ -85,14 +87,16 @@ async def _ack_all(store: LocalStore, names: list[str], size: int, seconds: floa
     end = time.perf_counter() + seconds
     took: list[float] = []
 
+    def is_enough() -> bool:
+        return len(took) >= _MIN_CALLS and time.perf_counter() >= end
+
     async def ack(name: str, leases: list[str]) -> None:
-        while leases and (time.perf_counter() < end or not took):
+        while leases and not is_enough():
             for start in range(0, len(leases), size):
                 began = time.perf_counter()
                 await store.subscriptions.ack_leases(name, leases[start : start + size])
-                now = time.perf_counter()
-                took.append(now - began)
-                if now >= end:
+                took.append(time.perf_counter() - began)
+                if is_enough():
                     return
             leases = await _leases(store, name)
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import time
 from collections.abc import AsyncIterable, AsyncIterator
-from contextlib import suppress
 from typing import Final
 
 import aiohttp
@@ -22,8 +21,6 @@ _BATCH: Final = 100
 _CONNECTIONS: Final = 4
 _ACK_EVERY: Final = 1_000
 _PATIENCE_S: Final = 60
-_MARGIN_S: Final = 0.5
-"""The producer runs this many seconds longer than the reader's measurement."""
 
 
 async def live(bench: Bench) -> list[Row]:
@@ -33,7 +30,7 @@ async def live(bench: Bench) -> list[Row]:
         async with shoald(directory / "data") as node:
             for name in (f"push-{phase}" for phase in range(bench.sizes.phases)):
                 produced, (arrived, acks, cpu) = await asyncio.gather(
-                    call(float, produce, node.url, name, seconds + _MARGIN_S),
+                    call(float, produce, node.url, name),
                     call(list[float], read, node.url, name, seconds),
                 )
                 pairs.append((arrived, produced))
@@ -47,18 +44,21 @@ async def live(bench: Bench) -> list[Row]:
 
 
 @on_best_loop
-async def produce(url: str, name: str, seconds: float) -> float:
-    """Wait for the reader, then append for `seconds` and return the events per second. Runs in a child process."""
+async def produce(url: str, name: str) -> float:
+    """Wait for the reader, append until it has left, and return the events per second. Runs in a child process."""
 
     async def has_reader() -> bool:
         async with session.get(f"/v1/subscriptions/{name}/stats", raise_for_status=False) as response:
             return response.ok and bool((await response.json())["consumers"])
 
+    async def reader_has_left() -> bool:
+        return not await has_reader()
+
     async def append(number: int) -> None:
         began, sent = time.perf_counter(), 0
-        while (elapsed_s := time.perf_counter() - began) < seconds:
+        while not left.done():
             # Keep a steady rate. When behind schedule, the delay is negative, so there is no sleep.
-            await asyncio.sleep(sent * _CONNECTIONS / _PACE - elapsed_s)
+            await asyncio.sleep(sent * _CONNECTIONS / _PACE - (time.perf_counter() - began))
             events = [{"event_type": COMMON_TYPE, "data": payload(at)} for at in range(sent, sent + _BATCH)]
             async with session.post(f"/v1/streams/{name}-{number}?expected_version={sent - 1}", json=events):
                 sent = counts[number] = sent + _BATCH
@@ -66,7 +66,8 @@ async def produce(url: str, name: str, seconds: float) -> float:
     counts = [0] * _CONNECTIONS
     async with _session(url) as session:
         await asyncio.wait_for(poll(has_reader, 0.02), _PATIENCE_S)
-        took_s = await timed(asyncio.gather(*map(append, range(_CONNECTIONS))))
+        left = asyncio.create_task(poll(reader_has_left, 0.1))
+        took_s = await timed(asyncio.gather(left, *map(append, range(_CONNECTIONS))))
     return sum(counts) / took_s
 
 
@@ -74,6 +75,7 @@ async def produce(url: str, name: str, seconds: float) -> float:
 async def read(url: str, name: str, seconds: float) -> tuple[float, int, float]:
     """Count and ack events for `seconds` after the first one arrives. Runs in a child process.
 
+    On a slow machine it goes on until the first ack, because a rate without any would measure something else.
     Returns the events per second, the number of acks, and the CPU use, where 1.0 is a whole core.
     """
     path, events, acked, acks = f"/v1/subscriptions/{name}", 0, 0, 0
@@ -87,15 +89,17 @@ async def read(url: str, name: str, seconds: float) -> tuple[float, int, float]:
         arrivals = count_events(response.content.iter_any())
         await asyncio.wait_for(anext(arrivals), _PATIENCE_S)
         began, cpu = time.perf_counter(), time.process_time()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                async for count, position in arrivals:
-                    events += count
-                    if events >= acked + _ACK_EVERY:
-                        async with session.post(f"{path}/ack", json={"position": position}):
-                            acked, acks = events, acks + 1
-        elapsed_s = time.perf_counter() - began
-        return events / elapsed_s, acks, (time.process_time() - cpu) / elapsed_s
+        async with asyncio.timeout(seconds + _PATIENCE_S):
+            while (elapsed_s := time.perf_counter() - began) < seconds or not acks:
+                count, position = await anext(arrivals)
+                events += count
+                if events >= acked + _ACK_EVERY:
+                    async with session.post(f"{path}/ack", json={"position": position}):
+                        acked, acks = events, acks + 1
+        measured = events / elapsed_s, acks, (time.process_time() - cpu) / elapsed_s
+        # This tells the producer to stop.
+        async with session.delete(path):
+            return measured
 
 
 def _session(url: str) -> aiohttp.ClientSession:

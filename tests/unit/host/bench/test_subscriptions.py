@@ -21,9 +21,10 @@ SMALL = msgspec.structs.replace(
     probe_s=0.02,
     latency_events=20,
     catch_up_events=2_000,
-    push_s=0.4,
     idle_pairs=4,
-    ack_s=0.02,
+    # These times are over at once, as they may be on a busy machine. The results must still make sense.
+    push_s=0,
+    ack_s=0,
 )
 
 
@@ -67,7 +68,7 @@ async def test_push(bench: Bench, tmp_path: Path) -> None:
     check(rows, tmp_path, "subscription-live-sse")
     assert row.value is not None
     assert row.value.low > 0
-    assert row.details["acks"].high > 0
+    assert row.details["acks"].low > 0
 
 
 @pytest.mark.slow
