@@ -11,13 +11,13 @@ import asyncio
 import os
 import platform
 import socket
-from collections.abc import Iterable, Mapping
-from contextlib import suppress
+from collections.abc import Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Protocol
 
 from shoal.system.cgroups import Memory, limit_memory
+from shoal.system.temperatures import board_temperatures
 
 MEASURED = "board_measured"
 STARTED = "board_agent_started"
@@ -185,22 +185,8 @@ class PsutilBoard:
 
 
 def read_temperatures(classes: Path) -> dict[str, float]:
-    """Map each sensor chip below `classes` (/sys/class) to its highest temperature. The result may be empty.
-
-    psutil is not used, because it also reads external 1-Wire thermometers, which take 750 ms each.
-    """
-    chips = [*classes.glob("hwmon/hwmon*"), *classes.glob("hwmon/hwmon*/device")]
-    return _highest(chips, "name", "temp*_input") or _highest(
-        classes.glob("thermal/thermal_zone*"), "type", "temp"
-    )
-
-
-def _highest(chips: Iterable[Path], name_file: str, value_files: str) -> dict[str, float]:
+    """Map each sensor chip below `classes` (/sys/class) to its highest temperature. The result may be empty."""
     highest: dict[str, float] = {}
-    for file in sorted(file for chip in chips for file in chip.glob(value_files)):
-        with suppress(OSError, ValueError):  # a sensor that is switched off cannot be read
-            name = file.with_name(name_file).read_text().strip()
-            if name != "w1_slave_temp":
-                celsius = int(file.read_text()) / 1000
-                highest[name] = max(celsius, highest.get(name, celsius))
+    for chip, _, celsius in board_temperatures(classes):
+        highest[chip] = max(celsius, highest.get(chip, celsius))
     return highest

@@ -14,6 +14,7 @@ from shoal.base.clock import Quality
 from shoal.base.findings import Finding
 from shoal.model.time.event_time import Disagreement
 from shoal.system.cgroups import Memory, limit_memory, limit_processors
+from shoal.system.temperatures import board_temperatures
 
 Level = Literal["ok", "elevated", "critical"]
 
@@ -73,6 +74,8 @@ class Process(msgspec.Struct, frozen=True):
 
 class BoardClock(msgspec.Struct, frozen=True):
     """The state of the board's clock. `quality` is the time source: `ntp`, `rtc` (a hardware clock), or `unknown`.
+
+    A hardware clock that has lost the time, such as that of a Pi 5 without its battery, does not count.
 
     If the timestamps of new events differ from the leader's clock, `disagreement` says why:
 
@@ -171,7 +174,10 @@ def read_health(data_dir: Path, now_s: float) -> Health:
         memory.total, memory.total - memory.available, memory.available, _ELEVATED, _CRITICAL
     )
     disk_space = _space(disk.total, disk.used, disk.free, _DISK_ELEVATED, _DISK_CRITICAL)
-    temperatures = _temperatures(getattr(psutil, "sensors_temperatures", dict)())
+    temperatures = [
+        Temperature(label or chip, celsius, level_of(celsius, _HOT_C, _TOO_HOT_C))
+        for chip, label, celsius in board_temperatures()
+    ]
     levels = [memory_space.level, disk_space.level, *(each.level for each in temperatures)]
     return Health(
         level=max(levels, key=_LEVELS.index),
@@ -192,16 +198,6 @@ def _space(total: int, used: int, available: int, elevated: float, critical: flo
 
 def _used_ratio(used: int, available: int) -> float:
     return used / (used + available) if used + available else 1.0
-
-
-def _temperatures(sensors: dict[str, list[object]]) -> list[Temperature]:
-    found = []
-    for chip, readings in sensors.items():
-        for reading in readings:
-            celsius = float(getattr(reading, "current", 0.0) or 0.0)
-            label = str(getattr(reading, "label", "") or chip)
-            found.append(Temperature(label, celsius, level_of(celsius, _HOT_C, _TOO_HOT_C)))
-    return found
 
 
 def level_of(value: float, elevated: float, critical: float) -> Level:

@@ -1,9 +1,11 @@
-"""The agent reads the board's temperatures from sysfs."""
+"""The agent and the node read the board's temperatures from sysfs."""
 
 from __future__ import annotations
 
 from pathlib import Path
 
+from shoal.http import board_health
+from shoal.system.temperatures import board_temperatures
 from shoal_device.readings import read_temperatures
 
 
@@ -27,3 +29,13 @@ def test_a_thermometer_on_the_1_wire_bus_is_not_a_temperature_of_the_board(tmp_p
     assert read_temperatures(tmp_path) == {}
     chip(tmp_path / "thermal/thermal_zone0", type="cpu-thermal", temp=50000)
     assert read_temperatures(tmp_path) == {"cpu-thermal": 50}
+
+
+def test_the_health_of_a_node_names_each_of_its_own_sensors(tmp_path, monkeypatch):
+    chip(
+        tmp_path / "hwmon/hwmon0", name="coretemp", temp1_input=41000, temp1_label="Core 0", temp2_input=39000
+    )
+    chip(tmp_path / "hwmon/hwmon1", name="w1_slave_temp", temp1_input=86000)
+    monkeypatch.setattr(board_health, "board_temperatures", lambda: board_temperatures(tmp_path))
+    found = board_health.read_health(tmp_path, 0).temperatures
+    assert [(each.sensor, each.celsius) for each in found] == [("Core 0", 41), ("coretemp", 39)]
