@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import ctypes
-import os
 import time
+from pathlib import Path
 from typing import Final, Literal, NamedTuple, Protocol
 
 from shoal.base.portable.machine import c_function, is_personal_computer, uptime_ms
@@ -19,6 +19,8 @@ UNSYNCHRONISED_US: Final = 16_000_000
 
 `maxerror` has this value at boot, and reaches it again nine hours after NTP is lost.
 """
+
+_RTC_SECONDS: Final = Path("/sys/class/rtc/rtc0/since_epoch")
 
 
 class WallReading(NamedTuple):
@@ -72,8 +74,14 @@ class SystemClock:
 
 
 def has_hardware_clock() -> bool:
-    """Return whether the machine has a clock that runs while it is off. Every PC and Mac is assumed to."""
-    return is_personal_computer() or os.path.exists("/sys/class/rtc/rtc0")  # noqa: PTH110 - never raises
+    """Return whether the machine has a clock that kept the time while it was off. Every PC and Mac is assumed to."""
+    if is_personal_computer():
+        return True
+    # Without a battery, a clock begins again in 1970 or 2000, or its driver refuses to read it.
+    try:
+        return int(_RTC_SECONDS.read_bytes()) * 1_000_000 >= BUILD_EPOCH_US
+    except (OSError, ValueError):
+        return False
 
 
 class _Timex(ctypes.Structure):

@@ -245,3 +245,17 @@ def test_the_released_name_is_the_same_module() -> None:
     import shoal.clock
 
     assert shoal.clock is shoal.base.clock
+
+
+@pytest.mark.parametrize(
+    ("shown", "counts"),
+    [(None, False), ("", False), (40, False), (946_684_900, False), (BUILD_EPOCH_US // 10**6, True)],
+)
+def test_the_hardware_clock_of_a_board_counts_only_if_it_has_kept_the_time(
+    tmp_path, monkeypatch, shown, counts
+):
+    monkeypatch.setattr("shoal.base.clock.is_personal_computer", lambda: False)
+    monkeypatch.setattr("shoal.base.clock._RTC_SECONDS", tmp_path / "since_epoch")
+    if shown is not None:
+        (tmp_path / "since_epoch").write_text(f"{shown}\n")
+    assert has_hardware_clock() == counts
