@@ -16,7 +16,8 @@ from shoal.model.time.timestamps import EARLIEST_US, LATEST_US, Span
 
 MAX_INTERVALS: Final = 50_000
 
-_HOUR_US: Final = 3_600 * 10**6
+_SECOND_US: Final = 10**6
+_HOUR_US: Final = 3_600 * _SECOND_US
 _DAY_US: Final = 24 * _HOUR_US
 _UNITS_US: Final = {"m": _HOUR_US // 60, "h": _HOUR_US, "d": _DAY_US, "w": 7 * _DAY_US, "mo": 30 * _DAY_US}
 _MONDAY_US: Final = -3 * _DAY_US
@@ -110,8 +111,9 @@ class Every(NamedTuple):
     def _change_us(self, low_us: int, high_us: int) -> int:
         """Return when the clock was changed, between two moments that have different offsets."""
         old_us = self._offset_us(low_us)
-        moments = range(low_us, high_us)
-        return low_us + bisect_left(moments, 1, key=lambda each: self._offset_us(each) != old_us)
+        # Clocks change at whole seconds. A range of all microseconds would be too long for a 32-bit system.
+        moments = range(low_us - low_us % _SECOND_US, high_us + 1, _SECOND_US)
+        return moments[bisect_left(moments, 1, key=lambda each: self._offset_us(each) != old_us)]
 
 
 def parse_every(text: str, zone: tzinfo = UTC) -> Every:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import sys
 from pathlib import Path
 
 import click
@@ -130,7 +129,7 @@ def _verify_events(path: Path, *, as_json: bool) -> None:
     from shoal.store.transfer.export_file import Reader
 
     with path.open("rb") as file, ProgressBar("verifying events") as work:
-        reader = Reader(file, sys.maxsize)
+        reader = Reader(file, max_bytes=2**63)
         for _ in reader:
             work.advance(1)
     kind = reader.header.kind

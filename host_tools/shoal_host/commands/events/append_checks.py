@@ -153,7 +153,7 @@ async def _sample(streams: Streams, stream_id: str, first: NewEvent, spread: int
         pages.append(await streams.read_page(stream_id, None, SAMPLE_EVENTS, "backward"))
         between = range(head.next - RUN_ROWS, head.version + 1 - SAMPLE_EVENTS)
         # The pages of a shorter stream overlap, so that each run of rows lies whole in one of them.
-        starts = between[:: max(RUN_ROWS, -(-len(between) // spread))]
+        starts = between[:: max(RUN_ROWS, -((between.start - between.stop) // spread))]
         pages += [await streams.read_page(stream_id, max(0, start), SPREAD_EVENTS) for start in starts]
         if (time := first.occurred_at) is not None:
             pages.append(await streams.read_page(stream_id, None, SAMPLE_EVENTS, since=time))

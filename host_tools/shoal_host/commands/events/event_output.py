@@ -15,7 +15,7 @@ import click
 from shoal.errors import StreamNotFound
 from shoal.model.event_json import event_fields
 from shoal.store.api import Store
-from shoal.types import CaughtUp, Event, EventFilter, StreamPage
+from shoal.types import MAX_VERSION, CaughtUp, Event, EventFilter, StreamPage
 from shoal_host.arguments.csv_format import bom_option
 from shoal_host.arguments.options import Target, with_options, with_store
 from shoal_host.event_files.csv_export import EventTable
@@ -53,7 +53,7 @@ class EventOutput:
             raise click.UsageError("--csv and --json exclude each other")
         if bom and not as_csv:
             raise click.UsageError("--bom applies only to a table: add --csv")
-        self.limit = count or (sys.maxsize if as_csv else DEFAULT_COUNT)
+        self.limit = count or (MAX_VERSION if as_csv else DEFAULT_COUNT)
         self._count_given = count is not None
         self._as_json, self._as_csv, self._bom = as_json, as_csv, bom
         self._events: list[Event] = []
