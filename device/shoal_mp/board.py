@@ -115,6 +115,11 @@ async def keep_connected(device: "Device") -> None:
     if _RP2 and "country" in config:  # an ESP32's radio ignores the country setting
         network.country(config["country"])
     try:
+        # A soft reset, as after a deployment, leaves the radio in its former network. Disconnecting is not enough,
+        # because a Pico W may then rejoin with a wrong password (micropython-lib issue 971).
+        if station.active():
+            _switch_off(station)
+            await asyncio.sleep(0.1)
         while True:
             now = device.clock.now()
             try:
@@ -136,9 +141,13 @@ async def keep_connected(device: "Device") -> None:
                     print("shoal: Wi-Fi connected")  # noqa: T201
             await asyncio.sleep(0.2)
     finally:
-        station.active(False)
-        if hasattr(station, "deinit"):  # otherwise the Pico W's radio stays powered in deep sleep
-            station.deinit()
+        _switch_off(station)
+
+
+def _switch_off(station: "Any") -> None:
+    station.active(False)
+    if hasattr(station, "deinit"):  # otherwise the Pico W's radio stays powered
+        station.deinit()
 
 
 async def _join(station: "Any", config: "dict[str, Any]") -> None:

@@ -55,6 +55,7 @@ class Supervisor:
         self.device = Device(version=state["trial"] or state["version"])
         self.tasks: list[asyncio.Task[None]] = []
         self.sleep_s: float = 0  # the deep sleep that the application asked for
+        self.ended = False  # whether the application has returned or raised
         self.restart_ms = 0  # when to restart after a crash, or 0
         self.retry_ms = 0  # the earliest time for the next download
 
@@ -79,6 +80,8 @@ class Supervisor:
         self.spawn(self.main())
         self.spawn(device.run())
         sleep_s = await self.watch()
+        if self.sleep_s:
+            slots.remember_sleep(self.state)
         for task in self.tasks:
             task.cancel()
         await asyncio.sleep(0.02)  # let the cancelled tasks run their `finally` blocks
@@ -97,8 +100,11 @@ class Supervisor:
 
     async def main(self) -> None:
         """Load and run the application."""
-        sleep_s = await __import__("app").main(self.device) or 0
-        self.sleep_s = min(max(0, sleep_s), 2_000_000)  # MicroPython rejects much longer sleeps
+        try:
+            sleep_s = await __import__("app").main(self.device) or 0
+            self.sleep_s = min(max(0, sleep_s), 2_000_000)  # MicroPython rejects much longer sleeps
+        finally:
+            self.ended = True
 
     def crash(self, error: BaseException) -> None:
         """Report an error and schedule a restart, unless an earlier error has already scheduled one.
@@ -131,7 +137,12 @@ class Supervisor:
 
         The delay is the boot setting `key`, or `seconds` if that is not set.
         """
-        return self.device.clock.now() + int(1000 * self.device.config.get("boot", {}).get(key, seconds))
+        return self.device.clock.now() + int(1000 * self.setting(key, seconds))
+
+    def setting(self, key: str, default: int) -> float:
+        """Return the boot setting `key`, in seconds."""
+        seconds: float = self.device.config.get("boot", {}).get(key, default)
+        return seconds
 
     async def watch(self) -> float:
         """Confirm or reject the app version on trial, and install updates.
@@ -145,6 +156,9 @@ class Supervisor:
             await asyncio.sleep(0.1)
             now, sleep_s = device.clock.now(), self.sleep_s
             restart = 0 < self.restart_ms <= now
+            # A device that sleeps may run on batteries, so it must not spend the pause after a crash awake.
+            if self.restart_ms and (self.ended or restart) and (state.get("sleeps") or device.clock.woke):
+                sleep_s = sleep_s or self.setting("retry_s", 60)
             if sleep_s or restart:
                 await self.send()
             if state["trial"]:

@@ -8,6 +8,7 @@ The state is one JSON object, which is replaced atomically:
 - `rejected`: the last version that was refused or failed.
 - `report`: the type and data of an event about the last outcome, until that event is in the log.
 - `update_first`: true if the next start has to check for an update before it loads the application.
+- `sleeps`: true if the confirmed application sleeps between its readings.
 """
 
 import json
@@ -68,6 +69,17 @@ def start(*, hung: bool) -> "State":
     return state
 
 
+def remember_sleep(state: "State") -> None:
+    """Save that the application sleeps, which the chip cannot tell after a reset or a change of its battery."""
+    if not (state["trial"] or state.get("sleeps")):
+        try:
+            save(state, sleeps=True)
+        except (
+            OSError
+        ) as error:  # a full flash must not keep the device awake, and the next start tries again
+            print("shoal: cannot save", STATE_FILE, repr(error))  # noqa: T201 - for the console
+
+
 def fail(state: "State", reason: str) -> None:
     """Count a failure of the newly installed application version. At the third failure, reject that version."""
     if state["failures"] >= 2:
@@ -90,6 +102,7 @@ def confirm(state: "State") -> None:
         slot=other(state["slot"]),
         version=version,
         trial=0,
+        sleeps=False,
         report=["device.updated", {"version": version}],
     )
 

@@ -6,6 +6,7 @@ A deployment keeps a microcontroller's log and rotated key, and switches only to
 import json
 import os
 import sys
+from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
@@ -106,7 +107,39 @@ def test_reading_survives_damage_in_both_directions(flash, direction, text, dama
 
 
 @pytest.mark.slow
-def test_a_silent_port_times_out():
+@needs_micropython
+def test_a_deployment_waits_for_a_chip_that_sleeps(flash):
+    interrupts = 0
+
+    def asleep(data):
+        nonlocal interrupts
+        interrupts += data.count(b"\x03")
+        return data if interrupts > 4 else b""
+
+    with serial_port(flash, asleep) as port:
+        assert "its reset button is quicker" in mp(*DEPLOY, "--port", port)
+    assert (flash / "b/app.mpy").exists()
+
+
+@needs_micropython
+def test_a_port_that_has_vanished_is_opened_again(flash, tmp_path):
+    link = tmp_path / "usb"
+
+    def plug_in(_text):
+        link.unlink()
+        link.symlink_to(port)
+
+    with serial_port(flash) as port, ExitStack() as before_reset:
+        link.symlink_to(os.ttyname(before_reset.enter_context(terminal())[1]))
+        with serial_device(link) as device:
+            before_reset.close()
+            device.wait_until_awake(plug_in)
+            assert device.micropython_version() >= (1, 22)
+
+
+@pytest.mark.slow
+def test_a_silent_port_times_out(monkeypatch):
+    monkeypatch.setattr("shoal_host.mp.serial_device.WAKE_S", 1)
     with terminal() as (_, port):
         assert "does not respond" in mp_json(*DEPLOY, "--port", os.ttyname(port), code=5)["error"]["detail"]
 

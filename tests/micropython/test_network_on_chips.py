@@ -208,3 +208,46 @@ async def test_a_device_joins_with_wpa3_and_a_country(tmp_path, node, chip, coun
     install(tmp_path, SLEEPER, urls=[node.url], wifi=WIFI | {"wpa3": True, "country": "DE"})
     result = await run(tmp_path, chip, wpa3_only=True)
     assert ([code for _, code in result.joins], node.data("measured")) == ([country], [1])
+
+
+@pytest.mark.parametrize("chip", ["RP2040", "ESP32"])
+@pytest.mark.parametrize(
+    ("password", "said"), [("wrong", "wrong password"), (WIFI["password"], "Wi-Fi connected")]
+)
+async def test_deployed_settings_replace_the_network_that_a_soft_reset_has_kept(
+    tmp_path, node, chip, password, said
+):
+    install(tmp_path, STEADY, WIFI | {"password": password}, urls=[node.url])
+    result = await run(tmp_path, chip, 10, still_joined=True)
+    assert len(result.joins) == 1
+    assert said in result.printed
+
+
+FAILING = "async def main(device): raise OSError(116)"
+
+
+@pytest.mark.parametrize("chip", ["RP2040", "ESP32"])
+async def test_a_sleeper_reports_a_crash_and_sleeps_even_after_a_change_of_its_battery(tmp_path, node, chip):
+    install(tmp_path, SLEEPER, urls=[node.url])
+    healthy = await run(tmp_path, chip, 1000)
+    (tmp_path / "a/app.py").write_text(FAILING)
+    for crashes, state in enumerate((healthy.state, {}), 1):
+        result = await run(tmp_path, chip, 1000, **state)
+        assert (result.asleep_ms, result.radio, len(node.data("device.crashed"))) == (60_000, False, crashes)
+        assert result.awake_ms < 20_000
+
+
+async def test_a_device_that_never_slept_stays_awake_after_a_crash(tmp_path, node):
+    install(tmp_path, FAILING, urls=[node.url], boot={"retry_s": 10})
+    result = await run(tmp_path, "ESP32")
+    assert (result.how, result.asleep_ms) == ("reset", 0)
+    assert result.awake_ms >= 10_000
+
+
+async def test_a_sleeper_falls_back_from_an_update_that_crashes(tmp_path, node):
+    install(tmp_path, SLEEPER, urls=[node.url])
+    (tmp_path / "b").mkdir()
+    (tmp_path / "b/app.py").write_text(FAILING)
+    (tmp_path / "boot.st").write_text(json.dumps({"sleeps": True, "trial": 2, "starts": 0, "failures": 0}))
+    assert [(await run(tmp_path, "ESP32", 1000)).asleep_ms for _ in range(4)] == [0, 0, 0, 600_000]
+    assert node.data("device.update_failed") == [{"version": 2, "reason": "crashed"}]

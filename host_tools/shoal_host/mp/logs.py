@@ -52,6 +52,7 @@ def read_log(source: Path, step: Callable[[str], None]) -> list[LoggedEvent | Ba
         contents = read_directory(source, _DIRECTORY)
     else:
         with serial_device(source) as device:
+            device.wait_until_awake(step)
             contents = _copy(device, step)
     if not contents:
         raise Failure(

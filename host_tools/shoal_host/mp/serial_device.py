@@ -7,6 +7,7 @@ import io
 import os
 import stat
 import struct
+import time
 from collections.abc import Callable, Iterator
 from contextlib import closing, contextmanager, redirect_stdout, suppress
 from hashlib import sha256
@@ -21,6 +22,10 @@ if TYPE_CHECKING:
 
 TRIES: Final = 3
 TIMEOUT_S: Final = 3.0
+WAKE_S: Final = 90.0
+"""How long to wait for a chip that sleeps. The guide's example sleeps for a minute."""
+_INTERRUPT_S: Final = 0.5
+"""A chip may be awake for only two seconds. Quicker interrupts could hit it while it saves its events."""
 _PARTIAL: Final = "deploy.tmp"
 _SOFT_RESET: Final = b"\x04"
 
@@ -39,7 +44,11 @@ def check_port(port: Path) -> None:
     if is_com_port(port):
         return
     if not port.is_char_device():
-        raise Failure(f"{port} is not a serial port: `shoal mp list` shows the connected ones", USAGE)
+        raise Failure(
+            f"{port} is not a serial port: `shoal mp list` shows the connected ones. "
+            "If the chip sleeps, its port may return only when you reset it",
+            USAGE,
+        )
     if not os.access(port, os.R_OK | os.W_OK):
         raise Failure(
             f"you do not have permission to open {port}: join the group {group_of(port)}, and log in again"
@@ -73,6 +82,37 @@ class SerialDevice:
     def __init__(self, transport: SerialTransport) -> None:
         self._transport = transport
         self.retries = 0
+
+    def wait_until_awake(self, say: Callable[[str], None]) -> None:
+        """Interrupt the device until it responds, and `say` why if that takes long. Raises Failure."""
+        if self._interrupts(TIMEOUT_S):
+            return
+        say(f"waiting up to {WAKE_S:.0f} s for the chip to wake; its reset button is quicker")
+        deadline = time.monotonic() + WAKE_S
+        while not self._interrupts(_INTERRUPT_S):
+            if time.monotonic() >= deadline:
+                raise self._no_response()
+
+    def _interrupts(self, timeout_s: float) -> bool:
+        """Interrupt the device once, and return whether it has responded in time."""
+        from mpremote.transport import TransportError
+
+        line = self._transport.serial
+        try:
+            if not line.is_open:
+                line.open()
+            line.timeout = timeout_s
+            with redirect_stdout(io.StringIO()):
+                self._transport.enter_raw_repl(soft_reset=False, timeout_overall=timeout_s)
+            line.timeout = TIMEOUT_S
+        except TransportError:
+            return False
+        except OSError:
+            # A chip that is its own USB device takes the port away while it sleeps or resets.
+            line.close()
+            time.sleep(_INTERRUPT_S)
+            return False
+        return True
 
     def bytecode_version(self) -> int:
         """Return the .mpy version that the device can load, or 0 if it cannot load .mpy files."""
@@ -148,14 +188,17 @@ class SerialDevice:
             self.retries += 1
         raise failure
 
+    def _no_response(self) -> Failure:
+        return Failure(
+            f"MicroPython does not respond on {self._transport.device_name}. If the chip sleeps, try again and press "
+            "its reset button meanwhile. Otherwise check the cable. A new device needs `shoal mp flash` first",
+            UNAVAILABLE,
+        )
+
     def _explain(self, what: str, error: Exception) -> Failure:
         port = self._transport.device_name
         if not self._transport.in_raw_repl:
-            return Failure(
-                f"MicroPython does not respond on {port}: check the cable and reset the device. "
-                "A new device needs `shoal mp flash` first",
-                UNAVAILABLE,
-            )
+            return self._no_response()
         if isinstance(error, OSError) and error.errno == errno.ENOSPC:
             return Failure(f"cannot {what}, because the device's flash is full: remove files with mpremote")
         return Failure(f"cannot {what} on {port} in {TRIES} tries ({error}): try again with another cable")

@@ -317,6 +317,8 @@ class Poller(Overlay):
 def start():
     import asyncio
 
+    if given.get("still_joined"):  # as after a soft reset
+        WLAN.powered, WLAN.outcome = True, network.STAT_GOT_IP
     # asyncio stamps a runnable task with the real time, and runs it once the virtual clock reaches that time. Start the
     # virtual clock far ahead, so that such tasks never wait.
     ahead_ms = time.ticks_ms() + 10**7

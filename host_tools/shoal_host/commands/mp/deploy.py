@@ -77,6 +77,7 @@ def deploy(
         if port and not folder:
             step("connecting")
             with serial_device(port) as device:
+                device.wait_until_awake(step)
                 check_micropython(device.micropython_version())
                 if compiled := device.bytecode_version() == compiler_bytecode_version():
                     program = read_program(app_dir, compiled=True)
