@@ -10,11 +10,15 @@ from typing import Final, NamedTuple
 from shoal.model.series.latest import LatestField
 from shoal.model.series.series import field_path
 from shoal.sensors import well_known as table
+from shoal.sensors.lorawan import sensors_own_path
 from shoal.sensors.topics import Topic, last_name, readable
 from shoal.sensors.well_known import Known
 
 BARE: Final = "value"
 """The field in which a payload is stored that is no JSON object."""
+_SIGNAL_K: Final = "updates.0.values.0.value"
+UNNAMED: Final = frozenset({BARE, _SIGNAL_K})
+"""Only the stream's id can say what these fields measure."""
 
 _WORD_BREAK: Final = re.compile(r"(?<=[a-z]{2})(?=[A-Z][a-z])")
 _CHANNEL: Final = re.compile(r"(?:_l?\d+|(?<=[a-z])\d+|_[abc]|_left|_right|_center)\Z")
@@ -45,8 +49,13 @@ def guess(field: LatestField, stream: Surroundings) -> Guess:
     """Return what the name of a field says, given the stream that it is in."""
     kind = "binary" if field.kind == "number" and field.value in {0, 1} else field.kind
     steps = tuple(field_path(field.field, "field"))
-    if field.field != BARE:
+    if (own_steps := sensors_own_path(steps, stream.values)) is None:
         found = _by_name(steps, kind)
+        return found._replace(known=found.known._replace(rank=table.ENVELOPE))
+    if field.field == _SIGNAL_K:
+        found = _by_name((last_name(stream.stream_id).rpartition(".")[2] or BARE,), kind)
+    elif field.field != BARE:
+        found = _by_name(own_steps, kind)
     elif (found := _by_name((field.type,), kind)).known.rank >= table.NUMBER:
         found = _by_name((last_name(stream.stream_id) or BARE,), kind)
         if "/" not in stream.stream_id and not found.is_exact:

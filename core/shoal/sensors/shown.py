@@ -12,10 +12,10 @@ from shoal.model.descriptions.types import FieldDescription, FieldOverride, Over
 from shoal.model.series.latest import Kind, LatestField, LatestStream
 from shoal.model.series.series import field_path
 from shoal.sensors import well_known as table
-from shoal.sensors.guesses import BARE, Guess, Surroundings, guess, hazard_named
+from shoal.sensors.guesses import BARE, UNNAMED, Guess, Surroundings, guess, hazard_named
 from shoal.sensors.silence import silence
 from shoal.sensors.states import states_of, stored_text
-from shoal.sensors.topics import ENTITY, Topic, readable, series_names, topic_of
+from shoal.sensors.topics import ENTITY, Topic, last_name, readable, series_names, topic_of
 from shoal.sensors.well_known import Known
 
 T = TypeVar("T")
@@ -34,6 +34,7 @@ class ShownField(LatestField, frozen=True, kw_only=True):
     that the values come at a steady pace. Otherwise the sender probably reports only changes. `resting` appears
     if the field has changed to 0, a load or a state, and is not repeated. `unusable_since_us` appears if the sensor
     has since sent null, a word in place of a number, or a value outside `valid`, and is when `value` ceased to hold.
+    `lossy` appears if readings are missing from a steady pace, as with a radio. `interval_us` is then that pace.
 
     `unit` is null unless it is certain. A lower `rank` comes first. A `diagnostic` is about the sensor itself, and a
     `counter` grows with consumption. `words` maps states to what they mean. `warning` appears while it applies.
@@ -205,7 +206,11 @@ def _with_silence(fields: list[ShownField], stream: LatestStream) -> list[ShownF
         drifts = _drifts(each)
         rests = _rests(each) or (not drifts and each.epoch_us == rest_us)
         field = replace(each, regular=each.regular and not rests, resting=rests or UNSET)
-        after_us, at_us = silence(field, stream.epoch_us, reports_daily=reports_health or drifts)
+        is_live_voltage = _is_measured_voltage(each, stream.stream_id) and not (
+            rests or each.resting or each.value == 0
+        )
+        reports_daily = reports_health or drifts or is_live_voltage
+        after_us, at_us = silence(field, stream.epoch_us, reports_daily=reports_daily)
         found.append(replace(field, silent_after_us=after_us, silent_at_us=at_us))
     return found
 
@@ -220,6 +225,17 @@ def _drifts(field: ShownField) -> bool:
     """A door or a meter may rest for weeks, but the air does not stay the same for a day, nor does it rest at 0."""
     is_air = field.unit in table.DRIFTING_UNITS or field.label in table.DRIFTING_LABELS
     return is_air and field.kind == "number" and not table.SETTINGS.search(f"{field.field} {field.label}")
+
+
+def _is_measured_voltage(field: ShownField, stream_id: str) -> bool:
+    """Such a voltage changes every day like the air, but it may also rest, as at a plug that is off."""
+    names = f"{last_name(stream_id) if field.field in UNNAMED else field.field} {field.label}"
+    is_voltage = field.unit in {"V", "mV"} or table.VOLTAGES.search(names) is not None
+    return (
+        is_voltage
+        and field.kind == "number"
+        and not (table.SETTINGS.search(names) or table.LIMITS.search(names))
+    )
 
 
 def shortened(stream: ShownStream) -> ShownStream:

@@ -9,6 +9,8 @@ from msgspec import UNSET
 from shoal.model.series.latest import LatestField
 
 _MISSED_READINGS: Final = 3.5
+_MISSED_PACKETS: Final = 12.5
+"""A radio that loses 30 % of its packets loses twelve in a row about once in two million readings."""
 SHORTEST_US: Final = 60_000_000
 _DAILY_US: Final = 25 * 3_600_000_000
 
@@ -19,7 +21,7 @@ def silence(field: LatestField, heard_us: int, *, reports_daily: bool) -> tuple[
     `heard_us` is the time of the stream's latest event. A field that is sent only when it changes is alive as long
     as its sensor sends anything, unless its latest value is unusable.
     """
-    missed_us = int(_MISSED_READINGS * (field.interval_us or 0))
+    missed_us = int((_MISSED_PACKETS if field.lossy else _MISSED_READINGS) * (field.interval_us or 0))
     if field.regular:
         pause_us = max(SHORTEST_US, missed_us)
         return pause_us, field.epoch_us + pause_us

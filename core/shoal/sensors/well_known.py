@@ -16,6 +16,8 @@ MINOR: Final = 800
 DIAGNOSTIC: Final = 900
 """A name with this rank or a higher one is a diagnostic."""
 OTHER_DIAGNOSTIC: Final = 950
+ENVELOPE: Final = 960
+"""The rank of what a network adds to a sensor's message."""
 LOW_BATTERY_PERCENT: Final = 15
 
 Hazard = Literal["leak", "smoke", "gas", "carbon_monoxide"]
@@ -108,6 +110,7 @@ NUMBERS: Final = _table(
         "usage_system usage_idle usage_iowait": Known(MEASUREMENT, unit="%"),
         "brightness color_temp dimmer": Known(SWITCH + 10),
         "battery batt bat battery_level battery.percent": BATTERY,
+        "batv bat_v": Known(DIAGNOSTIC + 2, "Battery voltage", "V"),
         "linkquality": Known(DIAGNOSTIC + 10, "Link quality"),
         "rssi": Known(DIAGNOSTIC + 10, "RSSI"),
     }
@@ -120,6 +123,11 @@ DRIFTING_UNITS: Final = frozenset({"°C", "°F", "hPa"})
 DRIFTING_LABELS: Final = frozenset({"Temperature", "Humidity", "CO2"})
 """These units and labels mark a quantity that changes every day, unless its name matches `SETTINGS`."""
 SETTINGS: Final = re.compile(r"set.?point|target|calibration|offset", re.IGNORECASE)
+VOLTAGES: Final = re.compile(r"volt(?!aic)", re.IGNORECASE)
+LIMITS: Final = re.compile(
+    r"(?<![a-z])(?:min|max|low|high|rated|limit|nominal)|Min|Max|Low|High|Rated|Limit|Nominal"
+)
+"""These words mark a voltage that may never change, such as `MaxChargeVoltage`."""
 
 TASMOTA_ENERGY: Final = _table(
     {
@@ -140,7 +148,7 @@ TASMOTA_ENERGY: Final = _table(
 _DIAGNOSTICS: Final = (
     "device_temperature internal_temperature overtemperature power_outage_count trigger_count last_seen update "
     "update_available uptime uptime_sec heap signal signal_strength snr lqi battery battery_voltage battery_state "
-    "id channel mic protocol by_minute minute_ts ts timestamp firmware availability lwt "
+    "id channel mic protocol by_minute minute_ts ts timestamp firmware availability lwt bat_status "
     "power_on_behavior power_outage_memory indicator_mode child_lock color_mode calibration precision sensitivity"
 )
 DIAGNOSTICS: Final = frozenset(_DIAGNOSTICS.split())

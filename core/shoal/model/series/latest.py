@@ -5,7 +5,6 @@ from __future__ import annotations
 import re
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
-from functools import lru_cache
 from itertools import groupby, islice, pairwise
 from typing import Any, Final, Literal, NamedTuple
 
@@ -14,6 +13,8 @@ import msgspec
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import DEVICE_REPORTS
 from shoal.model.series.field_index import KEPT_VALUES, LEAVES, FieldIndex, FieldKey, Sample, is_blank
+from shoal.model.series.pace import BURST_US, Times, field_pace, median_pace
+from shoal.model.series.radio import COPY_US, Radio, radio_of
 from shoal.model.series.roll_ups import Reader, RollUp, path_of, plain_name
 from shoal.model.series.runs import NEAR_ZERO
 from shoal.model.series.series import field_name, field_path, is_index, leaves, number_in, state_in
@@ -23,7 +24,6 @@ ROLLED_UP_ROWS: Final = 8
 """How many of the newest rows of roll-ups with numbers are searched for fields."""
 SEARCHED_ROWS: Final = 400
 _DAY_US: Final = 86_400_000_000
-_BURST_US: Final = 20_000_000
 _STATE_WORDS: Final = frozenset(
     {"on", "off", "open", "closed", "online", "offline", "wet", "dry", "true", "false"}
 )
@@ -32,7 +32,6 @@ _ID_OR_TIME: Final = re.compile(r"\d\d")
 
 Incomplete = Literal["indexing", "too_many_fields", "damaged"]
 Kind = Literal["number", "boolean", "text"]
-_Times = tuple[int, ...]
 
 
 class StreamSearch(NamedTuple):
@@ -64,6 +63,7 @@ class LatestField(msgspec.Struct, frozen=True):
     regular: bool
     resting: bool | msgspec.UnsetType = msgspec.UNSET
     unusable_since_us: int | msgspec.UnsetType = msgspec.UNSET
+    lossy: bool | msgspec.UnsetType = msgspec.UNSET
 
 
 class LatestStream(msgspec.Struct, frozen=True):
@@ -80,19 +80,36 @@ class LatestStream(msgspec.Struct, frozen=True):
     incomplete: Incomplete | msgspec.UnsetType = msgspec.UNSET
 
 
+class _Sender(NamedTuple):
+    """What all fields of a stream share. `heard_us` has the times of its newest events.
+
+    `mean_us` is as in `latest_fields`. `repeats` says that a radio has sent some field unchanged.
+    """
+
+    heard_us: Times = ()
+    mean_us: float = 0
+    radio: Radio | None = None
+    repeats: bool = False
+
+
 def unreadable_stream(stream_id: str, version: int) -> LatestStream:
     """Return a stream whose newest events are damaged, so that neither values nor times are known."""
     return LatestStream(stream_id, version, timestamp(0), 0, 0, [], incomplete="damaged")
 
 
 def latest_fields(
-    recent: Iterable[tuple[str, Sample]], index: FieldIndex, needed: Container[str] = (), mean_us: float = 0
+    recent: Iterable[tuple[str, Sample]],
+    index: FieldIndex,
+    needed: Container[str] = (),
+    mean_us: float = 0,
+    history_us: Times = (),
 ) -> list[LatestField]:
     """Return the latest values of the data fields that hold a number or a state.
 
     `recent` has the type and data of the stream's newest events, newest first. `index` adds the values of other events.
     The fields in `needed` are returned even if they look like ids, times or constant labels. `mean_us` is the
-    mean interval of all the stream's events, if they cover more than a day.
+    mean interval of all the stream's events, if they cover more than a day. `history_us` has the times of more of the
+    newest events, as many as `packets_to_judge` asks for.
     """
     values: dict[FieldKey, dict[int, Sample]] = defaultdict(dict)
     oldest, times_us, has_reports = (0, 0), [], False
@@ -108,12 +125,15 @@ def latest_fields(
         oldest = 0, 0  # The reports have displaced the recent readings, so those in the index stand in.
     for key, samples in index.samples():
         values[key].update((each.position, each) for each in samples)
+    ordered = {key: sorted(each.values(), reverse=True) for key, each in values.items()}
+    radio = radio_of(history_us or (*times_us,))
+    sender = _Sender((*times_us,), mean_us, radio, radio is not None and any(map(_repeats, ordered.values())))
     found = []
     # Put fields that are inside arrays last, so that a long array cannot displace other fields in a list.
     for key in sorted(values, key=lambda key: any(map(is_index, key[1]))):
-        samples = sorted(values[key].values(), reverse=True)
+        samples = ordered[key]
         count = len([each for each in samples if each >= oldest]) or 1
-        if field := _described(key, samples, needed, count, (*times_us,), mean_us):
+        if field := _described(key, samples, needed, count, sender):
             found.append(field)
     return found
 
@@ -136,7 +156,9 @@ def rolled_up_fields(
                 values = [{"true": True, "false": False}.get(each, each) for each in values]
             time_us = timing.last_times_us[-1]
             samples = [Sample(time_us, 0, 0, time_us, each) for each in values]
-            if field := _described((key.event_type, path_of(key.name)), samples, needed, len(samples), (), 0):
+            if field := _described(
+                (key.event_type, path_of(key.name)), samples, needed, len(samples), _Sender()
+            ):
                 found.append(field)
                 seen.add(field.field)
         with_numbers += any(not key.states for key in keys)
@@ -146,16 +168,11 @@ def rolled_up_fields(
 
 
 def _described(
-    key: FieldKey,
-    samples: list[Sample],
-    needed: Container[str],
-    recent: int,
-    heard_us: _Times,
-    mean_us: float,
+    key: FieldKey, samples: list[Sample], needed: Container[str], recent: int, sender: _Sender
 ) -> LatestField | None:
     """Describe an event field from its values, newest first. Return None if it is not worth charting.
 
-    The first `recent` values are from the stream's newest events, whose times are `heard_us`.
+    The first `recent` values are from the stream's newest events.
     """
     event_type, steps = key
     name = field_name(steps)
@@ -171,35 +188,65 @@ def _described(
     if kind == "number" and name not in needed and _is_own_time(latest.own_us, values[0]):
         return None
     times_us = (*[each.time_us for each in usable],)
+    radio, heard_us = sender.radio, sender.heard_us
+    if radio and radio.sends_copies:
+        usable, values = zip(*_readings(kind, _each_once(usable)), strict=True)
     if kind == "number":
-        # A plug that keeps repeating 0 has another pace than under load.
         zeros = next((at for at, value in enumerate(values) if value), len(values))
-        resting, times_us = (
-            zeros <= 2 and _rests(values, times_us, heard_us, mean_us),
-            times_us[:zeros] if zeros > 2 else times_us,
-        )
+        resting = zeros <= 2 and _rests(values, times_us, heard_us, sender.mean_us)
+        if zeros > 2:
+            # A plug that keeps repeating 0 has another pace than under load.
+            times_us = tuple(each for each in times_us if each >= usable[zeros - 1].time_us)
     else:  # a state that is never repeated is sent only when it changes
         resting = all(one != other for one, other in pairwise(values))
-    interval_us, regular = _field_pace(times_us, samples[recent - 1].time_us, heard_us)
+    pace = field_pace(times_us, samples[recent - 1].time_us, heard_us)
+    if radio:
+        pace = radio.pace(
+            times_us,
+            pace,
+            is_in_all=times_us == heard_us,
+            repeats=_repeats(usable),
+            others_repeat=sender.repeats,
+        )
+    regular = pace.regular and (kind == "number" or not resting)
     return LatestField(
         name,
         event_type,
         kind,
         values[0],
         latest.time_us,
-        interval_us,
-        regular=regular and (kind == "number" or not resting),
+        pace.interval_us,
+        regular=regular,
+        lossy=(regular and pace.lossy) or msgspec.UNSET,
         resting=(resting and len(values) > 2) or msgspec.UNSET,
         unusable_since_us=_unusable_since_us(kind, samples, latest),
     )
 
 
-def _rests(values: Sequence[float], times_us: _Times, heard_us: _Times, mean_us: float) -> bool:
+def _each_once(samples: Sequence[Sample]) -> list[Sample]:
+    """Leave out a radio's copies of its readings."""
+    others = (
+        earlier
+        for later, earlier in pairwise(samples)
+        if earlier.value != later.value or later.time_us - earlier.time_us > COPY_US
+    )
+    return [samples[0], *others]
+
+
+def _repeats(samples: Sequence[Sample]) -> bool:
+    """Whether two transmissions in a row had the same value."""
+    return any(
+        earlier.value == later.value and later.time_us - earlier.time_us > COPY_US
+        for later, earlier in pairwise(samples)
+    )
+
+
+def _rests(values: Sequence[float], times_us: Times, heard_us: Times, mean_us: float) -> bool:
     """Whether numbers, newest first, may have ended because nothing changes any more."""
-    interval_us, is_in_all = _pace(times_us)[0] or 0, times_us == heard_us
+    interval_us, is_in_all = median_pace(times_us)[0] or 0, times_us == heard_us
     if not is_in_all and (later_us := [each for each in heard_us if each > times_us[0]]):
         values = values[:KEPT_VALUES]  # the verdict must not change when the others are forgotten
-        was_burst = interval_us < min(_BURST_US, (_pace((*later_us, times_us[0]))[0] or 0) / 2)
+        was_burst = interval_us < min(BURST_US, (median_pace((*later_us, times_us[0]))[0] or 0) / 2)
         if was_burst and all(one != other for one, other in pairwise(values)):
             return True
     elif is_in_all and abs(mean_us - interval_us) < interval_us / 4:
@@ -247,31 +294,6 @@ def _unusable_since_us(kind: Kind, samples: list[Sample], latest: Sample) -> int
 def is_unusable(kind: Kind, value: Any) -> bool:
     """Whether a value is blank, or a word in place of a number or a boolean."""
     return is_blank(value) or (kind != "text" and number_in(value) is None)
-
-
-def _field_pace(times_us: _Times, recent_us: int, heard_us: _Times) -> tuple[int | None, bool]:
-    """Return the pace of a field's readings. Of those before `recent_us`, only a few are known."""
-    if times_us[-1] >= recent_us:
-        return _pace(times_us)
-    # So few may look steady by chance. They must therefore be exact, or have come at the pace of their device.
-    interval_us, is_exact = _pace(times_us, tolerance=0.1)
-    device_us, is_steady = _pace(heard_us)
-    kept_up = is_steady and interval_us and device_us and abs(interval_us - device_us) <= device_us / 4
-    if len(times_us) >= KEPT_VALUES and (is_exact or kept_up):
-        return interval_us, True
-    return _pace(tuple(each for each in times_us if each >= recent_us))
-
-
-@lru_cache(maxsize=16)  # most fields of a stream have the same times
-def _pace(times_us: _Times, tolerance: float = 0.5) -> tuple[int | None, bool]:
-    """Return the median interval of descending times, and whether most intervals are close to it."""
-    # Events that are less than 1 ms apart came in one batch.
-    distances = sorted(later - earlier for later, earlier in pairwise(times_us) if later - earlier >= 1_000)
-    if not distances:
-        return None, False
-    median = distances[(len(distances) - 1) // 2]
-    steady = sum(abs(each - median) <= median * tolerance for each in distances)
-    return median, steady >= max(2, len(distances) * 3 / 4)
 
 
 def _is_own_time(clock_us: int, number: float) -> bool:

@@ -31,6 +31,8 @@ from shoal.model.series.latest import (
     rolled_up_fields,
     unreadable_stream,
 )
+from shoal.model.series.pace import Times
+from shoal.model.series.radio import packets_to_judge
 from shoal.model.series.roll_ups import RollUp
 from shoal.model.series.runs import HOLD_US
 from shoal.model.time.timestamps import EARLIEST_US, Span, happened
@@ -212,6 +214,10 @@ def latest(
     rolled_up = roll_ups.with_roll_ups(
         connection, view.roll_ups, [n for n in heads if indexes[n].is_complete]
     )
+    longer = {
+        name: heads[name][-1] for name in heads if len(newest[name]) == RECENT_EVENTS and name not in damaged
+    }
+    histories = _histories(connection, view, longer, tails)
     for name, (version, last_us, first_us, heard_us) in heads.items():
         # Work on a copy, because a query may run twice.
         index = indexes[name].fields.copy() if tails[name] else indexes[name].fields
@@ -219,7 +225,7 @@ def latest(
             index.add(_decoded(_of_row(row), row[DATA]) for row in rows)
         mean_us = (last_us - first_us) / max(1, version - index.first) if last_us - first_us > HOLD_US else 0
         recent = (_decoded(each, payloads[each.position]) for each in decoded[name])
-        fields = latest_fields(recent, index, needed.get(name, ()), mean_us)
+        fields = latest_fields(recent, index, needed.get(name, ()), mean_us, histories.get(name, ()))
         heard_us.extend(each.epoch_us for each in fields)
         if name in rolled_up:
             fields += _rolled_up(connection, view, name, fields, needed.get(name, ()))
@@ -270,6 +276,38 @@ def _payloads_at(connection: apsw.Connection, positions: Sequence[int]) -> dict[
 def _decoded(event: _Event, data: bytes) -> tuple[str, Sample]:
     value = decode_payload(data, event.content_type)
     return event.type, Sample(event.clock_us, event.position, event.version, event.own_us, value)
+
+
+def _histories(
+    connection: apsw.Connection,
+    view: ScanView,
+    heard: Mapping[str, list[int]],
+    tails: Mapping[str, list[Row]],
+) -> dict[str, Times]:
+    """Extend the times of each stream's newest events by as many earlier ones as it takes to recognise a radio."""
+    counts = {name: count for name, times_us in heard.items() if (count := packets_to_judge((*times_us,)))}
+    if not counts:
+        return {}
+    sql = f"""
+        SELECT json_group_object(s.name, json((
+            SELECT json_group_array(min({happened_at(connection)}, {time_index.CLOCK_US})) FROM event e
+            WHERE e.stream = s.id AND e.version >= max(s.visible_from, j.value ->> 0, s.version + 1 - (j.value ->> 1))
+            AND +e.position <= :base
+            AND e.type NOT IN (SELECT t.id FROM json_each(:reports) r CROSS JOIN type t ON t.name = r.value)
+        ))) FROM json_each(:limits) j CROSS JOIN stream s ON s.name = j.key WHERE NOT s.tombstoned
+    """  # noqa: S608 - constants
+    limits = json.dumps({name: (view.hidden.get(name, 0), count) for name, count in counts.items()})
+    stored = json.loads(
+        scalar(connection, sql, limits=limits, base=view.base, reports=json.dumps([*DEVICE_REPORTS]))
+    )
+    found = {}
+    for name, count in counts.items():
+        in_tail = (
+            _of_row(row).clock_us for row in tails[name][-count:] if row[EVENT_TYPE] not in DEVICE_REPORTS
+        )
+        earlier = [each for each in (*stored.get(name, ()), *in_tail) if each < heard[name][-1]]
+        found[name] = (*heard[name], *sorted(earlier, reverse=True))[:count]
+    return found
 
 
 def _search(

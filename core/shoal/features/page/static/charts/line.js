@@ -41,7 +41,7 @@ export class Line {
 		/** How long the sensor may be silent at its present pace. */
 		this.maxGapMs = this.stepped
 			? info?.silent_after_us / 1000 || Math.max(HOLD_MS, REST_INTERVALS * (usualMs || 0))
-			: Math.max(MIN_GAP_MS, GAP_INTERVALS * usualMs);
+			: Math.max(MIN_GAP_MS, info?.lossy ? info.silent_after_us / 1000 : GAP_INTERVALS * usualMs);
 	}
 
 	/** The time from which the node counts the sensor as silent. Live readings put it off. */
