@@ -17,8 +17,8 @@ import msgspec
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.types import Event
 from shoal_host.event_files.cells import number_reader
+from shoal_host.event_files.own_times import OCCURRED_AT
 from shoal_host.event_files.records import Record
-from shoal_host.event_files.tables import OCCURRED_AT
 
 RUN_ROWS: Final = 24
 """How many consecutive rows must have equal values, if their times do not show that they are the same rows."""

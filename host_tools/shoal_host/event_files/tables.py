@@ -9,32 +9,30 @@ from __future__ import annotations
 import csv
 import re
 from collections import Counter
-from collections.abc import Callable, Iterator, Mapping
-from datetime import datetime, timedelta
+from collections.abc import Callable, Iterator
+from datetime import datetime
 from itertools import islice
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple, TypeVar
 
 import msgspec
 
 from shoal.errors import InvalidRequest
 from shoal.model.encoding.names import check_writable_stream_id
-from shoal.model.time.timestamps import EARLIEST_US, LATEST_US
 from shoal.system.text_files import not_utf8
-from shoal.types import JSON, Limits, Metadata, NewEvent, timestamp
+from shoal.types import JSON, Limits, NewEvent
 from shoal_host.event_files.by_stream import by_stream
 from shoal_host.event_files.cells import NotNumberError, number_reader, shown
 from shoal_host.event_files.csv_export import LOST_COLUMN, OWN_COLUMNS, unescape_formulas
 from shoal_host.event_files.layout import Layout, TableOptions, cleaned, find_columns, find_layout, fitted
 from shoal_host.event_files.lines import Lines
+from shoal_host.event_files.own_times import check_metadata, storable, timed_records
 from shoal_host.event_files.records import Record
-from shoal_host.event_files.repeated_hour import TimedRow, resolved
+from shoal_host.event_files.repeated_hour import TimedRow
 from shoal_host.event_files.times import EPOCH, checked_format, misread_time, time_reader
 from shoal_host.event_files.totals import is_totals, may_be_totals
 
 CELL_CHARS: Final = 16 * 1024 * 1024
 """The maximum length of a cell. A longer cell has probably lost its closing quote."""
-OCCURRED_AT: Final = "occurred_at"
-"""The metadata key under which a row's timestamp is stored, in addition to the event's own `occurred_at` field."""
 
 _CLOCK: Final = re.compile(r"\d\d?:\d\d[^/]*")
 _DATE: Final = re.compile(r"\d{1,4}[-./ ]\w{1,3}[-./ ]\d{1,4}")
@@ -154,21 +152,13 @@ def _without_totals(rows: Iterator[_Row], lines: Lines, layout: Layout, times: l
 
 
 def _records(events: Iterator[TimedRow], lines: Lines, form: TableOptions) -> Iterator[Record]:
-    if not form.time_columns:
-        yield from (Record(row.line, row.event) for row in events)
-        return
-    for row in resolved(events, lines):
-        misread = None if row.misread is None else _with_timestamp(row.event, row.misread)
-        yield Record(row.line, _with_timestamp(row.event, row.when), misread=misread)
+    return (
+        timed_records(events, lines) if form.time_columns else (Record(row.line, row.event) for row in events)
+    )
 
 
 def _unescape_row(row: _Row) -> _Row:
     return row._replace(cells=[*map(unescape_formulas, row.cells)])
-
-
-def _with_timestamp(event: NewEvent, when: datetime) -> NewEvent:
-    time = timestamp((when - EPOCH) // timedelta(microseconds=1))
-    return msgspec.structs.replace(event, metadata=_with_time(event.metadata, time), occurred_at=time)
 
 
 def _rows(lines: Lines, separator: str) -> Iterator[_Row]:
@@ -283,10 +273,8 @@ class _Table:
         time_format = form.time_format and checked_format(form.time_format)
         self.times = self._find_time_columns(time_format, layout.first_row)
         self._check_time_is_whole(time_format, layout.first_row)
-        if self.times and OCCURRED_AT in _members(common.metadata):
-            raise InvalidRequest(
-                f"the metadata have {OCCURRED_AT}, which conflicts with the column {self.named(self.times)}"
-            )
+        if self.times:
+            check_metadata(common.metadata, f"the column {self.named(self.times)}")
         headings = [fitted(row, self.names) for row in (self.names, *layout.unit_rows)]
         heading = " ; ".join(row[at] for row in headings for at in self.times)
         self._read_time = time_reader(time_format, form.time_zone, heading)
@@ -373,10 +361,7 @@ class _Table:
         return " and ".join(shown(self.names[at]) for at in columns)
 
     def _time(self, text: str) -> datetime:
-        when = self._read_time(text)
-        if not EARLIEST_US <= (when - EPOCH) // timedelta(microseconds=1) <= LATEST_US:
-            raise ValueError("is not a time in the years 1 to 9999: correct it")
-        return when
+        return storable(self._read_time(text))
 
     def _member(self, line: int, at: int, cells: list[str]) -> bytes:
         """Encode the cell in column `at` as the JSON object member `"name":value`.
@@ -485,16 +470,3 @@ class _Table:
                 "write one of these names exactly"
             )
         return found
-
-
-def _members(metadata: Metadata | None) -> Mapping[str, Any]:
-    """Return the metadata as a mapping, decoding raw JSON if necessary."""
-    if isinstance(metadata, msgspec.Raw):
-        return msgspec.json.decode(metadata, type=dict[str, Any])
-    return metadata if isinstance(metadata, Mapping) else {}
-
-
-def _with_time(metadata: Metadata | None, time: str) -> msgspec.Raw:
-    """Add an `occurred_at` key to `metadata` (raw JSON or None), without re-encoding the existing keys."""
-    others = bytes(metadata).strip()[1:-1].strip() if isinstance(metadata, msgspec.Raw) else b""
-    return msgspec.Raw(b"{" + others + b"," * bool(others) + _encode({OCCURRED_AT: time})[1:])

@@ -24,8 +24,10 @@ from shoal_host.commands.events.append_lines import Appender, BatchAppender, Tal
 from shoal_host.commands.events.table_options import table_options
 from shoal_host.event_files.event_ids import with_chained_ids
 from shoal_host.event_files.json_events import allowing_nan, event_of, read_json_events, read_whole_events
+from shoal_host.event_files.json_times import with_times
 from shoal_host.event_files.layout import TableOptions
 from shoal_host.event_files.lines import Lines
+from shoal_host.event_files.own_times import check_metadata, timed_records
 from shoal_host.event_files.records import Record, Report
 from shoal_host.event_files.tables import read_table_events, read_table_streams
 from shoal_host.terminal.exits import Failure, visible
@@ -34,6 +36,8 @@ from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.prompts import ask_yes_no
 from shoal_host.terminal.risks import can_ask, warn, warning_of
 
+_TABLES: Final = frozenset({"csv", "tsv"})
+_JSON_OBJECTS: Final = re.compile(rb'(?:\xef\xbb\xbf)?[\s\[]*\{\s*"')
 _WITHOUT_TIME_WARNING: Final = (
     "{} rows were imported before feature level 2 was confirmed, and keep the time of that import; their own times "
     "are only in their metadata. To use those times, import the file into another stream"
@@ -158,7 +162,7 @@ def append(
 
     A cell is text and stays as it is written, so 00123 keeps its zeros. Numbers, times and event types are
     read from the columns that --number-column, --time-column and --type-column name. In a column of numbers,
-    words such as NAN and n/a become null.
+    words such as NAN and n/a become null. In JSON, --time-column names a field of the data, such as meta.time.
 
     A file can be sent again after an interruption, or with more events at its end: events that the stream already
     has are not stored twice. With --time-column, this also holds for files that overlap. Use the same options each
@@ -228,10 +232,12 @@ def _checked_file(target: Target, source: _Source, *, once: bool, asks: bool) ->
     file, table = source.file or sys.stdin.buffer, source.table
     if not file.seekable() or file.isatty():
         return source, append_checks.not_compared("a pipe can be read only once") if once else []
-    if asks and table is not None:
+    if asks and table is not None and source.form in _TABLES:
         append_checks.confirm_names(file, table)
     if asks and not source.growing:
-        source = source._replace(growing=append_checks.holds_back_last_line(file, is_table=table is not None))
+        source = source._replace(
+            growing=append_checks.holds_back_last_line(file, is_table=source.form in _TABLES)
+        )
     are_timed = table is not None and bool(table.time_columns)
     if not (once or are_timed):
         return source, []
@@ -322,46 +328,63 @@ def _guess_format(file: BinaryIO | None, table: TableOptions | None) -> str:
     if file is None:
         return "jsonl"
     ending = Path(file.name).suffix.lower()
-    # If the user gave options for tables, read an unknown suffix as CSV. Data loggers often name such files .dat or
-    # .txt.
-    other = "json" if table is None or "json" in ending else "csv"
-    return {".csv": "csv", ".tsv": "tsv", ".tab": "tsv"}.get(ending, other)
+    if known := {".csv": "csv", ".tsv": "tsv", ".tab": "tsv"}.get(ending):
+        return known
+    # Data loggers often name their files .dat, .log or .txt, so options for columns are a hint at a table.
+    return "json" if table is None or "json" in ending or _begins_with_object(file) else "csv"
+
+
+def _begins_with_object(file: BinaryIO) -> bool:
+    if not file.seekable() or file.isatty():
+        return False
+    with append_checks.rewound(file):
+        return _JSON_OBJECTS.match(file.read(1_024)) is not None
 
 
 def _checked_table(form: str, table: TableOptions | None, common: NewEvent) -> TableOptions | None:
-    """Return the options for a table, or None for JSON. Raises click.UsageError if one does not suit the format."""
+    """Return the options for columns, which JSON may lack. Raises click.UsageError if one does not suit the format."""
     whole = common.event_type == "-"
     if common.event_id is not None:
         raise click.UsageError(
             "--event-id is for one event: put ids into the lines (TYPE -), or let --deduplicate generate them"
         )
-    if form in {"csv", "tsv"}:
+    if form in _TABLES:
         table = table or TableOptions()
         if whole != (table.type_column is not None):
             raise click.UsageError(
                 "pass either one TYPE for all events, or - as TYPE together with --type-column"
             )
         return table._replace(separator="\t" if form == "tsv" else None)
-    if table is not None:
-        raise click.UsageError("the options for columns apply only to a table: add --format csv")
+    if table is not None and (table.stream_column is not None or table.type_column or table.number_columns):
+        raise click.UsageError(
+            "of the options for columns, JSON takes only those for times; for a table, add --format csv"
+        )
+    if table is not None and whole:
+        raise click.UsageError(
+            "with - as TYPE, each line has its time in occurred_at: give a TYPE, or no --time-column"
+        )
     if whole and (common.metadata or common.tags):
         raise click.UsageError(
             "with - as TYPE, each line is a whole event: put ids into the lines, and also metadata and tags"
         )
-    return None
+    return table
 
 
 def _records(
     lines: Lines, form: str, table: TableOptions | None, common: NewEvent, report: Report, *, of_file: bool
 ) -> Iterator[Record]:
     """Parse `lines` in the format `form` into events."""
-    if table is not None:
+    if table is not None and form in _TABLES:
         return read_table_events(lines, table, common, report.no_readings)
     report.noun = "value"
     if common.event_type == "-":
         return read_whole_events(lines, report.no_readings, of_file=of_file)
     make = allowing_nan(event_of(common), report.no_readings)
-    return read_json_events(lines, make, arrays=form == "json", of_file=of_file)
+    records = read_json_events(lines, make, arrays=form == "json", of_file=of_file)
+    if table is None:
+        return records
+    check_metadata(common.metadata, "--time-column")
+    return timed_records(with_times(records, table), lines)
 
 
 def _with_array_hint(lines: Lines, records: Iterator[Record]) -> Iterator[Record]:

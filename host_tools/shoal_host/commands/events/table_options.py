@@ -50,7 +50,7 @@ _OPTIONS = (
         type=NAME,
         multiple=True,
         metavar="COLUMN",
-        help="Column with the event's time, which is also written in UTC to the metadata key "
+        help="Column or JSON field with the event's time, which is also written in UTC to the metadata key "
         "`occurred_at`. Repeat the option if date and time are in separate columns.",
     ),
     click.option(

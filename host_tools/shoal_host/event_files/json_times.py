@@ -1,0 +1,49 @@
+"""Reads the times of JSON events from the fields that `--time-column` names. The data keep those fields."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Iterator
+from decimal import Decimal
+from typing import Any
+
+from shoal.errors import InvalidRequest
+from shoal.model.series.series import field_path, value_at
+from shoal_host.arguments.json_text import read_json
+from shoal_host.event_files.cells import shown
+from shoal_host.event_files.layout import TableOptions
+from shoal_host.event_files.own_times import storable
+from shoal_host.event_files.records import Record
+from shoal_host.event_files.repeated_hour import TimedRow
+from shoal_host.event_files.times import checked_format, time_reader
+
+
+def with_times(records: Iterable[Record], options: TableOptions) -> Iterator[TimedRow]:
+    """Yield each record with the time in its data. Raises InvalidRequest."""
+    paths = {name: field_path(name, "--time-column") for name in options.time_columns}
+    time_format = options.time_format and checked_format(options.time_format)
+    read_time = time_reader(time_format, options.time_zone, " ; ".join(paths))
+    for record in records:
+        place = f"line {record.line}"
+        data = read_json(record.event.data, place)
+        text = " ".join(_as_text(value_at(data, path), name, place) for name, path in paths.items())
+        try:
+            when = storable(read_time(text))
+        except ValueError as error:
+            raise InvalidRequest(
+                f"{place}, field {' and '.join(map(shown, paths))}: {shown(text)} {error}"
+            ) from error
+        yield TimedRow(record.line, record.event, when)
+
+
+def _as_text(value: Any, name: str, place: str) -> str:
+    if isinstance(value, str):
+        return value.strip()
+    if type(value) is int:
+        return str(value)
+    if isinstance(value, float | Decimal):
+        # Some programs write a Unix time with an exponent. A double still has its microseconds.
+        return f"{Decimal(repr(float(value))):f}"
+    raise InvalidRequest(
+        f"{place} has no time in the field {shown(name)}: correct the line, or pass another --time-column. "
+        "Name a nested field with dots, as in meta.time"
+    )
