@@ -9,7 +9,7 @@ import msgspec
 from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
-from shoal.client.support import lacks, lacks_field
+from shoal.client.support import lacks, lacks_field, lacks_fields_in_templates
 from shoal.client.transport import HttpTransport, Request
 from shoal.errors import InvalidRequest, NotFound
 from shoal.features.connectors.definitions import Definition, Kind, check_level, check_options, encode
@@ -42,6 +42,8 @@ class RemoteConnectors(Generic[V]):
             # An earlier node says only that it does not know the field.
             fields = msgspec.structs.asdict(definition).items()
             check_options({key: value for key, value in fields if lacks_field(error, key)}, 0)
+            if lacks_fields_in_templates(error):
+                check_options({"stream_template": dict(fields)["stream_template"]}, 0)
             raise
 
     async def list(self) -> InputList | OutputList:

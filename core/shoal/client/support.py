@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from shoal.errors import NotFound, ShoalError, Unavailable
+from shoal.errors import InvalidRequest, NotFound, ShoalError, Unavailable
 from shoal.model.capabilities import Capability
 
 
@@ -23,6 +23,11 @@ def lacks_route(error: object) -> bool:
 def lacks_field(error: ShoalError, name: str) -> bool:
     """Return whether the node's release does not know a field of the request's body."""
     return f"unknown field `{name}`" in error.detail
+
+
+def lacks_fields_in_templates(error: InvalidRequest) -> bool:
+    """Return whether the node has refused a stream template, and lists no fields among its placeholders."""
+    return error.pointer == "/stream_template" and error.detail.endswith("{8}, {9}")
 
 
 def lacks_stores(error: ShoalError) -> bool:

@@ -13,6 +13,8 @@ from shoal.features.alarms.rules import TEXT_CHARACTERS
 from shoal.model.series.series import FieldPath, field_path, is_null_at, value_at
 from shoal.types import Event, decode_payload
 
+ID: Final = "id"
+"""The field that tells apart the sensors on one topic. It is always watched."""
 CACHE_BYTES: Final = 2_000_000
 _ENTRY_BYTES: Final = 200
 _VALUE_BYTES: Final = 50
@@ -43,6 +45,7 @@ class FieldCache:
     def watch(self, fields: Iterable[str]) -> None:
         """Set the payload fields that alarms check, and clear the cached values."""
         self._paths = {field: field_path(field, "field") for field in fields}
+        self._paths[ID] = field_path(ID, "field")
         self._values.clear()
 
     def value(self, event: Event, field: str) -> Value:

@@ -251,8 +251,8 @@ class RunningAlarm:
             return f"follows {MAX_SUBJECTS:,} streams and ignores the rest: narrow the stream pattern"
         if self._survey_error is not None:
             return f"cannot tell whether its sensors still report: {self._survey_error}"
-        mixed = self._sensors.mixed_types() if self._sensors else None
-        return "; ".join(filter(None, (self._probe.warning, mixed))) or None
+        mixed = (self._sensors.mixed_types(), self._sensors.mixed_ids()) if self._sensors else ()
+        return "; ".join(filter(None, (self._probe.warning, *mixed))) or None
 
     async def until_checked(self) -> None:
         """Wait briefly for the alarm's first check, so that `view` can include any warning from that check."""

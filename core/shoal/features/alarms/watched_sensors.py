@@ -15,9 +15,11 @@ from shoal.errors import ShoalError
 from shoal.features.alarms.batteries import Batteries, is_battery
 from shoal.features.alarms.detectors import names_of
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
+from shoal.features.alarms.fields import ID, Value
 from shoal.features.alarms.probes import Sources, qualified, uptime_behind
 from shoal.features.alarms.retirement import why_retired
 from shoal.features.alarms.rules import AlarmCondition, ValueCondition
+from shoal.features.alarms.shared_streams import FEWEST_TURNS, alternating_ids, shared_stream_warning
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.unwatched_sensors import UnwatchedSensors
 from shoal.features.alarms.views import Sensors
@@ -74,6 +76,11 @@ class _Sensor:
     title: str | None = None
     types: tuple[str, ...] = ()
     """Some of the event types that carry the alarm's field."""
+    last_id: Value = None
+    has_new_id: bool = False
+    """Whether the field `id` of its readings has changed since the last survey."""
+    alternating_ids: tuple[str, ...] = ()
+    """Some ids of the sensors that share the stream, if several do."""
     has_field: bool = True
     """False until the stream is known to have had the alarm's field."""
     loss: Loss | None = None
@@ -106,6 +113,7 @@ class WatchedSensors:
         self._matches = compile_wildcard(condition.stream or "*")
         self._members, self._path = sources.members, field_path(condition.field, "field")
         self._names = names_of(condition)
+        self._sources = sources
         self._index = DescriptionIndex((), {})
         self._namesakes, self._qualifiers = namesakes_of(self._store), dict[str, str]()
         self._successors: dict[str, list[str]] = {}
@@ -166,6 +174,12 @@ class WatchedSensors:
             "set one alarm for each --type, or name them all if they are one sensor's"
         )
 
+    def mixed_ids(self) -> str | None:
+        """Warn if several sensors take turns in one stream."""
+        return shared_stream_warning(
+            {name: each.alternating_ids for name, each in self._sensors.items() if each.alternating_ids}
+        )
+
     def losses(self) -> dict[str, Loss]:
         """Say for each lost sensor what happened to it, and what to do."""
         return {name: each.loss for name, each in self._sensors.items() if each.loss}
@@ -206,6 +220,12 @@ class WatchedSensors:
             sensor.has_field, sensor.version = True, max(sensor.version, event.version)
             if event.event_type not in sensor.types:
                 sensor.types = (*sensor.types, event.event_type)[:_NAMED_TYPES]
+            if (
+                self._condition.field != ID
+                and (own_id := self._sources.fields.value(event, ID)) != sensor.last_id
+            ):
+                sensor.last_id, sensor.has_new_id = own_id, True
+                sensor.due_ms = min(sensor.due_ms, sensor.read_ms + min(sensor.pause_ms, BATCH_MS))
             if (said := described_by(event)) != sensor.said:
                 sensor.said, sensor.field = said, None
                 self._wordings.clear()
@@ -345,12 +365,20 @@ class WatchedSensors:
             for name, sensor in due.items():
                 sensor.loss = await self._loss(name, sensor, streams)
                 self._judge_battery(name, sensor, streams)
+                await self._judge_ids(sensor, streams.get(name))
                 if sensor.field:
                     self.unwatched.learn(sensor.field)
         except (ShoalError, OSError):
             for sensor in due.values():
                 sensor.due_ms = now_ms
             raise
+
+    async def _judge_ids(self, sensor: _Sensor, stream: ShownStream | None) -> None:
+        if stream is None or (stream.hidden and stream.stream_id != self._condition.stream):
+            sensor.last_id, sensor.alternating_ids = None, ()
+        elif (sensor.has_new_id or sensor.alternating_ids) and stream.version + 1 >= FEWEST_TURNS:
+            sensor.has_new_id = False
+            sensor.alternating_ids = await alternating_ids(stream.stream_id, self._condition, self._sources)
 
     def _judge_battery(self, name: str, sensor: _Sensor, streams: dict[str, ShownStream]) -> None:
         stream, field = streams.get(name), sensor.field

@@ -11,7 +11,13 @@ import msgspec
 from msgspec import Meta
 
 from shoal.errors import InvalidRequest
-from shoal.model.machine.feature_levels import CONNECTORS, DISCOVERY, GATHERING, require_level
+from shoal.model.machine.feature_levels import (
+    CONNECTORS,
+    DISCOVERY,
+    FIELDS_IN_TEMPLATES,
+    GATHERING,
+    require_level,
+)
 from shoal.outbound.urls import ESCAPE, Server, hide_secrets, lacks_secrets, parse_server
 
 Kind = Literal["input", "output"]
@@ -56,6 +62,9 @@ class InputDefinition(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     `topics` and `exclude` are MQTT topic filters. `stream_template` and `type_template` give each event's stream id and
     type. `time_field` is the path of a field that holds the event's time, and `time_zone` applies to times without a
     zone. Messages wait up to `gather_ms` to share one write to the disk, and are acknowledged only afterwards.
+
+    `stream_template` can name fields of the message, as in `radio/{data.id}`. A message that lacks one of them goes
+    to `{name}/{topic}`.
 
     With `discover`, the input also stores the topics that sensors announce, and needs no `topics`. It is then listed
     with the topic `$discover`, which means the same as `discover` when it is sent back.
@@ -135,6 +144,10 @@ def check_options(fields: Mapping[str, object], confirmed: int) -> None:
     for option, needed in LATER_OPTIONS.items():
         if fields.get(option):
             require_level(confirmed, needed, f"the option {option}", pointer=f"/{option}")
+    if "{data." in str(fields.get("stream_template")):
+        require_level(
+            confirmed, FIELDS_IN_TEMPLATES, "a field in a stream template", pointer="/stream_template"
+        )
 
 
 def encode(definition: Definition) -> bytes:

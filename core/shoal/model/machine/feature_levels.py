@@ -76,7 +76,10 @@ CHANGES: Final[Mapping[int, tuple[str, ...]]] = {
         "A store records how far each site's output has come, so that they continue from there after its restore.",
     ),
     7: ("A store can have default targets for its alarms (`shoal alarm notify`, `--notify none`).",),
-    8: ("An alarm can send reminders (`--remind`), and can be muted (`shoal alarm mute`).",),
+    8: (
+        "An alarm can send reminders (`--remind`), and can be muted (`shoal alarm mute`).",
+        "An input can name streams after the fields of its messages (`--stream-template 'radio/{data.id}'`).",
+    ),
 }
 """The changes that each level brings, as shown to the operator before the level is raised."""
 
@@ -179,6 +182,9 @@ DEFAULT_TARGETS: Final = 7
 
 REMINDERS_AND_MUTES: Final = 8
 """From this level on, an alarm can have `remind_ms` and mutes."""
+
+FIELDS_IN_TEMPLATES: Final = 8
+"""From this level on, the `stream_template` of an input can name fields of the message."""
 
 
 class LevelStatus(msgspec.Struct, frozen=True):

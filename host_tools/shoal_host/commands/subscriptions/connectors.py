@@ -102,14 +102,15 @@ def output() -> None:
     "stream_template",
     metavar="TEMPLATE",
     type=NAME,
-    help="Stream id, with {name}, {topic}, and {1}, {2}... for the topic's levels. Default: {name}/{topic}.",
+    help="Stream id, with {name}, {topic}, {1}, {2}... for the topic's levels, and {data.FIELD} for a field of "
+    "the message. Default: {name}/{topic}.",
 )
 @click.option(
     "--type-template",
     "type_template",
     metavar="TEMPLATE",
     type=NAME,
-    help="Event type, as a template like that of --stream-template. Default: message.",
+    help="Event type, as a template like that of --stream-template, but without fields. Default: message.",
 )
 @click.option(
     "--time-field", metavar="FIELD", type=NAME, help="Field that holds the event's time, such as params.ts."

@@ -255,3 +255,43 @@ def test_repeats_after_packet_id_1_are_dropped_unless_the_broker_reuses_ids(earl
     for batch in earlier:
         new_in(batch, before, dup=False)
     assert new_in(repeated, Redeliveries(before.recent), dup=True) == stored
+
+
+@pytest.mark.parametrize(
+    ("value", "stream", "warns"),
+    [
+        (0, "0", False),
+        (2**70, str(2**70), False),
+        (1.5, "1.5", False),
+        (False, "false", False),
+        ("SCM+ Küche #1", "SCM+ Küche #1", False),
+        ("Temperature/Rain", "Temperature%2FRain", False),
+        ("{topic}", "{topic}", False),
+        *((missing, "home/a/b", False) for missing in (None, "", [1], {"a": 1})),
+        *((wrong, "home/a/b", True) for wrong in ("$alarms", "..", "x" * 513, "a\0", "a\n", "\x1b[2J")),
+    ],
+)
+def test_a_field_names_the_stream_or_else_the_topic_does(value, stream, warns):
+    found = mapped(json.dumps({"on": [{"id": value}]}).encode(), stream_template="{data.on.0.id}")
+    assert (found.stream_id, found.warning is not None) == (stream, warns)
+
+
+@pytest.mark.parametrize("payload", [b'{"model": "a"}', b'{"id": 1}', b"online", b"\xff\x00\x01"])
+def test_a_message_needs_all_fields_of_the_template(payload):
+    assert mapped(payload, stream_template="{2}/{data.model}-{data.id}").stream_id == "home/a/b"
+
+
+@pytest.mark.parametrize(
+    "options",
+    [
+        {"type_template": "{data.id}"},
+        *(
+            {"stream_template": each}
+            for each in ("{data}", "{data.}", "{data.id", "{{data.id}}", "${data.id}")
+        ),
+    ],
+)
+def test_a_template_with_a_wrong_field_is_refused(options):
+    with pytest.raises(InvalidRequest) as refused:
+        mapped(b"1", **options)
+    assert refused.value.pointer[1:] in options

@@ -95,7 +95,7 @@ class MqttInput:
         if not isinstance(topic, str) or mapping.excludes(topic):
             return False
         is_wanted = mapping.discovers or mapping.is_own_topic(topic)
-        return is_wanted and mapping.stream_of(topic) == event.stream_id
+        return is_wanted and mapping.stream_of(topic, event.data) == event.stream_id
 
     def disconnected(self) -> dict[str, list[str]]:
         """Map the input if it fails, or else each offline bridge, to the patterns of the streams behind it."""
@@ -104,8 +104,8 @@ class MqttInput:
         def streams(base: str | None) -> list[str]:
             topics = [*self._own_filters, *(self._discoverer.topics() if self._discoverer else ())]
             topics += [f"{base}/#"] if base and mapping.is_own_topic(f"{base}/+") else []
-            found = (mapping.stream_of(each) for each in topics if base in (None, bridges.base_of(each)))
-            return sorted({each.replace("+", "*").replace("#", "*") for each in found if each})
+            behind = (each for each in topics if base in (None, bridges.base_of(each)))
+            return sorted({pattern for each in behind for pattern in mapping.patterns_of(each)})
 
         if activity.state == "failing":
             return {activity.label: streams(None)}

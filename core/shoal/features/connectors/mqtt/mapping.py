@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import re
+from contextlib import suppress
 from functools import lru_cache
 from hashlib import blake2b
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 
@@ -13,7 +14,8 @@ from shoal.errors import InvalidRequest
 from shoal.features.connectors.definitions import InputDefinition
 from shoal.features.connectors.mqtt.packets import Message
 from shoal.features.connectors.mqtt.payloads import data_of, fallback_of, time_of
-from shoal.features.connectors.mqtt.topics import PLACEHOLDER, check_filter, check_template, pattern_of
+from shoal.features.connectors.mqtt.templates import Template
+from shoal.features.connectors.mqtt.topics import check_filter, pattern_of
 from shoal.model.encoding.names import check_event_type, check_writable_stream_id
 from shoal.model.machine.commands import TimedEvent
 from shoal.model.series.series import field_path, value_at
@@ -21,12 +23,13 @@ from shoal.outbound.marked_ids import marked_id
 from shoal.store.common.zones import parse_zone
 from shoal.types import Limits
 
-_PLACEHOLDERS: Final = ("name", "topic", *"123456789")
+_BY_TOPIC: Final = "{name}/{topic}"
+_SAMPLE_TOPIC: Final = "/".join("x" * 9)
 _NOTIFICATION: Final = re.compile(rb'\{"id":"([0-9a-f-]{36})","state":')
 
 
 class Mapped(NamedTuple):
-    """The event made from an MQTT message. If its time or its data could not be read, `warning` says why."""
+    """The event made from an MQTT message. If its time, its data or its stream is a fallback, `warning` says why."""
 
     stream_id: str
     event: TimedEvent
@@ -55,20 +58,18 @@ class Mapping:
         for field, filters in (("topics", definition.topics), ("exclude", definition.exclude)):
             for index, text in enumerate(filters):
                 check_filter(text, f"/{field}/{index}")
-        self._name, self._limits = name, limits
+        self._limits = limits
         self.discovers = definition.discover
         self._wanted, self._excluded = pattern_of(definition.topics), pattern_of(definition.exclude)
-        self._stream = definition.stream_template or "{name}/{topic}"
-        self._type = definition.type_template or "message"
-        for pointer, template, check in (
-            ("/stream_template", self._stream, check_writable_stream_id),
-            ("/type_template", self._type, check_event_type),
-        ):
-            try:
-                check_template(template, _PLACEHOLDERS)
-            except ValueError as error:
-                raise InvalidRequest(str(error), pointer=pointer) from None
-            check(self._fill(template, "/".join("x" * 9)), limits, pointer)
+        self._stream = Template(
+            definition.stream_template or _BY_TOPIC, name, "/stream_template", with_fields=True
+        )
+        check_writable_stream_id(self._stream.fill(_SAMPLE_TOPIC), limits, "/stream_template")
+        self._by_topic = (
+            Template(_BY_TOPIC, name, "/stream_template") if self._stream.fields else self._stream
+        )
+        self._type = Template(definition.type_template or "message", name, "/type_template")
+        check_event_type(self._type.fill(_SAMPLE_TOPIC), limits, "/type_template")
         if definition.time_zone and not definition.time_field:
             raise InvalidRequest(
                 "a time zone applies only to a time field: set a time field too", pointer="/time_zone"
@@ -108,6 +109,11 @@ class Mapping:
                 warning = f"stored with the time of arrival, because {error}"
         elif self._time_path:
             warning = warning or self.no_time_field
+        if self._stream.fields:
+            try:
+                stream_id = self._named_by_fields(message.topic.decode(), value) or stream_id
+            except InvalidRequest as error:
+                warning = f"stored in its topic's stream, because {error.detail}: correct the sender or the template"
         event = TimedEvent(event_id, False, event_type, data, content_type, metadata, None, None, occurred_us)  # noqa: FBT003
         return Mapped(stream_id, event, warning)
 
@@ -119,13 +125,33 @@ class Mapping:
         """Return whether the topic matches one of the definition's `exclude`."""
         return self._excluded.fullmatch(topic) is not None
 
-    def stream_of(self, topic: str) -> str | None:
-        """Return the stream id for a topic, or None if it has no valid one, which `event_of` reports."""
+    def stream_of(self, topic: str, data: Any = None) -> str | None:
+        """Return the stream id for a message, or None if it has no valid one, which `event_of` reports."""
+        with suppress(InvalidRequest):
+            if stream_id := self._named_by_fields(topic, data):
+                return stream_id
         try:
-            stream_id = self._fill(self._stream, topic)
+            stream_id = self._by_topic.fill(topic)
             check_writable_stream_id(stream_id, self._limits, "the stream id")
         except InvalidRequest:
             return None
+        return stream_id
+
+    def patterns_of(self, topic_filter: str) -> set[str]:
+        """Return patterns that match the streams of a topic filter."""
+        found = {self.stream_of(topic_filter)}
+        if self._stream.fields:
+            # A filter that ends in # may lack a level that its topics have.
+            with suppress(InvalidRequest):
+                found.add(self._stream.fill(topic_filter))
+        return {each.replace("+", "*").replace("#", "*") for each in found if each}
+
+    def _named_by_fields(self, topic: str, data: Any) -> str | None:
+        """Return the stream id if the template names fields, and the message has them. Raises InvalidRequest."""
+        if not (values := self._stream.values_in(data)):
+            return None
+        stream_id = self._stream.fill(topic, values)
+        check_writable_stream_id(stream_id, self._limits, "the stream id")
         return stream_id
 
     def _names(self, encoded_topic: bytes, *, discovered: bool) -> tuple[str, str, bytes] | None:
@@ -136,14 +162,7 @@ class Mapping:
             raise InvalidRequest("the topic is not valid UTF-8") from None
         if not (discovered or self.is_own_topic(topic)) or self.excludes(topic):
             return None
-        stream_id, event_type = self._fill(self._stream, topic), self._fill(self._type, topic)
+        stream_id, event_type = self._by_topic.fill(topic), self._type.fill(topic)
         check_writable_stream_id(stream_id, self._limits, "the stream id")
         check_event_type(event_type, self._limits, "the event type")
         return stream_id, event_type, msgspec.json.encode({"topic": topic})
-
-    def _fill(self, template: str, topic: str) -> str:
-        values = dict(zip(_PLACEHOLDERS, [self._name, topic, *topic.split("/")], strict=False))
-        try:
-            return PLACEHOLDER.sub(lambda found: values[found[1]], template)
-        except KeyError as error:
-            raise InvalidRequest(f"the topic has no level {error.args[0]}, which {template} needs") from None

@@ -85,7 +85,12 @@ const INPUT = {
 				throw new FieldError("gather_ms", `Enter a number from 0 to ${MAX_GATHER_S}.`);
 			},
 		},
-		textOption("Stream id", "stream_template", "{1}, {2} and so on are the topic's levels.", "{name}/{topic}"),
+		textOption(
+			"Stream id",
+			"stream_template",
+			"{1}, {2} and so on are the topic's levels, and {data.id} is the message's field id.",
+			"{name}/{topic}",
+		),
 		textOption("Event type", "type_template", "A template like that of the stream id.", "message"),
 		textOption("Time field", "time_field", "The field with the event's time, such as params.ts."),
 		textOption("Time zone", "time_zone", "For times without a zone, such as Europe/Berlin or +01:00."),

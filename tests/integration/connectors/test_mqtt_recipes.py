@@ -1,0 +1,142 @@
+"""The manual's commands for radios, farms and boats, with messages of each sender's shape, through Mosquitto."""
+
+from __future__ import annotations
+
+import asyncio
+import json
+import re
+import shlex
+from pathlib import Path
+
+import pytest
+
+from tests.integration.cli.test_cluster import shoal
+from tests.integration.connectors.test_mqtt import broker, site  # noqa: F401 - fixtures
+from tests.integration.connectors.test_mqtt_bridges import leading
+from tests.released.test_alarms_of_releases import built, released_node
+from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import equal_to, eventually
+
+# ruff: noqa: F811 - the imported fixtures are arguments of the tests
+
+pytestmark = pytest.mark.slow
+
+MANUAL = (Path(__file__).parents[3] / "docs/reference/mqtt.md").read_text()
+RECIPES = {
+    sender: rest
+    for sender, *rest in re.findall(
+        r"^\| ([^|]+) \| `shoal (input set .+?)` \| `(.+?)`, `(.+?)` \|", MANUAL, re.MULTILINE
+    )
+}
+DECODED = {"BatV": 3.6, "distance": 12.5}
+RECEPTION = [{"rssi": -101, "snr": 4.2, "location": {"altitude": 31}}]
+MESSAGES = {
+    "rtl_433": (
+        "Temperature",
+        "rtl_433/pi/events",
+        {"model": "Nexus-TH", "id": 11, "channel": 1, "battery_ok": 1, "temperature_C": 12.5},
+    ),
+    "The Things Stack": (
+        "Distance",
+        "v3/fields@ttn/devices/tank/up",
+        {
+            "end_device_ids": {"device_id": "tank"},
+            "uplink_message": {
+                "f_port": 85,
+                "f_cnt": 9,
+                "decoded_payload": DECODED,
+                "rx_metadata": RECEPTION,
+                "settings": {"frequency": "867500000"},
+            },
+        },
+    ),
+    "ChirpStack 4": (
+        "Distance",
+        "application/a1/device/00000000000000e1/event/up",
+        {
+            "deviceInfo": {"deviceName": "tank"},
+            "adr": True,
+            "dr": 3,
+            "fCnt": 9,
+            "fPort": 85,
+            "object": DECODED,
+            "rxInfo": RECEPTION,
+            "txInfo": {"frequency": 867500000},
+        },
+    ),
+    "Victron": ("Voltage", "N/0000000000e1/battery/512/Dc/0/Voltage", {"value": 12.5}),
+    "Signal K": (
+        "Voltage",
+        "signalk/delta",
+        {
+            "context": "vessels.self",
+            "updates": [{"values": [{"path": "electrical.batteries.house.voltage", "value": 12.5}]}],
+        },
+    ),
+}
+
+
+def command(sender, broker):
+    return shlex.split(RECIPES[sender][0].replace("mqtt://broker.local", broker.url))
+
+
+@pytest.mark.parametrize("sender", sorted({*RECIPES, *MESSAGES}))
+async def test_a_recipe_gives_a_tile_and_an_alarm_that_can_miss_its_sensor(tmp_path, broker, sender):
+    _, stream, field = RECIPES[sender]
+    label, topic, message = MESSAGES[sender]
+
+    async def state():
+        return (await node.call("GET", "/v1/inputs")).json["inputs"][0]["status"]["state"]
+
+    async def firing():
+        return (await node.call("GET", "/v1/alarms/low")).json["firing"]
+
+    async with running_node(tmp_path) as node:
+        await shoal(*command(sender, broker), "--url", node.url)
+        await shoal(
+            "alarm",
+            "set",
+            "low",
+            "value",
+            "--stream",
+            stream,
+            "--field",
+            field,
+            "--below",
+            "13",
+            "--notify",
+            "none",
+            "--url",
+            node.url,
+        )
+        await eventually(state, equal_to("running"))
+        await asyncio.to_thread(broker.publish, topic, json.dumps(message))
+        await eventually(firing)
+        (tile,) = (await node.call("GET", f"/v1/latest?stream={stream}")).json["streams"]
+    first, *others = tile["fields"]
+    assert (first["field"], first["label"], first["silent_after_us"]) == (field, label, 25 * 3_600 * 10**6)
+    assert all(each["diagnostic"] for each in others)
+
+
+async def test_streams_that_fields_have_named_are_behind_their_input(site):
+    async with leading(site) as leader:
+        await leader.add("home", "events", stream_template="{name}/radio-{data.id}")
+        await leader.hear(("events", '{"id": 1}'), ("events", '{"id": 2}'), ("events", "{}"))
+        running = leader.connectors.get("input", "home")
+        await running.stop()
+        running.activity.failed("the test has cut the connection")
+        assert (await leader.status()).disconnected == {
+            "input home": ["home/end", "home/events", "home/radio-*"]
+        }
+        for name in ("radio-1", "radio-2", "events"):
+            assert (await leader.uptime(name)).route == ("input home",)
+
+
+async def test_fields_in_a_template_wait_for_the_update_and_its_confirmation(tmp_path, broker):
+    radio = command("rtl_433", broker)
+    async with released_node(tmp_path, await asyncio.to_thread(built, "0ed3285")) as node:
+        assert "needs feature level 8" in (await shoal(*radio, "--url", node.url, code=2)).stderr
+    async with running_node(tmp_path) as node:
+        assert "needs feature level 8" in (await shoal(*radio, "--url", node.url, code=2)).stderr
+        await shoal("cluster", "confirm", "--yes", "--url", node.url)
+        await shoal(*radio, "--url", node.url)
