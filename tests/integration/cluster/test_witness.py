@@ -105,6 +105,8 @@ async def test_a_witness_keeps_its_entries_across_a_restart(cluster: InProcessCl
     await append(first, 3)
     await cluster.stop("w")
     await cluster.start("w", **WITNESS)
+    # There was no quorum while the witness was away.
+    await eventually(lambda: first.http.call("GET", "/v1/streams/s"), lambda reply: reply.status == 200)
     await append(first, 3, 3)
     await cluster.stop("n1")
     back = await cluster.start("n2")

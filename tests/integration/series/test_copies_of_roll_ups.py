@@ -182,6 +182,7 @@ async def test_members_agree_after_changes_of_the_leader_and_all_erase(
         await cluster.stop("n2")
         await cluster.start("n2")
         await cluster.ready("n2")
+        await cluster.restore_leader("n1")
         await count_removed(store)
         for node_id in ("n1", "n2", "n3") if role == "voter" else ("n1", "n2"):
             node = cluster.up[node_id].node.node

@@ -63,8 +63,13 @@ class Member:
         """Transfers leadership to this node, unless it is already the leader."""
         async with asyncio.timeout(TIMEOUT_S):
             while (await self.get_json("/readyz?leader=true")) is None:
-                leader = (await self.get_json("/v1/cluster"))["leader"]
-                if leader not in {None, self.node_id}:
+                view = await self.get_json("/v1/cluster")
+                # A member that has just joined is a learner until it has caught up.
+                roles = {each["id"]: each["role"] for each in view["members"]}
+                if (
+                    view["leader"] not in {None, self.node_id}
+                    and roles.get(self.node_id, "learner") != "learner"
+                ):
                     await self.change("transfer-leader", self.node_id)
                 await asyncio.sleep(0.02)  # The node is a separate process, so poll it.
 
