@@ -18,7 +18,7 @@ _TRANSMISSION_US: Final = 3_000_000
 _SHORTEST_INTERVAL_US: Final = 4_000_000
 """Changes that are sampled every second or two would look like a schedule with losses."""
 _JUDGED_TRANSMISSIONS: Final = 48
-"""A radio that loses 30 % of its packets gets 16 through in a row several times a day, but hardly ever so many."""
+"""A radio that loses 30 % of its packets gets 16 through in a row about once a day, but hardly ever so many."""
 _MAX_PACKETS: Final = 256
 _PROVING_PAUSES: Final = 12
 """Fewer pauses may be multiples of one interval by chance."""
