@@ -75,7 +75,7 @@ async def produce(url: str, name: str) -> float:
 async def read(url: str, name: str, seconds: float) -> tuple[float, int, float]:
     """Count and ack events for `seconds` after the first one arrives. Runs in a child process.
 
-    On a slow machine it goes on until the first ack, because a rate without any would measure something else.
+    On a slow machine it continues until the first ack, because a rate without any would measure something else.
     Returns the events per second, the number of acks, and the CPU use, where 1.0 is a whole core.
     """
     path, events, acked, acks = f"/v1/subscriptions/{name}", 0, 0, 0
