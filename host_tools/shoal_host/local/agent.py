@@ -21,6 +21,7 @@ from shoal_host.terminal.reading_line import reading_line
 
 _MEASURED: Final = "board_measured"
 _RETENTION_S: Final = 30
+_RETRY_S: Final = 2
 
 
 class LocalAgent:
@@ -95,7 +96,7 @@ class LocalAgent:
 async def show_readings(node: LocalNode) -> None:
     """Print a line for each measurement that the agent records.
 
-    If reading the measurements fails, print the error and return, without stopping the node.
+    This outlasts any outage of the nodes. After another error, it prints the error and returns.
     """
     after: int | None = None
     while True:
@@ -106,7 +107,10 @@ async def show_readings(node: LocalNode) -> None:
                 if not isinstance(item, CaughtUp) and item.event_type == _MEASURED:
                     print_status(one_line(reading_line(item)))
         except ShoalError as error:
-            if not isinstance(error, Unauthorized) or not await _renewed(node, used):
+            if error.retryable:
+                note(f"shoal: waiting for more readings: {one_line(str(error))}")
+                await asyncio.sleep(_RETRY_S)
+            elif not isinstance(error, Unauthorized) or not await _renewed(node, used):
                 note(f"shoal: readings cannot be shown: {one_line(str(error))}")
                 return
 

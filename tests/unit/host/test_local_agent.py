@@ -9,11 +9,13 @@ import pytest
 
 import shoal
 from shoal.security.tokens import TokenFile
-from shoal_host.local.agent import LocalAgent
+from shoal_host.local.agent import LocalAgent, show_readings
 from shoal_host.local.children import discard
+from shoal_host.local.cluster_layout import free_port
 from shoal_host.local.node import LocalNode
 from shoal_host.local.own_token import OwnToken
 from tests.support.fixtures.http_node import running_node
+from tests.support.waiting import containing, eventually
 
 
 @pytest.fixture(autouse=True)
@@ -48,3 +50,21 @@ async def test_a_narrow_token_of_the_user_is_not_exceeded_and_leads_to_a_warning
     given = await asyncio.to_thread(TokenFile(tmp_path).add, "append", name="narrow")
     assert await policies_after_a_start(tmp_path, given) == []
     assert "shoal retention set 'board-n1*'" in capsys.readouterr().err
+
+
+@pytest.mark.slow
+async def test_readings_are_shown_after_an_outage_that_outlasts_the_first_connection(tmp_path, capsys):
+    listen = f"127.0.0.1:{free_port()}"
+    showing = asyncio.create_task(
+        show_readings(LocalNode("n1", f"http://{listen}", tmp_path, None, OwnToken(tmp_path, None)))
+    )
+    assert "waiting for more readings" in await eventually(lambda: capsys.readouterr().err)
+    async with running_node(tmp_path, {"listen": listen}) as node, shoal.connect(node.url) as store:
+
+        async def shown_after_a_reading():
+            await store.streams.append("board-n1", shoal.ANY_VERSION, [shoal.NewEvent("board_measured", {})])
+            return capsys.readouterr().out
+
+        await eventually(shown_after_a_reading, containing("#"))
+        showing.cancel()
+        await asyncio.wait([showing])
