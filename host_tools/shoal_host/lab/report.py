@@ -124,6 +124,14 @@ def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: st
     )
 
 
+def has_acknowledged(lines: Sequence[Line], since_us: int) -> bool:
+    """Return whether the last acknowledged append was completed at `since_us` or later."""
+    for line in reversed(lines):
+        if isinstance(line, OperationRecord) and _acked(line.operation):
+            return (line.operation.completed_us or 0) >= since_us
+    return False
+
+
 def _acks_us(operations: Sequence[Operation]) -> list[int]:
     return sorted(operation.completed_us or 0 for operation in operations if _acked(operation))
 

@@ -25,7 +25,7 @@ from shoal_host.lab.network import Network, Proxies
 from shoal_host.lab.programs import environ_for, running_program
 from shoal_host.lab.recorder import FaultRecord, FinalEventRecord, Recorder, RunRecord, ViolationRecord
 from shoal_host.lab.replacement import Replacer, watch_removals
-from shoal_host.lab.report import Report, evaluate, how_it_ended
+from shoal_host.lab.report import Report, evaluate, has_acknowledged, how_it_ended
 from shoal_host.lab.schedule import NONE, Episode, Kind, make_schedule
 from shoal_host.lab.workload import Workload, drain_all
 from shoal_host.local.cluster_layout import Place, free_ports
@@ -35,6 +35,8 @@ HISTORY: Final = "history.ndjson"
 CONSUMERS: Final = 2
 PROGRAMS_START_S: Final = 6.0
 """How long the user's programs have to start and connect before the first fault."""
+RECOVERY_S: Final = 30.0
+"""How long the next fault waits for an acknowledged append. A member that has crashed may abstain for half of that."""
 STORE: Final = "lab"
 """The store of the checked history. It leaves the store `main` to the user's programs."""
 _HTTP_PORT: Final = 4589
@@ -180,6 +182,7 @@ class _Run:
             await running.enter_async_context(workload)
             begin_us = recorder.now_us()
             await asyncio.sleep(PROGRAMS_START_S if plan.programs else episodes[0].begin_s)
+            await self._until_acknowledged(begin_us)
             recorder.add(FaultRecord(NONE, "", (NONE,), begin_us, recorder.now_us(), recorder.now_us()))
             for episode in episodes:
                 workload.check()
@@ -201,9 +204,18 @@ class _Run:
             await injector.end()
         rest_s = begin_s + episode.end_s - episode.begin_s - time.monotonic()
         await asyncio.sleep(max(rest_s, 1.0))
+        await self._until_acknowledged(begin_us)
         kinds = tuple(fault.kind for fault in episode.faults)
         shown = " and ".join(map(str, episode.faults))
         recorder.add(FaultRecord(shown, " ".join(nodes), kinds, begin_us, end_us, recorder.now_us()))
+
+    async def _until_acknowledged(self, since_us: int) -> None:
+        """Give a slow machine time to acknowledge an append before the next fault. The report says if none came."""
+        deadline_s = time.monotonic() + RECOVERY_S
+        while not has_acknowledged(self._recorder.lines, since_us):
+            if time.monotonic() > deadline_s:
+                return
+            await asyncio.sleep(0.1)
 
     async def finish(self) -> None:
         """Restart all nodes, and record their events and what the consumers have missed."""

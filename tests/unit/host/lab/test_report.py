@@ -16,7 +16,7 @@ from shoal_host.lab.recorder import (
     ViolationRecord,
     read_lines,
 )
-from shoal_host.lab.report import describe_programs, evaluate, fields, verdict
+from shoal_host.lab.report import describe_programs, evaluate, fields, has_acknowledged, verdict
 from tests.support.fixtures.histories import append, conflict, read_all, stored
 
 SECOND = 1_000_000
@@ -48,6 +48,12 @@ def test_operations_are_counted_by_the_fault_that_was_active() -> None:
     assert report.violations == []
     assert (report.operations, report.acked, report.events) == (4, 4, 4)
     assert (report.seed, report.nodes, report.elections) == (7, 3, 2)
+
+
+def test_only_an_append_that_was_acknowledged_since_a_time_lets_the_next_fault_begin() -> None:
+    assert has_acknowledged(lines(acks_s=(1, 4)), 3 * SECOND)
+    assert not has_acknowledged(lines(acks_s=(1, 2)), 3 * SECOND)
+    assert not has_acknowledged(lines(acks_s=()), 0)
 
 
 def test_the_verdict_has_the_real_duration_and_the_longest_outage_even_under_two_faults() -> None:
