@@ -34,6 +34,9 @@ DISK_CALLS = ["fsync", "fdatasync", "pread", "pwrite", "ftruncate", "posix_fallo
 # seconds.
 gc.disable()
 
+# A full garbage collection is due after this many of the middle generation, as it is by default.
+PARTIAL_COLLECTIONS = 10
+
 # Tests expect the usual modes on the files that they and their processes create.
 os.umask(0o022)
 
@@ -87,8 +90,15 @@ def pytest_timeout_set_timer() -> Generator[None, object, object]:
 def pytest_collection_finish() -> None:
     """Enable garbage collection again, but exclude the objects that test collection created."""
     gc.freeze()
-    gc.set_threshold(20_000)  # By default, Python collects after every 700 new objects.
+    # By default, Python collects after every 700 new objects. Full collections are left to the hook below.
+    gc.set_threshold(20_000, 10, 1_000_000)
     gc.enable()
+
+
+def pytest_runtest_logfinish() -> None:
+    """Make full collections only between tests. On a busy machine, one can outlast the election timeout of a node."""
+    if gc.get_count()[2] >= PARTIAL_COLLECTIONS:
+        gc.collect()
 
 
 def pytest_sessionfinish(session: pytest.Session) -> None:

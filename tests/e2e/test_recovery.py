@@ -200,7 +200,8 @@ def replace_member(site, advice):
     site.node._command += ["--bootstrap-expect", "0"]
     site.node.start()
     site.run(f"{commands_in(advice)[0]} --url {site.nodes[1].url}")
-    eventually_sync(lambda: site.events("orders"), lambda found: found != 404)
+    # The node closes its listener for a moment, while it opens the databases that it has received.
+    eventually_sync(lambda: site.events("orders"), lambda found: found != 404, ignoring=OSError)
 
 
 def continue_from_backups(site, advice):

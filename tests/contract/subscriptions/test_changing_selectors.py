@@ -9,6 +9,7 @@ import pytest
 from shoal.errors import AlreadyExists, EventParked, InvalidRequest, Timeout
 from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.consumers import SHORT_MS, append, known, leases, nothing, positions, pull
+from tests.support.waiting import eventually
 
 BOTH = ["new", "old"]
 
@@ -86,7 +87,7 @@ async def test_events_that_no_longer_match_are_not_retried_or_replayed(store):
     await store.subscriptions.replay_parked("sub")
     assert positions(await pull(store, 1)) == [4]
     assert await nothing(store)
-    assert positions(await store.subscriptions.parked("sub")) == [4]
+    await eventually(lambda: store.subscriptions.parked("sub"), lambda found: positions(found) == [4])
 
 
 async def test_a_parked_event_holds_back_the_added_events_of_its_stream(store):

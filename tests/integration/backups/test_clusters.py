@@ -55,6 +55,8 @@ async def join(cluster, first, name, **options):
     await cluster.start(name)
     await first.change("join", address=cluster.peer_address(name), **options)
     await eventually(lambda: first.node.members.configuration.find(name) is not None)
+    await cluster.ready(name)
+    await cluster.restore_leader("n1")
     await first.node.node.store("main").read_barrier("linearizable")
 
 

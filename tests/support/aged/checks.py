@@ -37,8 +37,12 @@ def check(cluster: Cluster) -> None:
         alarming = [line for line in board.log.splitlines() if _ALARMING_LOG.search(line)]
         assert not alarming, f"{board.name} is a healthy member, and logs {alarming}"
     check_advice(cluster)
-    assert cluster.get(leader, f"/v1/subscriptions/{SUBSCRIPTION}")["checkpoint"] == cluster.checkpoint
-    assert [policy["name"] for policy in cluster.get(leader, "/v1/retention")["policies"]] == [POLICY]
+    eventually_sync(lambda: _check_settings(cluster, leader), anything, ignoring=NotYet)
+
+
+def _check_settings(cluster: Cluster, board: Board) -> None:
+    assert cluster.get(board, f"/v1/subscriptions/{SUBSCRIPTION}")["checkpoint"] == cluster.checkpoint
+    assert [policy["name"] for policy in cluster.get(board, "/v1/retention")["policies"]] == [POLICY]
 
 
 def settle(cluster: Cluster) -> Board:
