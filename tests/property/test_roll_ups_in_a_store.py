@@ -19,7 +19,7 @@ import aiohttp
 import cbor2
 import pytest
 
-from shoal.model.series.runs import Mark
+from shoal.model.series.runs import RunMark
 from shoal.server.shoald import Shoald
 from shoal.storage.dependencies import Dependencies
 from shoal.testing.clock import FakeClock
@@ -95,7 +95,7 @@ class Sensors:
         return 0.0 if self.random.random() < 0.1 else self._kwh
 
 
-def increases(marks: list[Mark], query: dict[str, Any]) -> dict[int, float]:
+def increases(marks: list[RunMark], query: dict[str, Any]) -> dict[int, float]:
     """Return what a counter adds in each interval, from all its readings."""
     starts_us = {interval_start(each.time_us, query) for each in marks}
     found: dict[int, float] = defaultdict(float)
@@ -131,7 +131,7 @@ def expected(sent: list[Sent], query: dict[str, Any]) -> tuple[list[dict[str, An
         if (each.stream, each.type) == (query.get("stream", each.stream), query.get("type", each.type))
         and (value := (each.states if states else each.numbers).get(field)) is not None
     ]
-    growth = increases([Mark(each.time_us, value) for each, value in own if "increase" in query], query)
+    growth = increases([RunMark(each.time_us, value) for each, value in own if "increase" in query], query)
     intervals: dict[int, list[Any]] = defaultdict(list)
     previous = None
     for each, value in own:

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from itertools import pairwise
 
-from shoal.model.series.runs import Mark, true_readings
+from shoal.model.series.runs import RunMark, true_readings
 
 
-def added(marks: Sequence[Mark]) -> list[float]:
+def added(marks: Sequence[RunMark]) -> list[float]:
     """Return the amount for each mark."""
     amounts = [0.0] * len(marks)
     for before, index in pairwise(true_readings(marks)):

@@ -25,6 +25,7 @@ from shoal.client.http_messages import HISTORY, HttpRequest, Response
 from shoal.client.problems import error_of
 from shoal.errors import ConfigError, Outcome, ShoalError, ShuttingDown, Timeout, Unavailable, Unreachable
 from shoal.model.capabilities import SUPPORTS
+from shoal.system.heap import keep_read_buffers_on_heap
 from shoal.system.text_files import read_text
 from shoal.types import JSON
 
@@ -288,9 +289,7 @@ class HttpExchange:
             from shoal.system.aiohttp_private import paired_session
             from shoal.system.resolver import Resolver
 
-            # asyncio allocates 256 KiB for each read from a socket. glibc maps such a block from the kernel each time,
-            # which makes an append a third dearer, until the process has once freed a larger block.
-            bytes(2**19)
+            keep_read_buffers_on_heap()
             self._session = paired_session(
                 # No connection limit, because live reads and long polls could occupy every connection indefinitely.
                 connector=aiohttp.TCPConnector(

@@ -7,10 +7,10 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, structs
 
-from shoal.raft.history import KEY_PREFIX_BYTES
 from shoal.raft.log import Configuration
 from shoal.raft.membership import MEMBERS_MAX, RETIRED_MAX
 from shoal.raft.node import RaftNode
+from shoal.raft.retired import ITEM_BYTES
 
 ADDRESSES_MAX: Final = 3
 """How many addresses of each member are announced. The limit keeps a hello message small."""
@@ -83,7 +83,7 @@ def _is_valid(configuration: Configuration) -> bool:
     texts = (text for member in members for text in (member.node_id, *member.addresses))
     return (
         len(members) <= MEMBERS_MAX
-        and len(configuration.retired_keys) <= RETIRED_MAX * KEY_PREFIX_BYTES
+        and len(configuration.retired_keys) <= RETIRED_MAX * ITEM_BYTES
         and all(len(member.addresses) <= ADDRESSES_MAX for member in members)
         and all(len(text) <= _TEXT_MAX and text.isprintable() for text in texts)
     )

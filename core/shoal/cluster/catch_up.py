@@ -22,7 +22,7 @@ from shoal.cluster.member_progress import MemberProgress
 from shoal.errors import DiskFull, ShoalError, ShuttingDown, TransferRefused
 from shoal.node.forks import Forks
 from shoal.node.node import Node
-from shoal.raft.marks import Mark
+from shoal.raft.entry_ids import EntryId
 from shoal.storage.disk.workers import Worker, run_job
 from shoal.storage.transfer.exporter import Exporter
 from shoal.storage.transfer.importer import Importer, ManifestOnly, witness_receiver
@@ -56,7 +56,7 @@ class CopyChunk(msgspec.Struct, frozen=True, array_like=True, tag=23, gc=False):
     transfer: int
     number: int
     data: bytes
-    bounds: tuple[Mark, ...] = ()
+    bounds: tuple[EntryId, ...] = ()
 
 
 class CopyTaken(msgspec.Struct, frozen=True, array_like=True, tag=24, gc=False):
@@ -101,7 +101,7 @@ class CatchUp:
     def __init__(self, node: Node, forks: Forks, send: Send, arrived: Callable[[], None]) -> None:
         self._node = node
         self._forks = forks
-        self._bounds: Sequence[Mark] = ()
+        self._bounds: Sequence[EntryId] = ()
         self._send = send
         self._arrived = arrived
         self._loop = asyncio.get_running_loop()

@@ -30,10 +30,10 @@ from shoal.consensus.ports import Log, LogWorker, NoPeers, Peers
 from shoal.errors import DiskFull, NoLeader
 from shoal.raft.entries import LogStart
 from shoal.raft.errors import ChangeRefused, Forked, NotLeader, ProtocolViolation
-from shoal.raft.history import MARK_BYTES
 from shoal.raft.log import Configuration, Member
 from shoal.raft.messages import Append, Entry, Message, Ready, Role
 from shoal.raft.node import RaftNode
+from shoal.raft.retired import MARK_BYTES
 from shoal.raft.state import NEVER_MS, Own, RandomSource
 from shoal.store.common.ports import Proposed, Superseded
 

@@ -25,7 +25,8 @@ from shoal.jetstream.records import Record, RecordKind, encode, headers
 from shoal.jetstream.streams import ensure_streams, get_message, stream_state
 from shoal.node.backups.restore import explaining, import_backups, require_restorable
 from shoal.raft.entries import encode_configuration
-from shoal.raft.history import MARK_BYTES, with_new_history
+from shoal.raft.history import with_new_history
+from shoal.raft.retired import MARK_BYTES
 from shoal.storage.backups.round_file import decode_round
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import FIRST_GENERATION, DataLayout

@@ -2,22 +2,43 @@
 
 from __future__ import annotations
 
-from typing import Annotated, Final, Literal
+from typing import Annotated, Final, Literal, NamedTuple
 
 import msgspec
 
-Mark = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,16}$")]
-FORKED: Final = 2**62
-"""The index of a cursor that says: the history whose id is in `mark` has forked from `history`, at an unknown entry."""
-Index = Annotated[int, msgspec.Meta(ge=0, le=FORKED)]
+ShortDigest = Annotated[str, msgspec.Meta(pattern=r"^[0-9a-f]{0,16}$")]
+_FORK_INDEX: Final = 2**62
+Index = Annotated[int, msgspec.Meta(ge=0, le=_FORK_INDEX)]
 
 
 class Cursor(msgspec.Struct, frozen=True):
-    """The last log entry that a backup holds. `mark` tells it from another entry with that index, if it is known."""
+    """The last log entry that a backup holds. `mark` tells it from another entry with that index, if it is known.
 
-    history: Mark = ""
+    A cursor may carry a `ForkNotice` instead.
+    """
+
+    history: ShortDigest = ""
     index: Index = 0
-    mark: Mark = ""
+    mark: ShortDigest = ""
+
+
+class ForkNotice(NamedTuple):
+    """Tells a node that a folder's history, `branch`, has forked from the history `origin` at an unknown entry.
+
+    Released keepers and nodes exchange it as a cursor whose index no log can reach.
+    """
+
+    origin: str
+    branch: str
+
+    @classmethod
+    def in_cursor(cls, cursor: Cursor) -> ForkNotice | None:
+        """Return the notice that a cursor carries, or None if the cursor names a log entry."""
+        return cls(origin=cursor.history, branch=cursor.mark) if cursor.index == _FORK_INDEX else None
+
+    def as_cursor(self) -> Cursor:
+        """Return the cursor that carries this notice."""
+        return Cursor(history=self.origin, index=_FORK_INDEX, mark=self.branch)
 
 
 class FolderFacts(msgspec.Struct, frozen=True):
@@ -48,7 +69,7 @@ class Changes(msgspec.Struct, frozen=True):
 
     verdict: Literal["entries", "gone", "other", "successor"]
     damaged: bool = False
-    mark: Mark = ""
+    mark: ShortDigest = ""
     content: bytes = b""
     end: Cursor = Cursor()
     has_more: bool = False

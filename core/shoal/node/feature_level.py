@@ -11,9 +11,10 @@ from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import InvalidRequest, Unavailable
 from shoal.model.machine.feature_levels import LATEST_LEVEL, LevelStatus, changes_between
 from shoal.node.others import Others
-from shoal.raft.history import MARK_BYTES, with_new_history
+from shoal.raft.history import with_new_history
 from shoal.raft.log import Configuration
 from shoal.raft.membership import with_level
+from shoal.raft.retired import MARK_BYTES
 
 
 class FeatureLevel:

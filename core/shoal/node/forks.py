@@ -1,7 +1,7 @@
 """Notices that this node's history has forked, because a disk was rolled back or copied, or has lost writes.
 
 Whoever holds a committed entry that this history lacks has proof of a fork. Members and backups both name their last
-entry, and it is compared with the terms of this node's log (see `shoal.raft.marks`). A proof is saved, and stays until
+entry, and it is compared with the terms of this node's log (`shoal.raft.entry_ids`). A proof is saved, and stays until
 the owner has dealt with it. The leader responds to it with a new history id, so that saved positions are refused.
 """
 
@@ -19,9 +19,9 @@ from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import Unavailable
 from shoal.node.state_file import StateFile, Workplace
+from shoal.raft.entry_ids import EntryId, exclude, term_between
 from shoal.raft.history import after_fork, history_id
 from shoal.raft.log import Configuration
-from shoal.raft.marks import Mark, exclude, term_between
 from shoal.raft.membership import is_retired
 from shoal.storage.dependencies import Dependencies
 from shoal.system.node_files import FORKS_FILE, TERMS_FILE
@@ -59,9 +59,9 @@ class Forks(Job):
         self._changes = changes
         self._cluster_id = cluster_id
         self._entropy = dependencies.entropy
-        self._bounds_file = StateFile(workplace, TERMS_FILE, tuple[bytes, list[Mark]])
+        self._bounds_file = StateFile(workplace, TERMS_FILE, tuple[bytes, list[EntryId]])
         self._proofs_file = StateFile(workplace, FORKS_FILE, _Proofs)
-        self._bounds: list[Mark] = []
+        self._bounds: list[EntryId] = []
         self._proofs = _Proofs(driver.own.incarnation)
 
     async def start(self) -> None:
@@ -80,19 +80,21 @@ class Forks(Job):
         if bounds and bounds[-1:] != self._bounds[-1:]:
             self.add_bounds(bounds)
 
-    def bounds(self) -> list[Mark]:
+    def bounds(self) -> list[EntryId]:
         """Return the known bounds of terms, for a member that receives the databases in place of the entries."""
         self.committed()
         return self._bounds
 
-    def add_bounds(self, bounds: Iterable[Mark]) -> None:
+    def add_bounds(self, bounds: Iterable[EntryId]) -> None:
         """Save further bounds of this history's terms."""
         self._bounds = sorted({*self._bounds, *bounds})[-BOUNDS_MAX:]
         self._bounds_file.save((self._driver.own.incarnation, self._bounds))
 
-    def contradicts(self, mark: Mark) -> bool:
+    def contradicts(self, entry_id: EntryId) -> bool:
         """Return whether no history has both this entry and the committed entries of this node."""
-        return self._driver.core.log.contradicts(*mark) or any(exclude(mark, each) for each in self._bounds)
+        return self._driver.core.log.contradicts(*entry_id) or any(
+            exclude(entry_id, each) for each in self._bounds
+        )
 
     def term_at(self, index: int) -> int | None:
         """Return the term of a committed entry, if this node knows it."""

@@ -17,10 +17,10 @@ from shoal.consensus.log_io import (
     write_sole_voter,
 )
 from shoal.errors import ConfigError
-from shoal.raft.history import MARK_BYTES
+from shoal.raft.entry_ids import next_term
 from shoal.raft.log import Member
-from shoal.raft.marks import next_term
 from shoal.raft.node import RaftNode
+from shoal.raft.retired import MARK_BYTES
 from shoal.raft.state import Own
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.workers import Worker, run_job

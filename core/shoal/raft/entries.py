@@ -12,9 +12,9 @@ from itertools import pairwise
 
 import msgspec
 
+from shoal.raft.entry_ids import EntryId, exclude
 from shoal.raft.errors import ProtocolViolation
 from shoal.raft.log import Configuration
-from shoal.raft.marks import Mark, exclude
 from shoal.raft.messages import CONFIGURATION, Entry
 
 CACHE_BYTES = 8 * 1024 * 1024
@@ -93,14 +93,14 @@ class LogView:
         nearest = max(min(index, self.commit), self.first_index - 1)
         return exclude((index, term), (nearest, self._terms[bisect_right(self._starts, nearest) - 1]))
 
-    def term_bounds(self) -> list[Mark]:
+    def term_bounds(self) -> list[EntryId]:
         """Return the committed entries on both sides of each change of term, in order."""
         changes = zip(self._starts[1:], pairwise(self._terms), strict=True)
         return [
-            mark
+            entry_id
             for start, (before, term) in changes
             if start <= self.commit
-            for mark in ((start - 1, before), (start, term))
+            for entry_id in ((start - 1, before), (start, term))
         ]
 
     def last_of_term_at_most(self, index: int, term: int) -> int:

@@ -64,11 +64,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     members: tuple[Member, ...] = ()
     feature_level: int = 1
     retired_keys: bytes = b""
-    """The node keys that are never accepted again, because they were replaced or their members were removed.
-
-    Each key is stored as the first 8 bytes of its hash, and these items are concatenated. An item may instead be a
-    history mark, or begin the incarnation of a member whose history has forked (see shoal.raft.history).
-    """
+    """The encoded `shoal.raft.retired.Retired`: the history marks, and who is never accepted again."""
 
     @property
     def quorum(self) -> int:

@@ -12,8 +12,8 @@ from typing import Final
 from msgspec import structs
 
 from shoal.raft.errors import ChangeRefused
-from shoal.raft.history import KEY_PREFIX_BYTES, is_mark, prefixes
 from shoal.raft.log import Configuration, Member
+from shoal.raft.retired import Retired, shortened
 
 MEMBERS_MAX = 9
 RETIRED_MAX: Final = 128
@@ -125,19 +125,18 @@ def is_retired(configuration: Configuration, key_hash: bytes) -> bool:
 
     In place of a key, pass a member's incarnation to learn whether the member has forked from this history.
     """
-    return key_hash[:KEY_PREFIX_BYTES] in prefixes(configuration.retired_keys)
+    return Retired.decode(configuration.retired_keys).includes(key_hash)
 
 
 def after_change(before: Configuration, after: Configuration) -> Configuration:
     """Return the configuration `after`, with the keys of removed or rekeyed members added to `retired_keys`.
 
-    If that list is full, its oldest keys are dropped. The list also holds the history mark (see shoal.raft.history),
-    which is never dropped.
+    If that list is full, its oldest keys are dropped.
     """
-    marks = [prefix for prefix in prefixes(after.retired_keys) if is_mark(prefix)]
-    used = {member.key_hash[:KEY_PREFIX_BYTES] for member in after.members}
-    had = (member.key_hash[:KEY_PREFIX_BYTES] for member in before.members)
-    known = (prefix for prefix in prefixes(before.retired_keys + after.retired_keys) if not is_mark(prefix))
+    marks, retired_after = Retired.decode(after.retired_keys)
+    known = Retired.decode(before.retired_keys).identities + retired_after
+    used = {shortened(member.key_hash) for member in after.members}
+    had = (shortened(member.key_hash) for member in before.members)
     retired = [key for key in (*known, *had) if key and key not in used]
     newest_first = list(dict.fromkeys(reversed(retired)))[: RETIRED_MAX - len(marks)]
-    return structs.replace(after, retired_keys=b"".join((*marks, *reversed(newest_first))))
+    return Retired(marks, tuple(reversed(newest_first))).stored_in(after)

@@ -13,7 +13,13 @@ from typing import Final
 import apsw
 import msgspec
 
-from shoal.model.encoding.names import COLLECTIONS, DEFAULT_TARGETS_ITEM, PRIVATE_PREFIX, is_session
+from shoal.model.encoding.alarm_items import alarm_items
+from shoal.model.encoding.names import (
+    ALARM_COLLECTION,
+    COLLECTIONS,
+    PRIVATE_PREFIX,
+    is_session,
+)
 from shoal.model.machine.feature_levels import FIRST_LEVEL
 from shoal.model.receipts import DOCUMENTS
 from shoal.salvage.backups.earlier import EarlierFolders
@@ -240,8 +246,8 @@ class StoreSalvage:
         for name in COLLECTIONS:
             sql = f"SELECT data, max(version) FROM snapshot WHERE {private} GROUP BY stream"
             documents = execute(sql, (PRIVATE_PREFIX + name,))
-            items = {item for data, _ in documents for item in msgspec.json.decode(data)}
-            report.kept[name] = len(items - {DEFAULT_TARGETS_ITEM})
+            items = dict.fromkeys(item for data, _ in documents for item in msgspec.json.decode(data))
+            report.kept[name] = len(alarm_items(items).alarms if name == ALARM_COLLECTION else items)
 
     def _throttled(self, step: str) -> Callable[[int, int], None]:
         calls = count()

@@ -115,6 +115,27 @@ class Shared(NamedTuple):
     revoked: Sequence[str] = ()
 
 
+class SecretMigration(NamedTuple):
+    """The move of the tokens of one Kubernetes secret into a cluster, which must happen only once.
+
+    The cluster records it among its revoked tokens, under an id that no token has ever had.
+    """
+
+    tokens: Sequence[Token]
+
+    def is_done(self, revoked: Sequence[str]) -> bool:
+        """Return whether a cluster that has revoked these ids has made the migration."""
+        return self._id() in revoked
+
+    def noted_in(self, record: TokenRecord) -> TokenRecord:
+        """Return a record with which the next merge marks the migration as done."""
+        # A merge revokes each id that was seen in the file, and is missing there now.
+        return msgspec.structs.replace(record, seen=(*record.seen, self._id()))
+
+    def _id(self) -> str:
+        return token_id(" ".join(["secret", *sorted(token.id for token in self.tokens)]))
+
+
 class _Wiped(ConfigError):
     """The file has lost its content, as it can on a failing card. Nobody can repair it by hand."""
 
@@ -179,8 +200,8 @@ class TokenFile:
     def take_secret(self, shared: Sequence[Token], revoked: Sequence[str]) -> None:
         """Take the tokens of that copy, so that the next merge revokes all other `shared` ones. Raises ConfigError.
 
-        The merge also revokes an id that stands for the copy. A node that finds it among the `revoked` is late, and
-        takes the cluster's tokens, which may have changed since. Nothing happens while the secret is mounted.
+        If another node has made this migration already, take the cluster's tokens instead, which may have changed
+        since. Nothing happens while the secret is mounted.
         """
         with self._locked():
             try:
@@ -194,13 +215,11 @@ class TokenFile:
                 if error.errno == errno.EBUSY:
                     return
                 raise
-            mark = token_id(" ".join(["secret", *sorted(token.id for token in tokens)]))
-            record, seen = (
-                load_record(self.path.parent) or TokenRecord(),
-                (*(each.id for each in shared), mark),
-            )
-            save_record(self.path.parent, msgspec.structs.replace(record, seen=seen, unshared=()))
-            self._write(shared if mark in revoked else tokens)
+            migration = SecretMigration(tokens)
+            record = load_record(self.path.parent) or TokenRecord()
+            record = msgspec.structs.replace(record, seen=tuple(each.id for each in shared), unshared=())
+            save_record(self.path.parent, migration.noted_in(record))
+            self._write(shared if migration.is_done(revoked) else tokens)
 
     def keep_only(self, token: Token) -> None:
         """Durably revoke all other tokens, even if the file is damaged. Raises ConfigError."""

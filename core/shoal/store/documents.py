@@ -19,7 +19,7 @@ from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.model.machine.commands import AppendAndSave, DeleteSnapshots, SaveSnapshot, TimedWrite
 from shoal.model.machine.feature_levels import APPEND_AND_SAVE, require_level
 from shoal.model.machine.sizes import proposed_bytes
-from shoal.raft.marks import TERM_IDS
+from shoal.raft.entry_ids import TERM_IDS
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.streams import EVENT_OVERHEAD
 

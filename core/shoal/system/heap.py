@@ -15,6 +15,7 @@ from shoal.base.portable.machine import c_function
 LARGE_BYTES: Final = 256 * 1024
 QUIET_S: Final = 3.0
 
+_READ_BUFFER_BYTES: Final = 256 * 1024
 _MAP_BYTES: Final = 1024 * 1024
 """malloc uses a separate mmap for each allocation of at least this size.
 
@@ -39,6 +40,15 @@ def limit_heap() -> None:
         set_option(_M_MMAP_THRESHOLD, _MAP_BYTES)
         set_option(_M_TRIM_THRESHOLD, _TRIM_BYTES)
         set_option(_M_ARENA_MAX, _ARENAS)
+
+
+def keep_read_buffers_on_heap() -> None:
+    """Make glibc reuse the memory of asyncio's read buffers. This sets no option, so it suits a user's process.
+
+    asyncio allocates 256 KiB for each read from a socket. glibc maps such a block from the kernel each time, which
+    makes an append a third dearer, until the process has once freed a larger block. So this allocates and frees one.
+    """
+    bytes(2 * _READ_BUFFER_BYTES)
 
 
 class HeapTrimmer:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from shoal.testing.write_log import ROOT, Entry, Link, Mark, Rename, Resize, Sync, SyncDir, Unlink, Write
+from shoal.testing.write_log import ROOT, Entry, Link, Note, Rename, Resize, Sync, SyncDir, Unlink, Write
 
 Change = Link | Unlink | Rename
 Tree = dict[int, dict[str, int]]
@@ -27,7 +27,7 @@ class DiskState:
                 self.unsynced[entry.node].append(entry)
             case Sync():
                 self._sync(entry.node)
-            case Mark():
+            case Note():
                 self.marks.append(entry.value)
             case SyncDir():
                 self._sync_dir(entry.node)

@@ -141,7 +141,7 @@ class PowerCutDisk:
         return self._recorder.log
 
     def mark(self, value: object) -> None:
-        """Append `value` to the log as a `Mark`, for example to note an acknowledgement."""
+        """Append `value` to the log as a `Note`, for example to note an acknowledgement."""
         with self._recorder.lock:
             self._recorder.mark(value)
 

@@ -71,13 +71,13 @@ class SyncDir(NamedTuple):
     node: int
 
 
-class Mark(NamedTuple):
+class Note(NamedTuple):
     """A note made by the test, such as an acknowledgement received or a request sent."""
 
     value: object
 
 
-Entry = Link | Unlink | Rename | Write | Resize | Sync | SyncDir | Mark
+Entry = Link | Unlink | Rename | Write | Resize | Sync | SyncDir | Note
 
 
 @dataclass(slots=True)
@@ -90,11 +90,11 @@ class WriteLog:
     def cuts(self) -> list[int]:
         """Return the points at which power can be cut, each as the number of log entries before the cut.
 
-        A `Mark` changes nothing on disk, so cuts just before and just after it are equivalent. Only the later is
+        A `Note` changes nothing on disk, so cuts just before and just after it are equivalent. Only the later is
         returned.
         """
         end = len(self.entries)
-        return [k for k in range(self.start, end) if not isinstance(self.entries[k], Mark)] + [end]
+        return [k for k in range(self.start, end) if not isinstance(self.entries[k], Note)] + [end]
 
 
 @dataclass(slots=True)
@@ -194,7 +194,7 @@ class Recorder:
 
     def mark(self, value: object) -> None:
         """Add a marker with `value` to the log of writes, for example to note when an append was acknowledged."""
-        self.log.entries.append(Mark(value))
+        self.log.entries.append(Note(value))
 
     def files(self) -> Iterator[tuple[Path, bytes]]:
         """Yield the current path and contents of every file, according to the log."""

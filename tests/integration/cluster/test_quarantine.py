@@ -9,7 +9,7 @@ from pathlib import Path
 import pytest
 
 from shoal.errors import StateDiverged
-from shoal.raft.marks import TERM_IDS
+from shoal.raft.entry_ids import TERM_IDS
 from shoal.storage.disk.files import RealFiles
 from shoal.storage.recovery import mark_damaged, mark_diverged
 from shoal.store.pipeline import proposal

@@ -11,7 +11,7 @@ from shoal.model.machine.commands import RollUpAndCut, RollUpRow, retention_comm
 from shoal.model.series.calendar import parse_every
 from shoal.model.series.roll_ups import RollUp
 from shoal.model.series.roll_ups_merge import merge
-from shoal.model.series.runs import Mark
+from shoal.model.series.runs import RunMark
 from shoal.model.series.series import Fields, SeriesQuery
 from shoal.storage.series import series_chunks, series_roll_ups, summaries, summaries_db
 from shoal.store.common.ports import Bounds, Scope
@@ -96,7 +96,7 @@ async def test_an_increase_follows_the_times_of_readings_that_arrive_out_of_orde
     await append(store, arrived[:110])
     await commit(node)
     await append(store, arrived[110:])
-    amounts = added([Mark(minute * MINUTE_US, value) for minute, value in readings])
+    amounts = added([RunMark(minute * MINUTE_US, value) for minute, value in readings])
     for since in (0, 600, 613, 2_000):
         expected = {START_US + at // 180 * 3 * HOUR_US: 0.0 for at, _ in readings if since <= at <= 3_000}
         for index, (minute, _) in enumerate(readings):

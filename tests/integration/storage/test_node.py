@@ -25,7 +25,7 @@ from shoal.errors import (
 )
 from shoal.model.machine.commands import CreateStore, DropStore
 from shoal.node.node import Node
-from shoal.raft.marks import TERM_IDS
+from shoal.raft.entry_ids import TERM_IDS
 from shoal.store.reads import stream_reads
 from shoal.types import ANY_VERSION, NO_STREAM, CaughtUp, EventFilter, NewEvent, StreamWrite
 from tests.support.fixtures.nodes import commit, events, everything, opened, segments, settle, small

@@ -22,7 +22,7 @@ from shoal.storage.transfer import importer, install
 from shoal.storage.transfer.incoming_generation import IncomingGeneration
 from shoal.testing import Image, PowerCutDisk, WriteLog, build_image, images
 from shoal.testing.power_cut import scratch_root
-from shoal.testing.write_log import Mark
+from shoal.testing.write_log import Note
 from tests.support.power_cut.install import FED, Installed, check_image, open_target, record, verified
 from tests.support.simulation.seeds import FIRST_SEED, quick_first
 
@@ -46,7 +46,7 @@ def path(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 def last_part(log: WriteLog) -> list[int]:
     """Return the power cut points in `log` that come after the whole Raft snapshot has been received."""
-    fed = next(n for n, entry in enumerate(log.entries) if isinstance(entry, Mark) and entry.value == FED)
+    fed = next(n for n, entry in enumerate(log.entries) if isinstance(entry, Note) and entry.value == FED)
     return [cut for cut in log.cuts() if cut >= fed]
 
 

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from shoal.errors import OutcomeUnknown
-from shoal.raft.marks import TERM_IDS
+from shoal.raft.entry_ids import TERM_IDS
 from shoal.store.documents import Item, PrivateCollection, PrivateDocument
 from shoal.types import MAX_VERSION
 from tests.support.fixtures.http_node import configured

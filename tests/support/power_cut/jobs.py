@@ -29,7 +29,7 @@ from shoal.storage.transfer import compaction
 from shoal.testing import Image, PowerCutDisk, WriteLog, build_image, images, scratch_root
 from shoal.testing.clock import FakeClock
 from shoal.testing.inline_worker import InlineWorker
-from shoal.testing.write_log import Mark, Write
+from shoal.testing.write_log import Note, Write
 from tests.support.power_cut import mutants
 from tests.support.power_cut.check import (
     COMMIT_ROWS,
@@ -227,7 +227,7 @@ def record(root: Path, wrap: mutants.Wrap, scenario: Scenario, bases: Mapping[st
     for workload in workloads:
         for response, count in workload.responses.items():
             facts[response] = facts.get(response, 0) + count
-    marks = [entry.value for entry in disk.log.entries if isinstance(entry, Mark)]
+    marks = [entry.value for entry in disk.log.entries if isinstance(entry, Note)]
     opened = reopen(root)
     try:
         facts["journal begins at"] = opened.journal.first_index
@@ -256,7 +256,7 @@ def log_shape(seed: int) -> list[tuple[object, ...]]:
         if isinstance(entry, Write)
         else tuple(entry)
         for entry in log.entries
-        if not isinstance(entry, Mark)
+        if not isinstance(entry, Note)
     ]
 
 

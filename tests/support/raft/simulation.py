@@ -14,9 +14,9 @@ from random import Random
 
 from msgspec import structs
 
+from shoal.raft.entry_ids import next_term
 from shoal.raft.errors import ChangeRefused, NotLeader
 from shoal.raft.log import Configuration, HardState, Kind
-from shoal.raft.marks import next_term
 from shoal.raft.membership import with_learner, with_voter, without
 from shoal.raft.messages import Entry, Message, Ready
 from shoal.raft.node import RaftNode

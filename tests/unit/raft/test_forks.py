@@ -11,10 +11,10 @@ import pytest
 
 from shoal.consensus.log_io import read_start
 from shoal.raft.entries import LogStart, LogView
+from shoal.raft.entry_ids import TERM_IDS, exclude, next_term, term_between
 from shoal.raft.errors import Forked
 from shoal.raft.history import after_fork, began_with_fork, history_id, mark_of, with_new_history
 from shoal.raft.log import HardState, Kind
-from shoal.raft.marks import TERM_IDS, exclude, next_term, term_between
 from shoal.raft.membership import after_change, is_retired
 from shoal.raft.messages import NORMAL, Append, Appended, AskVote, Behind, Entry, ReadAt, Vote
 from shoal.raft.node import RaftNode

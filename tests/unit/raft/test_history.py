@@ -5,9 +5,10 @@ from __future__ import annotations
 import msgspec
 import pytest
 
-from shoal.raft.history import MARK_BYTES, history_id, with_new_history
+from shoal.raft.history import history_id, with_new_history
 from shoal.raft.log import Configuration, Member
 from shoal.raft.membership import RETIRED_MAX, after_change, is_retired
+from shoal.raft.retired import MARK_BYTES
 
 FIRST, SECOND = b"a" * MARK_BYTES, b"b" * MARK_BYTES
 

@@ -16,7 +16,7 @@ from msgspec.structs import astuple, replace
 from shoal.features.alarms.rules import NOBODY, AlarmRule, ProblemCondition
 from shoal.features.alarms.views import Notice as Notice  # noqa: PLC0414 - this form exports it
 from shoal.features.alarms.views import PastIncident as PastIncident  # noqa: PLC0414 - likewise
-from shoal.model.encoding.names import DEFAULT_TARGETS_ITEM
+from shoal.model.encoding.alarm_items import alarm_items
 from shoal.outbound.urls import hide_secrets
 from shoal.store.documents import Item
 
@@ -281,11 +281,12 @@ def decode_all(items: Mapping[str, Item]) -> tuple[dict[str, AlarmState], dict[i
     After a crash, an alarm may still have earlier defaults. The ids tell which of its queues belong to today's.
     """
     defaults: dict[int, str] = {}
-    if item := items.get(DEFAULT_TARGETS_ITEM):
+    stored = alarm_items(items)
+    if item := stored.default_targets:
         public = msgspec.json.decode(item.content)
         urls = msgspec.json.decode(item.secrets) if item.secrets else public["rule"]["notify"]
         defaults = dict(zip(public["ids"], urls, strict=True))
-    alarms = {name: decode(*each) for name, each in items.items() if name != DEFAULT_TARGETS_ITEM}
+    alarms = {name: decode(*each) for name, each in stored.alarms.items()}
     for alarm in alarms.values():
         alarm.defaults = {number: defaults.get(number, shown) for number, shown in alarm.defaults.items()}
     return alarms, defaults

@@ -29,7 +29,8 @@ from shoal.features.alarms.rules import (
     without_nulls,
 )
 from shoal.features.alarms.views import Alarm, AlarmList, DefaultTargets
-from shoal.model.encoding.names import ALARM_COLLECTION, DEFAULT_TARGETS_ITEM
+from shoal.model.encoding.alarm_items import AlarmItems
+from shoal.model.encoding.names import ALARM_COLLECTION
 from shoal.model.machine.feature_levels import SEPARATE_ALARMS
 from shoal.outbound.urls import hide_secrets
 from shoal.store.documents import CollectionWriter, Item, PrivateCollection
@@ -217,7 +218,7 @@ class StoreAlarms:
         await self._writer.save_changes()
         async with self._writer.lock:
             defaults = with_ids(check_targets(urls, [*self._defaults.values()]), self._defaults)
-            await self._writer.write({DEFAULT_TARGETS_ITEM: encode_defaults(defaults)})
+            await self._writer.write(AlarmItems({}, encode_defaults(defaults)).by_stored_name())
             self._defaults = defaults
             for alarm in self._alarms.values():
                 alarm.use_defaults(defaults)
@@ -286,9 +287,9 @@ class StoreAlarms:
     def _item(self, name: str) -> Item | None:
         from shoal.features.alarms.state import encode_defaults
 
-        if name == DEFAULT_TARGETS_ITEM:
-            return encode_defaults(self._defaults)
-        return self._encode(self._alarms[name].state) if name in self._alarms else None
+        if name in self._alarms:
+            return self._encode(self._alarms[name].state)
+        return AlarmItems({}, encode_defaults(self._defaults)).by_stored_name().get(name)
 
     def _encode(self, state: AlarmState) -> Item:
         from shoal.features.alarms.state import encode

@@ -5,7 +5,7 @@ from __future__ import annotations
 import logging
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import TYPE_CHECKING, Final, Literal, NamedTuple, Protocol, runtime_checkable
+from typing import Final, Literal, NamedTuple, Protocol
 
 from msgspec.structs import asdict
 
@@ -15,10 +15,7 @@ from shoal.features.connectors.masking import Mask
 from shoal.features.connectors.views import Counts, Status
 from shoal.sensors.inputs import Uptime
 from shoal.store.local import LocalStore
-from shoal.types import Event, timestamp
-
-if TYPE_CHECKING:
-    from shoal.features.connectors.mqtt.bridges import Bridges
+from shoal.types import timestamp
 
 RATE_WINDOW_S: Final = 60
 ERROR_CHARACTERS: Final = 500
@@ -51,22 +48,6 @@ class Connector(Protocol):
 
     async def remove(self) -> None:
         """Release the connector's resources, after `run` has ended. Raises ConnectorError, OSError."""
-
-
-@runtime_checkable
-class Gathering(Protocol):
-    """An input, which may let received messages wait before it stores them."""
-
-    bridges: Bridges
-
-    def disconnected(self) -> dict[str, list[str]]:
-        """Return `Status.disconnected`."""
-
-    def stores(self, event: Event) -> bool:
-        """Whether the event has a topic that this input stores in the event's stream."""
-
-    async def store_waiting(self) -> None:
-        """Store the waiting messages now. Returns after a few seconds at the latest."""
 
 
 class Activity:

@@ -8,7 +8,7 @@ import traceback
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from itertools import count
-from typing import Final
+from typing import TYPE_CHECKING, Final, Protocol, runtime_checkable
 
 from msgspec import UNSET
 from msgspec.structs import asdict, replace
@@ -17,7 +17,7 @@ from shoal.base.backoff import backoff
 from shoal.base.findings import Finding
 from shoal.errors import InvalidRequest, ShoalError, Unavailable
 from shoal.features.connectors.advice import warnings_about
-from shoal.features.connectors.connector import Connector, ConnectorContext, ConnectorError, Gathering
+from shoal.features.connectors.connector import Connector, ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import (
     DISCOVERED,
     Definition,
@@ -33,6 +33,9 @@ from shoal.outbound.attempt import reason_for
 from shoal.outbound.urls import hide_secrets, lacks_secrets
 from shoal.sensors.inputs import Uptime
 from shoal.types import Event
+
+if TYPE_CHECKING:
+    from shoal.features.connectors.mqtt.bridges import Bridges
 
 REMOTE_TIMEOUT_S: Final = 10.0
 """How long testing or removing a connector waits for the remote system."""
@@ -58,6 +61,22 @@ def create(definition: Definition, context: ConnectorContext) -> Connector:
     from shoal.features.connectors.outputs import engine
 
     return engine.Output(definition, context)
+
+
+@runtime_checkable
+class Gathering(Protocol):
+    """An input, which may let received messages wait before it stores them."""
+
+    bridges: Bridges
+
+    def disconnected(self) -> dict[str, list[str]]:
+        """Return `Status.disconnected`."""
+
+    def stores(self, event: Event) -> bool:
+        """Whether the event has a topic that this input stores in the event's stream."""
+
+    async def store_waiting(self) -> None:
+        """Store the waiting messages now. Returns after a few seconds at the latest."""
 
 
 class RunningConnector:

@@ -21,7 +21,7 @@ from shoal.errors import DatabaseCorrupt, ShoalError, TooBusy, Unauthorized, Una
 from shoal.features.devices import wire
 from shoal.features.devices.events import Uploader
 from shoal.features.devices.failures import warning
-from shoal.features.devices.log_progress import Mark, contradicts
+from shoal.features.devices.log_progress import HighWaterMark, contradicts
 from shoal.features.devices.receiving import load_marks, receive
 from shoal.features.devices.registry import Device, Registry, signing_key
 from shoal.features.devices.releases import Releases
@@ -49,7 +49,7 @@ class FleetNode(Protocol):
 
 
 class _Outcome(NamedTuple):
-    mark: Mark
+    mark: HighWaterMark
     extra: bytes
     contradicted: bool = False
 
@@ -163,7 +163,7 @@ class Fleet:
         if action == "file":
             version, offset, name = wire.decode_file_request(source.request.rest)
             content = await self.releases.file(device.target, version, name)
-            return _Outcome(Mark(source.log), content[offset : offset + wire.FILE_PART_BYTES])
+            return _Outcome(HighWaterMark(source.log), content[offset : offset + wire.FILE_PART_BYTES])
         changes = await self._pending_changes(device, key, source.request.version)
         if action == "hello":
             return _Outcome((await load_marks(self._store(), source.device)).value.of(source.log), changes)

@@ -13,7 +13,7 @@ LOGS_MAX: Final = 16
 CONFLICT_PAUSE_MS: Final = 3_600_000
 
 
-class Mark(msgspec.Struct, frozen=True, array_like=True):
+class HighWaterMark(msgspec.Struct, frozen=True, array_like=True):
     """A device log's high-water mark: the sequence number (`hwm`) and CRC of the last record stored from it."""
 
     log: str
@@ -21,18 +21,18 @@ class Mark(msgspec.Struct, frozen=True, array_like=True):
     crc: int = 0
 
 
-class Marks(msgspec.Struct, frozen=True, array_like=True):
+class HighWaterMarks(msgspec.Struct, frozen=True, array_like=True):
     """The high-water marks of a device's logs, starting with the log that advanced most recently.
 
     `conflict_ms` is the time of the device's last `device.conflict` event.
     """
 
-    logs: tuple[Mark, ...] = ()
+    logs: tuple[HighWaterMark, ...] = ()
     conflict_ms: int | None = None
 
-    def of(self, log: str) -> Mark:
+    def of(self, log: str) -> HighWaterMark:
         """Return the high-water mark of the device's event log with the id `log`. An unknown log has a mark of 0."""
-        return next((mark for mark in self.logs if mark.log == log), Mark(log))
+        return next((mark for mark in self.logs if mark.log == log), HighWaterMark(log))
 
 
 class Notice(NamedTuple):
@@ -47,10 +47,10 @@ class Progress(NamedTuple):
 
     records: list[Record]
     notices: list[Notice]
-    marks: Marks
+    marks: HighWaterMarks
 
 
-def contradicts(batch: Batch, mark: Mark) -> bool:
+def contradicts(batch: Batch, mark: HighWaterMark) -> bool:
     """Return whether the batch conflicts with the stored records, by having a different CRC for the last one."""
     return _crcs(batch).get(mark.hwm, mark.crc) != mark.crc
 
@@ -59,7 +59,7 @@ def _crcs(batch: Batch) -> dict[int, int]:
     return {batch.first - 1: batch.previous_crc} | {record.seq: record.crc for record in batch.records}
 
 
-def _continued(marks: Marks, batch: Batch) -> int:
+def _continued(marks: HighWaterMarks, batch: Batch) -> int:
     """Return the number of the last record already stored from the device log that `batch` belongs to.
 
     Returns 0 for an unknown log. Logs are matched by CRC, because the device may have lost the log's id. If several
@@ -69,7 +69,9 @@ def _continued(marks: Marks, batch: Batch) -> int:
     return max((mark.hwm for mark in marks.logs if crcs.get(mark.hwm) == mark.crc), default=0)
 
 
-def advance(marks: Marks, log: str, parent: str | None, batch: Batch, now_ms: int) -> Progress | None:
+def advance(
+    marks: HighWaterMarks, log: str, parent: str | None, batch: Batch, now_ms: int
+) -> Progress | None:
     """Compare a device's batch with the records already received, and return what to store.
 
     The result has the new records, notices such as `device.gap`, and the updated high-water marks. It is None if no
@@ -90,5 +92,8 @@ def advance(marks: Marks, log: str, parent: str | None, batch: Batch, now_ms: in
     if alternates and (conflict_ms is None or abs(now_ms - conflict_ms) >= CONFLICT_PAUSE_MS):
         conflict_ms = now_ms
         notices.append(Notice("device.conflict", {"logs": [log, marks.logs[0].log]}))
-    logs = (Mark(log, records[-1].seq, records[-1].crc), *(each for each in marks.logs if each != mark))
-    return Progress(records, notices, Marks(logs[:LOGS_MAX], conflict_ms))
+    logs = (
+        HighWaterMark(log, records[-1].seq, records[-1].crc),
+        *(each for each in marks.logs if each != mark),
+    )
+    return Progress(records, notices, HighWaterMarks(logs[:LOGS_MAX], conflict_ms))

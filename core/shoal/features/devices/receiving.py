@@ -11,7 +11,7 @@ import msgspec
 from shoal.base.ids import EventIds
 from shoal.errors import EventDeleted, EventIdReused, StreamTombstoned
 from shoal.features.devices.events import Draft, Drafter, Uploader, writes_of
-from shoal.features.devices.log_progress import Mark, Marks, Progress, advance
+from shoal.features.devices.log_progress import HighWaterMark, HighWaterMarks, Progress, advance
 from shoal.features.devices.wire import Batch
 from shoal.store.documents import Revision
 from shoal.store.local import LocalStore
@@ -19,14 +19,14 @@ from shoal.store.local import LocalStore
 _log = logging.getLogger("shoal.devices")
 
 
-async def load_marks(store: LocalStore, device: str) -> Revision[Marks]:
+async def load_marks(store: LocalStore, device: str) -> Revision[HighWaterMarks]:
     """Load the number and checksum of the last stored record of each of a device's logs. Raises Unavailable."""
     return await store.documents.load(f"devices/marks/{device}", partial(_decode, device))
 
 
-def _decode(device: str, content: bytes | None, _secrets: bytes | None) -> Marks:
+def _decode(device: str, content: bytes | None, _secrets: bytes | None) -> HighWaterMarks:
     try:
-        return msgspec.json.decode(content or b"[]", type=Marks)
+        return msgspec.json.decode(content or b"[]", type=HighWaterMarks)
     except ValueError as error:
         # It is safe to forget which events were received: if the device resends any, their ids identify them as
         # duplicates.
@@ -37,10 +37,12 @@ def _decode(device: str, content: bytes | None, _secrets: bytes | None) -> Marks
             device,
             str(error),
         )
-        return Marks()
+        return HighWaterMarks()
 
 
-async def receive(store: LocalStore, source: Uploader, batch: Batch, ids: EventIds, now_ms: int) -> Mark:
+async def receive(
+    store: LocalStore, source: Uploader, batch: Batch, ids: EventIds, now_ms: int
+) -> HighWaterMark:
     """Store the new records of a batch from a device's log. Raises Unavailable.
 
     Returns the mark that identifies the last stored record of that log.
@@ -82,7 +84,7 @@ async def _drafts(store: LocalStore, source: Uploader, progress: Progress) -> li
 
 
 async def _without_stored(
-    store: LocalStore, source: Uploader, drafts: list[Draft], logs: Sequence[Mark]
+    store: LocalStore, source: Uploader, drafts: list[Draft], logs: Sequence[HighWaterMark]
 ) -> list[Draft]:
     """Return `drafts` without those whose record was already stored from one of the device's `logs`."""
     by_id = {

@@ -28,8 +28,6 @@ DEVICE_REPORTS = frozenset(
 
 # The private documents that a salvage and a restore must understand, as they run without the features that write them.
 ALARM_COLLECTION = "alarms"
-DEFAULT_TARGETS_ITEM = ""
-"""The item among the alarms that has the default targets. No alarm can have this name."""
 CONNECTOR_COLLECTION = "connectors"
 DEVICE_REGISTRY = "devices/registry"
 COLLECTIONS = (ALARM_COLLECTION, CONNECTOR_COLLECTION)

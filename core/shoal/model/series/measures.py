@@ -10,8 +10,8 @@ from itertools import chain, islice, pairwise
 
 from shoal.model.series.runs import (
     HOLD_US,
-    Mark,
     Run,
+    RunMark,
     integral,
     may_sleep,
     may_wake,
@@ -25,7 +25,7 @@ from shoal.model.time.timestamps import Span
 def with_increases(series: Series, intervals: Intervals, earlier: Run, later: Run) -> Series:
     """Add how much a counter grew in each interval, and the time that these amounts cover."""
     marks, starts_us = zip(*_assigned(series, intervals, without_blanks(earlier), later), strict=True)
-    counted: dict[int, list[Mark]] = {}
+    counted: dict[int, list[RunMark]] = {}
     for before, index in pairwise(true_readings(marks)):
         if starts_us[index] in series.points:
             counted.setdefault(starts_us[index], [marks[before]]).append(marks[index])
@@ -36,7 +36,7 @@ def with_increases(series: Series, intervals: Intervals, earlier: Run, later: Ru
 
 def _assigned(
     series: Series, intervals: Intervals, earlier: Run, later: Run
-) -> Iterator[tuple[Mark, int | None]]:
+) -> Iterator[tuple[RunMark, int | None]]:
     """Yield each reading with the start of the interval to which it adds, or with None if it is only a neighbour.
 
     A reading on a boundary adds to the interval that ends there, if that has a reading. This also holds at the ends of
@@ -54,7 +54,7 @@ def _assigned(
             yield mark, _closed_by(mark, intervals, last_us)
 
 
-def _closed_by(later: Mark, intervals: Intervals, last_us: float) -> int | None:
+def _closed_by(later: RunMark, intervals: Intervals, last_us: float) -> int | None:
     """Return the start of the range's last interval, if it includes `last_us` and `later` lies on its boundary."""
     if intervals.every is None or later.time_us != intervals.whole.until_us + 1:
         return None
@@ -62,8 +62,8 @@ def _closed_by(later: Mark, intervals: Intervals, last_us: float) -> int | None:
     return start_us if start_us <= last_us <= until_us < later.time_us else None
 
 
-def _growth(marks: list[Mark]) -> float:
-    return marks[-1].value - marks[0].value + sum(map(Mark.extra_after, marks[1:], marks))
+def _growth(marks: list[RunMark]) -> float:
+    return marks[-1].value - marks[0].value + sum(map(RunMark.extra_after, marks[1:], marks))
 
 
 def _start_before(intervals: Intervals, start_us: int) -> int:

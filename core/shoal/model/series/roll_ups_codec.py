@@ -38,7 +38,7 @@ import msgspec
 
 from shoal.errors import DatabaseCorrupt
 from shoal.model.series.roll_ups_runs import Stored, compacted, from_timed, from_untimed, timed, untimed
-from shoal.model.series.runs import Mark, Run
+from shoal.model.series.runs import Run, RunMark
 from shoal.model.series.series import Value
 from shoal.model.time.timestamps import Span
 
@@ -341,10 +341,10 @@ class Reader:
         if not part:
             area = math.nan if self.version == FIRST_VERSION else 0.0
             values = zip(timing.starts_us, self.values(key, timing.starts_us)[0], strict=True)
-            return [(Mark(*each, None, area),) for each in values]
+            return [(RunMark(*each, None, area),) for each in values]
         numbers, heads, tails = self._numbers(part, count), part[:count], part[count : 2 * count]
-        firsts = map(Mark, timing.first_times_us, numbers[4 * count :])
-        lasts = map(Mark, timing.last_times_us, numbers[3 * count :])
+        firsts = map(RunMark, timing.first_times_us, numbers[4 * count :])
+        lasts = map(RunMark, timing.last_times_us, numbers[3 * count :])
         extras, rest = numbers[5 * count :], iter(numbers[6 * count :])
         if self.version == FIRST_VERSION:
             edges = [[next(rest)] if each else [] for each in heads + tails]

@@ -31,7 +31,7 @@ from shoal.model.series.roll_ups_codec import (
     encode,
 )
 from shoal.model.series.roll_ups_fields import Reading, admit, describe, dotted_keys, fill, nested_name
-from shoal.model.series.runs import Mark, Run, joined, run_of, without_blanks
+from shoal.model.series.runs import Run, RunMark, joined, run_of, without_blanks
 from shoal.model.series.series import Value
 from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span, happened
@@ -288,8 +288,8 @@ def _cell(old: Cell | None, samples: Sequence[_Sample], blanks: _Blanks, *, stat
 
 def _extended(old: Cell, run: Run, samples: Sequence[_Sample]) -> Run:
     """Extend the run of `old` at both ends. It cannot take readings in between."""
-    before = (Mark(sample[0], sample[2]) for sample in samples if sample[0] < old.first_us)
-    after = (Mark(sample[0], sample[2]) for sample in samples if sample[:2] > old.last[:2])
+    before = (RunMark(sample[0], sample[2]) for sample in samples if sample[0] < old.first_us)
+    after = (RunMark(sample[0], sample[2]) for sample in samples if sample[:2] > old.last[:2])
     return joined((before, run, after))
 
 

@@ -15,7 +15,7 @@ from collections.abc import Sequence
 from itertools import chain
 from typing import Final, NamedTuple
 
-from shoal.model.series.runs import Mark, Run, integral, is_near_zero, settled, summed_up, true_readings
+from shoal.model.series.runs import Run, RunMark, integral, is_near_zero, settled, summed_up, true_readings
 
 NOISY_PEAKS: Final = 10
 """A field is noise if a row has this many peaks of it, and at least one in eight of its marks is a peak."""
@@ -68,20 +68,20 @@ def timed(run: Run) -> Stored:
     )
 
 
-def from_timed(first: Mark, last: Mark, stored: Stored) -> Run:
+def from_timed(first: RunMark, last: RunMark, stored: Stored) -> Run:
     """Undo `timed`."""
     head, tail, extra, area, inner, offsets_us, blank_us = stored
     marks = [first] if head + tail > 1 else []
     for value, offset_us in zip(inner, map(int, offsets_us), strict=True):
         marks.append(
-            Mark(first.time_us + offset_us if len(marks) < head else last.time_us - offset_us, value)
+            RunMark(first.time_us + offset_us if len(marks) < head else last.time_us - offset_us, value)
         )
     marks.append(last)
     if tail:
         time_us, value = marks[head][:2]
-        marks[head] = Mark(time_us, value, extra, area, time_us - marks[head - 1].time_us - int(blank_us))
+        marks[head] = RunMark(time_us, value, extra, area, time_us - marks[head - 1].time_us - int(blank_us))
     else:
-        marks[-1] = Mark(last.time_us, last.value, None, area, -int(blank_us))
+        marks[-1] = RunMark(last.time_us, last.value, None, area, -int(blank_us))
     return (*marks,)
 
 
@@ -97,13 +97,13 @@ def untimed(run: Run) -> Stored:
     return Stored(head, tail, extra, math.nan, inner, ())
 
 
-def from_untimed(first: Mark, last: Mark, count: int, stored: Stored) -> Run:
+def from_untimed(first: RunMark, last: RunMark, count: int, stored: Stored) -> Run:
     """Undo `untimed` for an interval of `count` readings."""
-    last = Mark(last.time_us, last.value, None, math.nan)
+    last = RunMark(last.time_us, last.value, None, math.nan)
     if count <= 2:
         return (first, last)[-count:]
-    head = [first, Mark(min(first.time_us + 1, last.time_us), stored.inner[0])] if stored.head else [first]
+    head = [first, RunMark(min(first.time_us + 1, last.time_us), stored.inner[0])] if stored.head else [first]
     if not stored.tail:
-        return (*head, Mark(last.time_us, last.value, stored.extra, math.nan))
-    before = Mark(last.time_us, stored.inner[-1])
+        return (*head, RunMark(last.time_us, last.value, stored.extra, math.nan))
+    before = RunMark(last.time_us, stored.inner[-1])
     return (*head, before._replace(extra=stored.extra - last.extra_after(before)), last)

@@ -36,7 +36,7 @@ EDGE_READINGS: Final = 16
 """A run keeps about this many readings at each end at most, even if all of them are in doubt."""
 
 
-class Mark(NamedTuple):
+class RunMark(NamedTuple):
     """A reading that a run keeps. `is_first` marks the first reading of another meter.
 
     If `extra` is set, readings before this one were summed up. Since the previous mark, the counter has then grown by
@@ -51,7 +51,7 @@ class Mark(NamedTuple):
     held_us: int = 0
     is_first: bool = False
 
-    def extra_after(self, before: Mark) -> float:
+    def extra_after(self, before: RunMark) -> float:
         """Return what a counter has gained since `before`, beyond the difference of the two readings."""
         if self.is_first:
             return before.value - self.value
@@ -60,7 +60,7 @@ class Mark(NamedTuple):
         return before.value - min(self.value, 0.0) if _is_reset(before.value, self.value) else 0.0
 
 
-Run = tuple[Mark, ...]
+Run = tuple[RunMark, ...]
 
 
 def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool = True) -> Run:
@@ -80,10 +80,12 @@ def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool
         steps_us = [*map(sub, times_us[edge : 1 - edge], times_us[edge - 1 :])]
         if max(steps_us) <= HOLD_US:
             area = sum(map(mul, steps_us, values[edge - 1 :]))
-            middle = Mark(times_us[-edge], values[-edge], 0.0 if is_calm else math.nan, area, sum(steps_us))
-            tail = map(Mark, times_us[1 - edge :], values[1 - edge :])
-            return joined([map(Mark, times_us[:edge], values), [middle], tail])
-    return joined([map(Mark, times_us, values)])
+            middle = RunMark(
+                times_us[-edge], values[-edge], 0.0 if is_calm else math.nan, area, sum(steps_us)
+            )
+            tail = map(RunMark, times_us[1 - edge :], values[1 - edge :])
+            return joined([map(RunMark, times_us[:edge], values), [middle], tail])
+    return joined([map(RunMark, times_us, values)])
 
 
 def _is_calm(values: list[float]) -> bool:
@@ -91,20 +93,20 @@ def _is_calm(values: list[float]) -> bool:
     return values == sorted(values) or min(values) >= RESET_BELOW * max(values)
 
 
-def joined(runs: Iterable[Iterable[Mark]], *, is_counter: bool = True) -> Run:
+def joined(runs: Iterable[Iterable[RunMark]], *, is_counter: bool = True) -> Run:
     """Return the run of the readings of `runs`, which are in time order. Unless `is_counter`, `extra` is NaN."""
     marks = (*chain.from_iterable(runs),)
     readings = without_blanks(marks)
     if is_counter or len(readings) < 2:
         run = _reduced(readings, 0, len(readings))
     else:
-        run = (readings[0], Mark(*readings[-1][:2], math.nan, *integral(readings)))
+        run = (readings[0], RunMark(*readings[-1][:2], math.nan, *integral(readings)))
     if len(readings) == len(marks):
         return run
     return _with_blanks(run, [mark.time_us for mark in marks], [mark.value for mark in marks])
 
 
-def without_blanks(marks: Iterable[Mark]) -> Run:
+def without_blanks(marks: Iterable[RunMark]) -> Run:
     """Return the marks that are readings."""
     return (*[mark for mark in marks if not math.isnan(mark.value)],)
 
@@ -112,15 +114,15 @@ def without_blanks(marks: Iterable[Mark]) -> Run:
 def _with_blanks(run: Run, times_us: Sequence[int], values: Sequence[float]) -> Run:
     """Add the blanks among `values` to the run of the others. Those between two readings only shorten its integral."""
     if not run:
-        return (Mark(times_us[0], math.nan),)
+        return (RunMark(times_us[0], math.nan),)
     readings = [*compress(range(len(values)), map(math.isfinite, values))]
     area, held_us = run[-1].area, run[-1].held_us
     for before, after in pairwise(readings):
         if after > before + 1:
             blank_us = max(0, min(times_us[after], times_us[before] + HOLD_US) - times_us[before + 1])
             area, held_us = area - values[before] * blank_us, held_us - blank_us
-    head = [Mark(times_us[0], math.nan)] if times_us[0] < run[0].time_us else []
-    tail = [Mark(times_us[readings[-1] + 1], math.nan)] if math.isnan(values[-1]) else []
+    head = [RunMark(times_us[0], math.nan)] if times_us[0] < run[0].time_us else []
+    tail = [RunMark(times_us[readings[-1] + 1], math.nan)] if math.isnan(values[-1]) else []
     return (*head, *run[:-1], run[-1]._replace(area=area, held_us=held_us), *tail)
 
 
@@ -134,15 +136,15 @@ def settled(runs: Sequence[Run]) -> Iterator[Run]:
             yield _reduced(marks, start, start := start + len(run))
 
 
-def summed_up(marks: Run) -> Mark:
+def summed_up(marks: Run) -> RunMark:
     """Return the last mark with the sums of all steps, so that it can directly follow the first one."""
     _, values, extras, _, _, firsts = zip(*marks, strict=True)
     extra = sum(filter(None, extras[1:]), 0.0)
     # False readings add nothing where no reading is a reset, and they are slow to find.
     if any(firsts) or not (math.isnan(extra) or _is_calm([*values])):
         counted = [marks[index] for index in true_readings(marks)]
-        extra = sum(map(Mark.extra_after, counted[1:], counted), 0.0)
-    return Mark(marks[-1].time_us, marks[-1].value, extra, *integral(marks))
+        extra = sum(map(RunMark.extra_after, counted[1:], counted), 0.0)
+    return RunMark(marks[-1].time_us, marks[-1].value, extra, *integral(marks))
 
 
 def integral(marks: Run) -> tuple[float, int]:
@@ -157,7 +159,7 @@ def integral(marks: Run) -> tuple[float, int]:
     return area, held_us
 
 
-def true_readings(marks: Sequence[Mark]) -> list[int]:
+def true_readings(marks: Sequence[RunMark]) -> list[int]:
     """Return the indexes of a counter's readings, without those of short excursions and the zeros of a sleep."""
     found: list[int] = []
     index = zeros = 0
@@ -175,12 +177,12 @@ def true_readings(marks: Sequence[Mark]) -> list[int]:
     return found
 
 
-def may_sleep(mark: Mark) -> bool:
+def may_sleep(mark: RunMark) -> bool:
     """Whether a mark stands for nothing but zeros."""
     return not (mark.value or mark.extra or mark.is_first)
 
 
-def may_wake(mark: Mark) -> bool:
+def may_wake(mark: RunMark) -> bool:
     """Whether a mark is a single step to a value that could end a sleep."""
     return mark.value >= SLEEPS_FROM and mark.extra is None and not mark.is_first
 
@@ -194,7 +196,7 @@ def _is_reset(before: float, value: float) -> bool:
     return before > 0 and value < RESET_BELOW * before
 
 
-def _excursion(marks: Sequence[Mark], index: int) -> int:
+def _excursion(marks: Sequence[RunMark], index: int) -> int:
     """Return how many readings after `index` are false, if that one is true. The last return wins."""
     before, length, nearest = marks[index].value, 0, math.inf
     for count, after in enumerate(marks[index + 1 : index + SHORT_READINGS + 2]):
@@ -259,6 +261,6 @@ def _through_zeros(marks: Run) -> Run:
     """Return the marks after the first, with just enough zeros before the last that they are no short excursion."""
     if len(marks) <= SHORT_READINGS + 2 and all(mark.extra is None for mark in marks[1:]):
         return marks[1:]
-    zeros, last = (Mark(marks[1].time_us, 0.0),) * SHORT_READINGS, Mark(*marks[-1][:2])
+    zeros, last = (RunMark(marks[1].time_us, 0.0),) * SHORT_READINGS, RunMark(*marks[-1][:2])
     area, held_us = map(sub, integral(marks), integral((marks[0], *zeros, last)))
     return (*zeros, last._replace(area=area, held_us=held_us))

@@ -12,7 +12,7 @@ from operator import attrgetter
 from typing import Final, NamedTuple
 
 from shoal.model.series.blocks import Blocks, Values
-from shoal.model.series.runs import Mark, Run, joined, run_of
+from shoal.model.series.runs import Run, RunMark, joined, run_of
 from shoal.model.series.series import Intervals, Series, SeriesQuery, Summary, Value
 from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span
@@ -51,7 +51,7 @@ class _Readings(NamedTuple):
 
     @classmethod
     def of_blank(cls, blank: Value) -> _Readings:
-        return cls(blank.clock_us, blank, (Mark(blank.clock_us, math.nan),), None)
+        return cls(blank.clock_us, blank, (RunMark(blank.clock_us, math.nan),), None)
 
 
 def _only_first(part: RolledUp) -> RolledUp | None:
@@ -73,7 +73,7 @@ class Timeline:
         self._query = query
         self._length_us = self.intervals.length_us
         self._points: dict[int, Summary] = {}
-        self._runs: dict[int, list[Mark]] = {}
+        self._runs: dict[int, list[RunMark]] = {}
         self._joined = partial(joined, is_counter=query.increase)
         self._interval = Span(0, -1)
         self._reached: tuple[float, int] = (-math.inf, 0)
@@ -219,7 +219,7 @@ class Timeline:
         for index in blocks.overlapping(span):
             first_us = blocks.first_us[index]
             last = Value(blocks.last_us[index], blocks.last_positions[index], None)
-            run = (*map(Mark._make, blocks.runs[index]),) if first_us >= span.since_us else None
+            run = (*map(RunMark._make, blocks.runs[index]),) if first_us >= span.since_us else None
             if run and self._query.increase and any(math.isnan(mark.extra or 0.0) for mark in run):
                 run = None
             yield _Readings(first_us, last, run, partial(cached.load, index))
@@ -252,7 +252,7 @@ class Timeline:
             self._extend(part.first_us, part.run, part.last)
         elif part.last[:2] > self._reached:
             # It overlaps a roll-up of another length, so only its last reading has a known place.
-            self._extend(part.first_us, (Mark(part.last.clock_us, part.last.number),), part.last)
+            self._extend(part.first_us, (RunMark(part.last.clock_us, part.last.number),), part.last)
 
     def _count_singly(self, readings: Sequence[tuple[int, int, float]]) -> None:
         """Count sorted readings. A late one in the midst of rolled-up readings has no known place, and is left out."""

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from shoal.base.findings import Finding
 from shoal.base.jobs import Job
 from shoal.errors import ShoalError
-from shoal.model.backup_rounds import FORKED, Cursor, FolderFacts
+from shoal.model.backup_rounds import Cursor, FolderFacts, ForkNotice
 from shoal.node.backups.ports import BackedUpNode
 from shoal.node.forks import PROOFS_KEPT, Forks
 from shoal.node.state_file import StateFile, Workplace
@@ -131,7 +131,7 @@ class ForkedBackups(Job):
         for name, store in [] if shared else [*self._node.stores.items()]:
             with suppress(ShoalError):  # Damage has its own finding, and must not hide this one.
                 by_clock[name] = await _last_stored_before(store, facts.made_us)
-        is_own = cursor.index != FORKED
+        is_own = ForkNotice.in_cursor(cursor) is None
         last_index = cursor.index if is_own else facts.last_index
         return LeftFolder(
             _path(cursor, facts), is_own, last_index, facts.made_us, facts.members, shared, by_clock
@@ -154,7 +154,8 @@ class ForkedBackups(Job):
 
 
 def _path(cursor: Cursor, facts: FolderFacts) -> str:
-    history = cursor.mark if cursor.index == FORKED else cursor.history
+    fork = ForkNotice.in_cursor(cursor)
+    history = fork.branch if fork else cursor.history
     return quote(facts.path) if facts.path else f"DIR/shoal-*-{history}*"
 
 

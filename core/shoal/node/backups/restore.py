@@ -22,8 +22,8 @@ from shoal.node.backups.secret_rows import read_documents, write_documents
 from shoal.node.backups.secrets import without_sessions
 from shoal.observe.advice import advise
 from shoal.observe.incidents import BackupsDamaged
-from shoal.raft.history import MARK_BYTES
 from shoal.raft.log import HardState, Kind
+from shoal.raft.retired import MARK_BYTES
 from shoal.raft.state import Own
 from shoal.storage.backups.round_file import decode_round
 from shoal.storage.dependencies import Dependencies

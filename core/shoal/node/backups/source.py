@@ -12,12 +12,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from shoal.errors import Unavailable
-from shoal.model.backup_rounds import FORKED, UNKNOWN_FOLDER, Changes, Cursor, FolderFacts
+from shoal.model.backup_rounds import UNKNOWN_FOLDER, Changes, Cursor, FolderFacts, ForkNotice
 from shoal.node.backups.files import Backups, origins_of
 from shoal.node.backups.forked import ForkedBackups
 from shoal.node.backups.ports import BackedUpNode
+from shoal.raft.entry_ids import TERM_IDS
 from shoal.raft.history import history_id
-from shoal.raft.marks import TERM_IDS
+from shoal.storage.backups.changes import changes_after
 from shoal.storage.disk.workers import run_job
 from shoal.storage.journal.journal import Journal
 from shoal.storage.journal.segment import SegmentError
@@ -65,13 +66,13 @@ class NodeSource:
         if cursor.history == self._history():
             return False
         origins = origins_of(self._node)
-        if cursor.index == FORKED:
-            is_sibling = cursor.mark not in (self._history(), *origins)
-            if is_sibling and origins.get(cursor.history):
-                forked.note_forked_origin(cursor.history)
+        if fork := ForkNotice.in_cursor(cursor):
+            is_sibling = fork.branch not in (self._history(), *origins)
+            if is_sibling and origins.get(fork.origin):
+                forked.note_forked_origin(fork.origin)
                 return False
             # A disk that went back twice has left two histories behind.
-            return is_sibling and cursor.history == forked.forks.left_history
+            return is_sibling and fork.origin == forked.forks.left_history
         has_forked = origins.get(cursor.history) == 0 or forked.is_forked_origin(cursor.history)
         is_news = folder.is_unreported or forked.lacks_details(cursor, folder)
         return has_forked and is_news and (await self._following(cursor)).verdict == "other"
@@ -121,9 +122,6 @@ class NodeSource:
         return await run_job(node.helper, partial(self._read, cursor, decider.applied_index))
 
     def _read(self, cursor: Cursor, applied: int) -> Changes:
-        # Imported late, because LZ4 takes memory that most single nodes can save.
-        from shoal.storage.backups.changes import changes_after
-
         self._node.engine.write_ahead()
         try:
             return changes_after(cursor, self._journal, self._tail, applied)

@@ -7,8 +7,8 @@ from functools import cached_property
 from pathlib import Path
 
 from shoal.errors import InvalidRequest, StorageError
+from shoal.raft.entry_ids import TERM_IDS
 from shoal.raft.log import Kind
-from shoal.raft.marks import TERM_IDS
 from shoal.salvage.backups.earlier import EarlierFolder
 from shoal.salvage.backups.reading import Chunks
 from shoal.salvage.backups.rows import Backup

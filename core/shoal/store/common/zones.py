@@ -6,6 +6,7 @@ import re
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
 from typing import Final
+from zoneinfo import ZoneInfo
 
 from shoal.errors import InvalidRequest
 
@@ -17,8 +18,6 @@ def parse_zone(name: str, pointer: str) -> tzinfo:
     """Return the zone for a name such as Europe/Berlin, UTC or +01:00. May read a file. Raises InvalidRequest."""
     if name == "UTC":
         return UTC
-    from zoneinfo import ZoneInfo  # It takes 300 KB, and most nodes are never asked for a zone.
-
     with suppress(LookupError, ValueError, OSError):
         if _NAME.fullmatch(name):
             return ZoneInfo(name)

@@ -6,12 +6,12 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from shoal.model.series.runs import Mark, integral, joined, run_of, settled
+from shoal.model.series.runs import RunMark, integral, joined, run_of, settled
 from tests.support.counters import added
 
 
 def marks(values, minutes=1):
-    return [Mark(index * minutes * 60 * 10**6, value) for index, value in enumerate(values)]
+    return [RunMark(index * minutes * 60 * 10**6, value) for index, value in enumerate(values)]
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from shoal.model.series import roll_ups_merge
 from shoal.model.series.roll_ups import Reader, RollUp, check, column, field_names, intervals
 from shoal.model.series.roll_ups_fields import NUMBER_FIELDS
 from shoal.model.series.roll_ups_merge import REPORTED_FIELDS, drop_before, merge, touched
-from shoal.model.series.runs import Mark, integral, run_of
+from shoal.model.series.runs import RunMark, integral, run_of
 from shoal.model.series.series import Fields, Summary, Value, field_path
 from shoal.model.time.timestamps import happened
 from shoal.types import decode_payload
@@ -122,7 +122,7 @@ def test_a_late_reading_between_others_counts_but_leaves_the_increase_alone() ->
         (3,),
         (1,),
         (6,),
-        [(Mark(10, 5), Mark(30, 6))],
+        [(RunMark(10, 5), RunMark(30, 6))],
     )
 
 

@@ -53,8 +53,8 @@ async def carry_over(
         return state, f"It had not started yet, and starts from {new.start}."
     if replace(former, url=new.url) != new or not new.is_to_shoal:
         saved = replace(saved, ledger=Ledger())
-    elif former.url != new.url:  # A lease keeps copies out only at one target, and under one token.
-        saved = replace(saved, ledger=replace(saved.ledger, leases={}))
+    elif former.url != new.url:  # A fence keeps copies out only at one target, and under one token.
+        saved = replace(saved, ledger=replace(saved.ledger, runs={}))
     if moved and new.start == "beginning":
         if saved.ledger.entries:
             said = f"Its destination changed. {_BY_RECEIPT} Otherwise it sends all events again, from the beginning."

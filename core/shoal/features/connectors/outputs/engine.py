@@ -89,7 +89,7 @@ class Output:
                     self._prepared.set()
                     if keeper:
                         async with asyncio.timeout(SEND_S):
-                            await self._place.take_lease(keeper)
+                            await self._place.fence_off(keeper)
                     with self._store.output_progress.feed(self._context.name) as feed:
                         await self._send_all(feed, target, keeper)
             except (Outage, WrongSetup, OSError) as error:

@@ -1,4 +1,17 @@
-"""An output's list of the receipts that other stores have saved for it, and how far each of them can be trusted."""
+"""An output's list of the receipts that other stores have saved for it, and how far each of them can be trusted.
+
+Suppose that an output has sent its events through position 900, and its target is then restored from a backup. The
+target's receipt now says 700, so the output continues after 700. That is right only if the receipt still means what it
+meant when it was written. Three things can change its meaning:
+
+- The output goes back, or unparks events that a receipt has passed over. It then begins a new *round*.
+- This store is restored, so that positions stand for other events. The output then takes a new *name*.
+- A copy of this store's disk writes under the same name. Each *run*, which lasts until the output or its node restarts,
+  therefore takes a fencing token. A run that finds a token that it does not know takes a new name too.
+
+In each case, the earlier receipts get a limit beyond which they prove nothing. Trusting a receipt too little only sends
+events again, whereas trusting it too much would leave a gap. This module does no I/O.
+"""
 
 from __future__ import annotations
 
@@ -8,6 +21,7 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec.structs import replace
 
+from shoal.features.connectors.outputs.fencing import Fence, fence_id, latest_token, next_token
 from shoal.model.receipts import MAX_ASKED, Progress
 
 _STEM: Final = 8
@@ -15,59 +29,69 @@ _STEM: Final = 8
 
 
 class Entry(NamedTuple):
-    """A receipt of this round or a later one proves nothing beyond `limit`, which is None while the round lasts."""
+    """A receipt that a target has saved in one round."""
 
     receipt_id: str
     round: int
+    """The entry applies only if the target's receipt is of this round or a later one."""
     limit: int | None = None
+    """The position beyond which the receipt proves nothing. It is None while the round lasts, and then only falls."""
+
+    def trusted_through(self, reached: int) -> int:
+        """Return the limit. In the current round, that is the position that the output has `reached`."""
+        return reached if self.limit is None else self.limit
 
 
 class Ledger(msgspec.Struct, frozen=True):
-    """`sender` is the output's random name at its targets, and `history` is that of its own store.
-
-    Another history or selection of events gets another name, because a position then means something else.
-    `ahead` has the positions of receipts that cover events which this store may have lost in its own restore.
-    A lease is the round of a second receipt. Each run lowers it at random, and the target then refuses former runs.
-    `leases` maps those that the target may have to this store's head after their run, or None while that lasts.
-    """
+    """The part of an output's saved state that is about receipts. Each method that changes it returns a new one."""
 
     sender: str = ""
+    """The output's name at its targets: 16 random hexadecimal digits."""
     history: str = ""
+    """The history id that this store had when it drew the name."""
     round: int = 0
+    """The current round. It only rises."""
     entries: tuple[Entry, ...] = ()
+    """The last `MAX_ASKED` receipts, oldest first. Only those of the current round have no limit."""
     ahead: dict[str, int] = {}
-    leases: dict[int, int | None] = {}
+    """The positions of the receipts that cover events which this store may have lost in its own restore."""
+    runs: dict[int, int | None] = msgspec.field(default_factory=dict, name="leases")
+    """Maps the fencing token of a run to the last position that it can have sent, or to None while it lasts.
+
+    There are at most two: the run whose token was last seen at the target, and the latest run, which may not have
+    stored its token there yet. With none, the next connection takes a new name.
+    """
 
     def asked(self) -> tuple[str, ...]:
-        """Return the ids of the receipts, and then that of the last one's lease, in which the name is reversed."""
-        ids = [each.receipt_id for each in self.entries]
-        lease = [f"{token}.{name[::-1]}" for token, name in (each.split(".") for each in ids[-1:])]
-        return (*dict.fromkeys(ids), *lease)[-MAX_ASKED:]
+        """Return the ids of the receipts to ask a target for. They include the fence of the latest."""
+        if not self.entries:
+            return ()
+        ids = dict.fromkeys(each.receipt_id for each in self.entries)
+        return (*ids, fence_id(self.entries[-1].receipt_id))[-MAX_ASKED:]
+
+    def held(self, receipts: Mapping[str, Progress], reached: int) -> int | None:
+        """Return the position through which a target with `receipts` needs nothing, or None if none of them applies."""
+        proven = []
+        for entry in self.entries:
+            receipt = receipts.get(entry.receipt_id)
+            if receipt is not None and receipt.round >= entry.round:
+                proven.append(min(receipt.position, entry.trusted_through(reached)))
+        return max(proven, default=None)
 
     def compared_with(self, receipts: Mapping[str, Progress]) -> Ledger:
         """Note which of the target's receipts reach beyond a former history of this store."""
-        ahead = {
-            name: each.position
-            for name, each in receipts.items()
-            if f".{self.sender[:_STEM]}" not in name and self.held({name: each}, 0) != each.position
-        }
+        ahead = {}
+        for receipt_id, receipt in receipts.items():
+            is_of_this_history = f".{self.sender[:_STEM]}" in receipt_id
+            if not is_of_this_history and self.held({receipt_id: receipt}, 0) != receipt.position:
+                ahead[receipt_id] = receipt.position
         return replace(self, ahead=ahead)
-
-    def leased(self, receipts: Mapping[str, Progress], reached: int, random_name: str) -> Ledger:
-        """Draw a lease for this run. Take another name too, unless `receipts` show that no copy has used this one."""
-        step = 1 + int(random_name[:7], 16)
-        if self.entries and (lease := receipts.get(self.asked()[-1])) and lease.round in self.leases:
-            head, found = self.leases[lease.round], receipts.get(self.entries[-1].receipt_id)
-            if head is None or (found and found <= (self.round, head)):
-                leases = {lease.round: head, min(self.leases) - step: None}
-                return self if None in self.leases.values() else replace(self, leases=leases)
-        sender = self.sender[:_STEM] + random_name[_STEM:]
-        return replace(self.next_round(reached), sender=sender, leases={10**18 - step: None})
 
     def noted(self, receipt_ids: Iterable[str]) -> Ledger:
         """Add the receipts that the target has just saved."""
-        entries = dict.fromkeys([*self.entries, *(Entry(each, self.round) for each in receipt_ids)])
-        return replace(self, entries=(*entries,)[-MAX_ASKED:])
+        added = [Entry(each, self.round) for each in receipt_ids]
+        distinct = tuple(dict.fromkeys([*self.entries, *added]))
+        return replace(self, entries=distinct[-MAX_ASKED:])
 
     def next_round(self, reached: int, retried: int | None = None) -> Ledger:
         """End the round at the position that the output has `reached`. The next connection takes another name.
@@ -75,18 +99,41 @@ class Ledger(msgspec.Struct, frozen=True):
         `retried` is the first event that is about to be unparked. Earlier receipts have passed over it.
         """
         entries = []
-        for each in self.entries:
-            limit = reached if each.limit is None else each.limit
-            entries.append(each._replace(limit=limit if retried is None else min(limit, retried - 1)))
-        return replace(self, round=self.round + 1, entries=(*entries,), leases={})
+        for entry in self.entries:
+            limit = entry.trusted_through(reached)
+            if retried is not None:
+                limit = min(limit, retried - 1)
+            entries.append(entry._replace(limit=limit))
+        return replace(self, round=self.round + 1, entries=tuple(entries), runs={})
 
-    def held(self, receipts: Mapping[str, Progress], reached: int) -> int | None:
-        """Return the position through which a target with `receipts` needs nothing, or None if it has none."""
-        return max(
-            (
-                min(found.position, reached if each.limit is None else each.limit)
-                for each in self.entries
-                if (found := receipts.get(each.receipt_id)) and found.round >= each.round
-            ),
-            default=None,
-        )
+    @property
+    def fence(self) -> Fence:
+        """The fence of the latest run. There is one after `with_fence`."""
+        return Fence(self.sender, latest_token(self.runs))
+
+    def with_fence(self, receipts: Mapping[str, Progress], reached: int, random_name: str) -> Ledger:
+        """Give this run a fencing token. Take a new name too, unless `receipts` show that no copy has used this one."""
+        at_target = self._own_token_among(receipts)
+        if at_target is None:
+            sender = self.sender[:_STEM] + random_name[_STEM:]
+            return replace(self.next_round(reached), sender=sender, runs={next_token((), random_name): None})
+        if None in self.runs.values():
+            # This run has a token already, and has only connected again.
+            return self
+        return replace(self, runs={at_target: self.runs[at_target], next_token(self.runs, random_name): None})
+
+    def _own_token_among(self, receipts: Mapping[str, Progress]) -> int | None:
+        """Return the target's fencing token, or None if a copy of this store may have written under this name."""
+        if not self.entries:
+            return None
+        receipt_id = self.entries[-1].receipt_id
+        fence = Fence.guarding(receipt_id, receipts)
+        if fence is None or fence.token not in self.runs:
+            return None
+        if (last_sent := self.runs[fence.token]) is None:
+            return fence.token
+        # If this disk was copied during that run, the original has continued to send with the same token.
+        receipt = receipts.get(receipt_id)
+        if receipt is None or receipt > Progress(self.round, last_sent):
+            return None
+        return fence.token

@@ -2,7 +2,7 @@
 
 An output's subscription says what was sent, the target's receipts say what the target still has, and the saved `Ledger`
 says how far each receipt can be trusted. The output's task calls `prepare` before each connection, and then `follow`
-and, for another shoal, `take_lease`. It saves a new round before it goes back or unparks events.
+and, for another shoal, `fence_off`. It saves a new round before it goes back or unparks events.
 """
 
 from __future__ import annotations
@@ -43,9 +43,12 @@ class Place:
         self.saved = msgspec.json.decode(context.saved, type=Saved | None) or initial
         self.warnings = TargetWarnings(self.saved.warnings, context.activity, context.clock)
         self._given: Mapping[str, Progress] = {}
+        """The receipts that the target has last confirmed. If it later has older ones, its disk went back."""
         self.owed: dict[str, Entry] = {}
+        """The receipts of former names, which are raised to their limits once the target is refilled."""
         sent = max(self._progress.inherited, self.reached)  # not the head, to which clients may have added
-        self._ended = {lease: sent for lease, end in self.saved.ledger.leases.items() if end is None}
+        self._ended = {token: sent for token, end in self.saved.ledger.runs.items() if end is None}
+        """The fencing token of the run before this one, with the last position that it can have sent."""
 
     @property
     def is_prepared(self) -> bool:
@@ -68,7 +71,9 @@ class Place:
         definition, store, ledger = self._definition, self._context.store, self.saved.ledger
         if definition.is_to_shoal:
             await store.copies.expect_echoes(definition.prefix or "")
-            ledger = replace(ledger, leases={k: self._ended.get(k, v) for k, v in ledger.leases.items()})
+            ledger = replace(
+                ledger, runs={token: self._ended.get(token, end) for token, end in ledger.runs.items()}
+            )
             # After this store's restore, positions beyond the output's own may stand for other events than before.
             if ledger.history != store.history:
                 ledger = replace(ledger, sender=secrets.token_hex(8), history=store.history)
@@ -111,11 +116,11 @@ class Place:
         self._given = {}
         return True
 
-    async def take_lease(self, keeper: KeepsReceipts) -> None:
+    async def fence_off(self, keeper: KeepsReceipts) -> None:
         """Become the only run that writes under the output's name. Raises Outage if a copy was faster."""
-        ledger = self.saved.ledger.leased(keeper.first_receipts, self.reached, secrets.token_hex(8))
+        ledger = self.saved.ledger.with_fence(keeper.first_receipts, self.reached, secrets.token_hex(8))
         await self._save(replace(self.saved, ledger=ledger))
-        await keeper.confirm(ledger.sender[::-1], Progress(min(ledger.leases), 0))
+        await keeper.confirm(*ledger.fence.as_receipt())
 
     async def next_round(self, retried: int | None) -> None:
         """Call this before the output goes back or unparks events. `retried` is the first event that it unparks."""
