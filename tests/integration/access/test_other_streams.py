@@ -28,7 +28,7 @@ from shoal.model.descriptions.overrides import OverrideChange
 from shoal.security.tokens import TokenFile
 from shoal.server.shoald import Shoald
 from shoal.storage.dependencies import Dependencies
-from shoal.storage.queries import queries, related
+from shoal.storage.queries import related
 from shoal.storage.series import series_candidates
 from shoal.testing.clock import FakeClock
 from tests.support.fixtures.http_node import HttpNode, Reply, configured
@@ -362,8 +362,8 @@ def small_limits(monkeypatch: pytest.MonkeyPatch) -> None:
 
     The tests can then check that the point where a page ends reveals nothing about other streams' events.
     """
-    monkeypatch.setattr(queries, "SCAN_ROWS", 40)
-    monkeypatch.setattr(queries, "SCOPED_POSITIONS", 60)
+    monkeypatch.setattr("shoal.storage.queries.events.SCAN_ROWS", 40)
+    monkeypatch.setattr("shoal.storage.queries.events.SCOPED_POSITIONS", 60)
     monkeypatch.setattr(related, "SCAN_POSITIONS", 64)
     monkeypatch.setattr(related, "SCAN_BYTES", 600)
     for name, value in {"EXACT_ROWS": 12, "SURVEY_ROWS": 3, "SAMPLE_ROWS": 3}.items():

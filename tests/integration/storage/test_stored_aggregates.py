@@ -12,7 +12,7 @@ import pytest
 import shoal
 from shoal.errors import BeginningRemoved
 from shoal.storage.queries import queries
-from shoal.storage.queries.queries import PAYLOAD_BYTES, joined_payloads
+from shoal.storage.queries.streams import PAYLOAD_BYTES, joined_payloads
 from shoal.store.api import aggregation
 from shoal.store.api.aggregation import AggregateRequest, Aggregation
 from shoal.store.reads import stream_reads

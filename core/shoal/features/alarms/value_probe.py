@@ -1,4 +1,13 @@
-"""The probe of a `value` alarm."""
+"""The probe of a `value` alarm, which turns events into observations for the alarm's evaluator.
+
+`position` divides the store's events, and each side has its own reader:
+
+- Every later event is evaluated, so that no spike is missed.
+- Of the earlier events, only each stream's latest reading counts, along with how long the condition had held by then.
+  The *scan* reads those when the probe starts, a part in each poll.
+
+Readings can arrive out of order, so each passes through its stream's `Timeline`, and only the newest is observed.
+"""
 
 from __future__ import annotations
 
@@ -6,15 +15,14 @@ import asyncio
 from collections.abc import Collection
 from typing import Final
 
-import msgspec
-
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, short
 from shoal.features.alarms.event_probes import PAGE, REPLAYED_EVENTS, EventProbe
-from shoal.features.alarms.fields import Blank, Value
+from shoal.features.alarms.fields import Value
 from shoal.features.alarms.probes import Sources
 from shoal.features.alarms.rules import ValueCondition
 from shoal.features.alarms.state import AlarmState
 from shoal.features.alarms.timeline import Reading, Timeline, age_ms, time_of
+from shoal.features.alarms.value_doubts import ALL_STREAMS, Doubts, why_incomparable
 from shoal.features.alarms.watched_sensors import WatchedSensors
 from shoal.features.alarms.wording import judge, mismatch, unannounced
 from shoal.model.time.timestamps import EARLIEST_US
@@ -27,66 +35,64 @@ If the alarm names the stream explicitly, the larger limit `REPLAYED_EVENTS` app
 """
 SCAN_COST: Final = 5_000
 """The work budget of one poll for scanning streams. The unit is the cost of decoding one event."""
-LATE_WARNING_MS: Final = 600_000
-"""Warn once a stream's readings have arrived out of order for this long. A device clock reset can cause that."""
-_STILL_SCANNING: Final = (
-    "has not checked all streams yet: it is still reading old streams, and meanwhile notices only new readings in the "
-    "others. To make that quick, name just the sensors' streams with --stream"
-)
 
 
 class ValueProbe(EventProbe[ValueCondition]):
-    """Checks a field's value in every new matching event, so that no spike is missed.
-
-    When it starts, the probe also reads the latest value of every matching stream. That work is spread over several
-    polls.
-    """
+    """Checks a field of the matching events against a condition. All maps have stream ids as their keys."""
 
     def __init__(self, condition: ValueCondition, state: AlarmState, sources: Sources) -> None:
         super().__init__(condition, state, sources, condition.stream, condition.types)
         self.position = max(state.position, self._store.head - REPLAYED_EVENTS)
-        self._unscanned = [*state.firing, *state.pending]
-        self._searched_deeply = {*self._unscanned, condition.stream}
-        self._scan_after: str | None = ""
-        """The stream id after which the scan of all streams continues, or None once the scan has read every page."""
-        self.scanning = True
+        """The events up to this position are evaluated, or left to the scan. It only rises."""
+        self.sensors = WatchedSensors(condition, state, sources)
         self._timelines: dict[str, Timeline] = {}
-        self._has_events = False
-        self._stream_with_value: str | None = None
-        self._mismatch: str | None = None
-        """A warning, set as long as nothing shows that the field can meet the condition."""
-        self._searched_for_text: set[str] = set()
-        self._unreadable: dict[str, tuple[tuple[int, int], str]] = {}
-        """Maps each stream whose latest value says nothing about the condition to ((time, position), problem)."""
-        self._late_ms: dict[str, tuple[int, int]] = {}
-        """For each stream whose readings keep arriving late: when the first and the latest late reading came."""
-        self._deletes: int | None = None
+        """A cache. Any timeline may be dropped, because the stream's events can rebuild it."""
         self._withheld: dict[str, Observation] = {}
         """The last readings of streams that meet the condition, but may be retired. They count if that changes."""
+        self._deletes: int | None = None
+        """The store's count of deletions at the last poll. While it is the same, all known streams still exist."""
+
+        self.scanning = True
+        """Whether the scan has streams left. If not, `_unscanned` is empty, and `_scan_after` is None."""
+        self._unscanned = [*state.firing, *state.pending]
+        """The streams that the scan reads next, from the end. It begins with those that met the condition before."""
+        self._scan_after: str | None = ""
+        """The stream id after which the list of all streams continues, or None after its last page."""
+        self._searched_deeply = {*self._unscanned, condition.stream}
+        """The streams that are expected to have the field, so that a longer search for it pays."""
+
+        self._doubts = Doubts()
+        self._searched_for_text: set[str] = set()
+        """The streams whose past was searched for the text of `equals`. Each is searched once."""
         self._warned_of: str | None = None
-        self.sensors = WatchedSensors(condition, state, sources)
+        """The stream that `warning` is about, as `Doubts.warning` returns it."""
 
     async def poll(self) -> None:
         if (reworded := await self.sensors.reworded()) and self._condition.equals is not None:
-            # A word may now stand for the state that a stream is already in.
-            for stream_id in reworded:
-                self._timelines.pop(stream_id, None)
-            if self._stream_with_value in reworded:
-                self._stream_with_value, self._searched_for_text = None, set()
-            self._unscanned += sorted(reworded)
-            self.scanning = True
+            self._scan_again(reworded)
         if (deletes := self._store.deletes) != self._deletes:
             await self._forget_deleted_streams()
             self._deletes = deletes
         await self._continue_scan()
         await self._read_new_events()
         await self._follow_retirements()
-        if self._mismatch and self._stream_with_value:
-            await self._search_for_text(self._stream_with_value)
+        if self._doubts.mismatch and self._doubts.stream_with_value:
+            await self._search_for_text(self._doubts.stream_with_value)
         self._started = True
-        self.warning, self._warned_of = self._warning()
+        self.warning, self._warned_of = self._doubts.warning(self._condition.field, scanning=self.scanning)
+
+    def _scan_again(self, reworded: Collection[str]) -> None:
+        """Read these streams again, because the alarm's word may now stand for a state that they are already in."""
+        for stream_id in reworded:
+            self._timelines.pop(stream_id, None)
+        if self._doubts.stream_with_value in reworded:
+            self._doubts.stream_with_value = None
+            self._searched_for_text = set()
+        self._unscanned += sorted(reworded)
+        self.scanning = True
 
     async def _follow_retirements(self) -> None:
+        """End the incidents of sensors that were retired, and resume those of sensors that are in use after all."""
         for stream_id in self.evaluator.holding:
             if (why := self.sensors.why_retired(stream_id)) is not None:
                 last = self.evaluator.forget(stream_id, f"{await self._title(stream_id)} {why}")
@@ -107,8 +113,8 @@ class ValueProbe(EventProbe[ValueCondition]):
             remaining -= 1
             value = self._fields.value(event, self._condition.field)
             if isinstance(value, str) and value == self._condition.equals:
-                self._mismatch = None
-            return EARLIEST_US if remaining and self._mismatch else None
+                self._doubts.mismatch = None
+            return EARLIEST_US if remaining and self._doubts.mismatch else None
 
         await self._read_backward(stream_id, None, take)
         self._searched_for_text.add(stream_id)
@@ -116,20 +122,19 @@ class ValueProbe(EventProbe[ValueCondition]):
     async def _forget_deleted_streams(self) -> None:
         # A stream may have been deleted and recreated, so rebuild its timeline when needed.
         self._timelines.clear()
-        followed = {*self.evaluator.holding, *self._withheld, *self._unreadable, *self._late_ms}
-        for stream_id in filter(None, {*followed, self._stream_with_value}):
-            if not await self._store.streams.exists(stream_id, consistency="local"):
-                self._observe_now(stream_id, "was deleted", holds=False)
-                self._withheld.pop(stream_id, None)
-                self._unreadable.pop(stream_id, None)
-                self._late_ms.pop(stream_id, None)
-                # The deleted stream was our evidence that some stream has the alarm's field. Scan for another stream
-                # that has the field.
-                if stream_id == self._stream_with_value:
-                    self._stream_with_value, self._mismatch, self._has_events = None, None, False
-                    self._scan_after, self.scanning = "", True
+        for stream_id in filter(None, {*self.evaluator.holding, *self._withheld, *self._doubts.stream_ids()}):
+            if await self._store.streams.exists(stream_id, consistency="local"):
+                continue
+            self._observe_now(stream_id, "was deleted", holds=False)
+            self._withheld.pop(stream_id, None)
+            if stream_id == self._doubts.stream_with_value:
+                # This stream was the proof that the field exists, so scan for another.
+                self._scan_after = ""
+                self.scanning = True
+            self._doubts.forget(stream_id)
 
     async def _continue_scan(self) -> None:
+        """Scan streams until none is left, or this poll's reads have added up to `SCAN_COST`."""
         self._cost = 0
         while self.scanning and self._cost < SCAN_COST:
             if self._unscanned:
@@ -162,7 +167,9 @@ class ValueProbe(EventProbe[ValueCondition]):
         self.position = after
 
     def _ends_batch(self, last: Event, event: Event, size: int) -> bool:
-        if 0 <= event.epoch_us - last.epoch_us <= event.position - last.position:  # same append
+        """Return whether a batch of `size` events that ends with `last` is evaluated without the next `event`."""
+        # The events of one append arrive at most a microsecond apart.
+        if 0 <= event.epoch_us - last.epoch_us <= event.position - last.position:
             return size >= REPLAYED_EVENTS
         # An alarm with a duration (`for_ms`) evaluates delayed readings together, because any of them may show that the
         # condition stopped holding. So end the batch only at `PAGE` events, or if `last` was not delayed.
@@ -194,9 +201,10 @@ class ValueProbe(EventProbe[ValueCondition]):
             return found, page.next
 
     def _value(self, event: Event) -> Value:
+        """Return the value of the field, or None, and note that the event's sensor was heard."""
         if event.lost:  # a placeholder is selected whatever the type, and is not a sign of a misspelt field
             return None
-        self._has_events = True
+        self._doubts.has_events = True
         if (value := self._fields.value(event, self._condition.field)) not in {None, ()}:
             self.sensors.add(event)
         self.sensors.heard(event.stream_id)
@@ -212,6 +220,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         remaining = REPLAYED_EVENTS if stream_id in self._searched_deeply else SEARCHED_EVENTS
 
         def take(event: Event) -> int | None:
+            """Add the next older event. Return the time back to which more are needed, or None to give up."""
             nonlocal latest, remaining
             if event.position > self.position:
                 return EARLIEST_US
@@ -232,16 +241,19 @@ class ValueProbe(EventProbe[ValueCondition]):
         self._cache_timeline(stream_id, timeline)
         if latest is not None and timeline.latest is not None:
             if timeline.cleared_us > EARLIEST_US:
+                # A normal reading was found, so the events say how long the condition has held, not the saved state.
                 self.evaluator.move_wait(stream_id, 0)
             held_ms = timeline.held_ms(timeline.latest.time_us)
             age = age_ms(latest, now, just_arrived=False)
             self._observe(stream_id, timeline.latest, held_ms, age, is_past=True)
 
     async def _evaluate_event(self, event: Event, value: Value) -> None:
+        """Add a new event to its timeline. It is observed if it is the newest, and else can only move a wait."""
         stream_id, now = event.stream_id, self._clock.wall()
         time_us = time_of(event, now)
         live = time_us >= event.epoch_us
         if stream_id not in self._timelines:
+            # The past matters only for a duration, or if this event may not be the latest usable reading.
             if event.version and (self._for_ms or not live or self._condition.compare(value) is None):
                 await self._rebuild_timeline(stream_id, event.version - 1)
             else:
@@ -250,17 +262,15 @@ class ValueProbe(EventProbe[ValueCondition]):
         timeline.follow_clock(time_us, now.epoch_us)
         # An event that was not backdated counts as the newest reading, even if the clock was set back.
         if live:
-            self._unreadable.pop(stream_id, None)
+            self._doubts.unreadable.pop(stream_id, None)
         if (reading := self._reading(event, value, time_us, timeline)) is None:
             return
         held_ms, since_us = timeline.held_ms(time_us), timeline.since_us
         if timeline.add(reading):
-            self._late_ms.pop(stream_id, None)
+            self._doubts.late.pop(stream_id, None)
             self._observe(stream_id, reading, held_ms, age_ms(event, now, just_arrived=self._started))
             return
-        if stream_id in self._late_ms or len(self._late_ms) < MAX_FIRING:
-            now_ms = self._now_ms()
-            self._late_ms[stream_id] = self._late_ms.get(stream_id, (now_ms, now_ms))[0], now_ms
+        self._doubts.note_late(stream_id, self._now_ms())
         if timeline.since_us != since_us and timeline.latest is not None:
             self.evaluator.move_wait(stream_id, timeline.held_ms(timeline.latest.time_us))
 
@@ -272,6 +282,7 @@ class ValueProbe(EventProbe[ValueCondition]):
     def _observe(
         self, stream_id: str, reading: Reading, held_ms: int, age: int, *, is_past: bool = False
     ) -> None:
+        """Pass a reading to the evaluator. One that the scan has found is withheld while its sensor may be retired."""
         observation = Observation(
             stream_id, reading.holds, reading.message, self._now_ms(), None, held_ms, age
         )
@@ -283,66 +294,30 @@ class ValueProbe(EventProbe[ValueCondition]):
             self.evaluator.observe(observation)
 
     def _reading(self, event: Event, value: Value, time_us: int, timeline: Timeline) -> Reading | None:
-        """Evaluate the alarm's condition for `value`.
-
-        Return None if `value` is missing or cannot be compared. `_unreadable` tracks the streams whose latest value
-        cannot be compared, or is none of the sensor's states.
-        """
+        """Evaluate the condition for `value`, and note any doubt. Return None if the value says nothing about it."""
         if value is None:
             return None
-        stream_id, order = event.stream_id, (time_us, event.position)
-        if stream_id in self._unreadable and self._unreadable[stream_id][0] < order:
-            del self._unreadable[stream_id]
+        stream_id = event.stream_id
         wording = self.sensors.wording(stream_id, event.event_type, value)
         compared = judge(self._condition, value, wording)
-        problem = _incomparable(value) if compared is None else None
+        problem = why_incomparable(value) if compared is None else None
         is_usable = compared is not None and self.sensors.accept(stream_id, value, time_us, wording)
         if compared is not None and not compared[0]:
             problem = unannounced(self._condition, value, wording)
             # An unusable value can begin an incident, but not end one.
             if not is_usable:
                 compared, problem = None, f"is {short(str(value))}, which is not usable: check the sensor"
-        if problem:
-            is_latest = timeline.latest is None or timeline.latest[:2] < order
-            if is_latest and len(self._unreadable) < MAX_SUBJECTS:
-                self._unreadable.setdefault(stream_id, (order, problem))
+        order = (time_us, event.position)
+        is_latest = timeline.latest is None or timeline.latest[:2] < order
+        self._doubts.note_value(stream_id, order, problem if is_latest else None)
         if compared is None:
             return None
         holds, message = compared
-        if self._mismatch or self._stream_with_value is None:
-            self._stream_with_value = stream_id
-            self._mismatch = None if holds else mismatch(self._condition, value, wording)
+        if self._doubts.mismatch or self._doubts.stream_with_value is None:
+            self._doubts.stream_with_value = stream_id
+            self._doubts.mismatch = None if holds else mismatch(self._condition, value, wording)
         return Reading(time_us, event.position, holds, message)
 
     def is_explained_by(self, lost: Collection[str]) -> bool:
         """Return whether the loss of these sensors, given by their stream ids, explains `warning`."""
-        return bool(lost) and self._warned_of in {*lost, ""}
-
-    def _warning(self) -> tuple[str | None, str | None]:
-        """Return the warning, and the id of the stream that it is about. That id is empty for all streams."""
-        name, seen = short(self._condition.field), "" if self._stream_with_value else "seen "
-        if self.scanning:
-            return _STILL_SCANNING, None
-        if self._unreadable:
-            stream_id, (_, problem) = next(iter(self._unreadable.items()))
-            return f"has {seen}no value: {name} in {short(stream_id)} {problem}", stream_id
-        for stream_id, (first_ms, last_ms) in self._late_ms.items():
-            if last_ms - first_ms >= LATE_WARNING_MS:
-                late = f"readings in {short(stream_id)} dated before the latest reading"
-                return f"ignores {late}: check their clock", stream_id
-        if self._stream_with_value:
-            return self._mismatch, None
-        if self._has_events:
-            return f"has seen no value: no recent event has the field {name}; check its spelling", ""
-        return "has seen no value: no event matches yet", None
-
-
-def _incomparable(value: Value) -> str:
-    if isinstance(value, str):
-        shown = short(msgspec.json.encode(value).decode())
-        return f"is {shown}, which is not a number: use `equals` to compare strings"
-    if isinstance(value, Blank):
-        return "is null, as when a sensor reports nan: check the sensor"
-    if isinstance(value, int | float):
-        return "is not a finite number: check the sensor"
-    return "is not a single value: choose one of its nested fields"
+        return bool(lost) and self._warned_of in {*lost, ALL_STREAMS}

@@ -37,18 +37,10 @@ from shoal.storage.extents import (
     reads,
 )
 from shoal.storage.series import field_index
+from shoal.storage.series.companions import companions
+from shoal.storage.series.past_changes import chain_at, changes, position_from
 from shoal.storage.series.series import tail_values
-from shoal.storage.series.series_chunks import (
-    Read,
-    chain_at,
-    changes,
-    companions,
-    count_events,
-    is_large,
-    position_from,
-    positions_of,
-    read_chunks,
-)
+from shoal.storage.series.series_chunks import Read, count_events, is_large, positions_of, read_chunks
 from shoal.storage.series.series_roll_ups import RollUpReader, without_removed
 from shoal.storage.series.summaries_db import Changes, Chunk, SummariesDb, SummariesLostError
 from shoal.store.common.ports import Reader, ScanView, Scope, T, Ts

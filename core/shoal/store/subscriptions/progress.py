@@ -1,4 +1,9 @@
-"""Reports the lag, statistics and findings of a store's subscriptions, and lets calls wait for their progress."""
+"""Reports the lag, statistics and findings of a store's subscriptions.
+
+Checkpoints and parked events are replicated, so every member can report them. What is in flight is known only to a
+subscription's dispatcher, which runs on the leader. A subscription can change or vanish during any `await`, so its
+state is looked up again after each.
+"""
 
 from __future__ import annotations
 
@@ -6,32 +11,27 @@ import asyncio
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from itertools import chain
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
 from shoal.base.findings import Finding
-from shoal.errors import DatabaseCorrupt, EventParked, ShoalError
+from shoal.errors import DatabaseCorrupt, ShoalError
 from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.selectors import selects_stream
-from shoal.model.delivery.settlement import NODE_STOPPED
-from shoal.model.encoding.names import check_stream_id
 from shoal.model.machine.subscriptions import (
     Owner,
     SubscriptionChange,
     SubscriptionDeleted,
     SubscriptionState,
 )
-from shoal.store.api import SubscriptionCheck as Check
-from shoal.store.common.checks import check_range
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import hold_expired_us
-from shoal.store.subscriptions import parked
 from shoal.store.subscriptions.dispatcher import Dispatcher
 from shoal.store.subscriptions.findings import MaySee, RecentLosses, Retries, find_parked, find_stall
 from shoal.store.subscriptions.lag import Lag
-from shoal.store.subscriptions.requests import require_current, require_same, state_of
-from shoal.store.subscriptions.waiters import Waiters
-from shoal.types import MAX_VERSION, SubscriptionStats
+from shoal.store.subscriptions.requests import require_same, state_of
+from shoal.types import SubscriptionStats
 
 SCAN_LIMIT = 100_000
 """The maximum number of payloads that one call inspects while counting subscription lag."""
@@ -41,24 +41,32 @@ COUNTING_SECONDS = 3
 """The maximum time that `count_lags` spends counting subscription lag while metrics are being collected."""
 
 
+class _Deliveries(NamedTuple):
+    """How many events this node has delivered for a subscription, and how many of those were repeats."""
+
+    delivered: int = 0
+    redeliveries: int = 0
+
+
 class Progress:
-    """Reports on any member. `dispatchers` is a live view of the running dispatchers, which only the leader has."""
+    """The reports of one store. All maps have the names of subscriptions as their keys."""
 
     def __init__(self, context: StoreContext, dispatchers: Mapping[str, Dispatcher]) -> None:
-        self._context, self._dispatchers = context, dispatchers
-        self.waiters = Waiters()
-        self._counts: dict[str, tuple[int, int]] = {}
+        self._context = context
+        self._dispatchers = dispatchers
+        """A live view of the running dispatchers. It is empty on a follower."""
+        self._counts: dict[str, _Deliveries] = {}
+        """The deliveries of dispatchers that have ended. With them, a counter never falls while the node runs."""
         self._lags: dict[str, Lag] = {}
+        """The cached counts of unprocessed events. Use `lag_of`, which brings one up to date."""
         self._retries = Retries(context)
         self._recent_losses = RecentLosses(context)
-        self._closed = False
 
     def deleted(self, stream_id: str) -> None:
         """Invalidate the counts that may include the events of a deleted stream."""
         for lag in self._lags.values():
             if selects_stream(lag.selector, stream_id):
                 lag.invalidate()
-        self.waiters.wake_all()
 
     def changed(self, change: SubscriptionChange) -> None:
         """Follow a decided change of a subscription."""
@@ -66,89 +74,28 @@ class Progress:
         if isinstance(change, SubscriptionDeleted):
             self._counts.pop(change.name, None)
             self._lags.pop(change.name, None)
-            self.waiters.wake(change.name)
-        else:
-            self.waiters.wake(change.state.name, parked=bool(change.park))
 
     def keep_counts(self, name: str) -> None:
         """Keep the counters and the position of a dispatcher that is about to be discarded."""
         self._counts[name] = self._delivered(name)
-        self._lag(state_of(self._context, name))
-
-    def close(self) -> None:
-        """End the waiting calls with an error that says that the store is closed or dropped."""
-        self._closed = True
-        self.waiters.wake_all()
+        self.lag_of(state_of(self._context, name))
 
     def delivery_of(self, name: str) -> Delivery | None:
         """Return the subscription's `Delivery`, if this node has one."""
         return self._dispatchers[name].delivery if name in self._dispatchers else None
 
-    async def wait(
-        self, name: str, position: int, timeout_ms: int, check: Check | None, stream_id: str | None
-    ) -> bool:
-        """Return whether the events up to `position` were processed in time. Raises EventParked."""
-        check_range("position", position, 0, MAX_VERSION)
-        check_range("timeout_ms", timeout_ms, 0, MAX_VERSION)
-        if stream_id is not None:
-            check_stream_id(stream_id, self._context.limits, "/stream_id")
-        created_us = (await require_current(self._context, name, check)).created_us
-        await self._context.require_reached(position, "position")
-        with self.waiters.join(name, timeout_ms) as waiter:
-            if name in self._dispatchers:
-                await self._dispatchers[name].writer.store_lazy_acks()
-            searches = 0
-            while not self._closed:
-                state = require_same(self._context, name, created_us)
-                if check is not None:  # the selector may have been changed
-                    check(state.subscription)
-                lag = self._lag(state)
-                if stream_id is not None:
-                    lag = waiter.lag_of_stream(self._context, state, stream_id, lag.settled_through)
-                is_settled = lag.settled_through >= position
-                if not is_settled and not lag.knows_next:
-                    searches += 1
-                    if searches > COUNTING_STEPS and waiter.is_overdue:
-                        return False
-                    await lag.search_next()
-                    continue
-                if is_settled or waiter.check_parked:
-                    waiter.check_parked = False
-                    pending = await self._has_replays(name, created_us, position, lag.selector.stream_id)
-                    waiter.check_parked |= pending
-                    # A reset or a new selector during the query has made the progress outdated.
-                    if is_settled and not pending and lag.is_for(state_of(self._context, name)):
-                        return True
-                if not await waiter.wait():
-                    return False
-        raise self._context.closed_error()
-
-    async def _has_replays(self, name: str, created_us: int, position: int, stream_id: str | None) -> bool:
-        """Return whether a parked event up to `position` may be in delivery. Raises EventParked if one is not."""
-        context = self._context
-        first, replaying = await context.read_applied(context.queries.first_parked, name, position, stream_id)
-        events = [] if first is None else (await parked.page(context, name, first - 1, 1)).events
-        require_same(self._context, name, created_us)
-        if events and (event := events[0]).position == first and not event.replaying:
-            # A new leader records a replayed event as parked while it delivers it, in case the event crashes the node.
-            # Only that leader can tell such an event from one that is parked for good.
-            in_flight = (delivery := self.delivery_of(name)) is not None and first in delivery.window
-            if not in_flight and (context.leadership.serves or event.reason != NODE_STOPPED):
-                raise EventParked(name, first, event.reason)
-        return replaying is not None or first is not None
-
     async def stats(self, name: str, sharing: int) -> SubscriptionStats:
         """Return a subscription's statistics. `sharing` subscriptions share the work limit for counting lag."""
         context = self._context
         state = state_of(self._context, name)
-        created_us, progress = state.created_us, (state.checkpoint, len(state.settled))
-        count = await context.read_applied(context.queries.parked_count, name)
+        created_us, progress_before = state.created_us, (state.checkpoint, len(state.settled))
+        parked = await context.read_applied(context.queries.parked_count, name)
         await self._count(require_same(self._context, name, created_us), sharing)
         state, head = require_same(self._context, name, created_us), context.memory.state.position
-        lag = self._lag(state)
+        lag = self.lag_of(state)
         delivered, redeliveries = self._delivered(name)
         delivery = self.delivery_of(name)
-        kept = hold_expired_us(context, state) is None and lag.settled_through < head
+        holds_retention_back = hold_expired_us(context, state) is None and lag.settled_through < head
         stats = SubscriptionStats(
             name=name,
             checkpoint=state.checkpoint,
@@ -156,14 +103,14 @@ class Progress:
             lag=lag.events,
             in_flight=0 if delivery is None else delivery.in_flight,
             waiting=0 if delivery is None else delivery.waiting,
-            parked=count,
+            parked=parked,
             delivered=delivered,
             redeliveries=redeliveries,
             consumers=[] if delivery is None else delivery.consumers.names,
-            holds_after=lag.settled_through if kept else None,
+            holds_after=lag.settled_through if holds_retention_back else None,
             uncounted=lag.uncounted,
         )
-        if (state.checkpoint, len(state.settled)) == progress:
+        if (state.checkpoint, len(state.settled)) == progress_before:
             return stats
         # An event that was parked meanwhile has left the lag, and would be in neither figure.
         return replace(stats, parked=await context.read_applied(context.queries.parked_count, name))
@@ -182,9 +129,9 @@ class Progress:
         """Continue counting a subscription's lag, within a work limit that `sharing` subscriptions share."""
         # The events from damage onwards stay uncounted, so the lag is an upper bound.
         with suppress(DatabaseCorrupt):
-            await self._lag(state).count(max(2, COUNTING_STEPS // sharing), max(1, SCAN_LIMIT // sharing))
+            await self.lag_of(state).count(max(2, COUNTING_STEPS // sharing), max(1, SCAN_LIMIT // sharing))
 
-    def _lag(self, state: SubscriptionState) -> Lag:
+    def lag_of(self, state: SubscriptionState) -> Lag:
         """Return the subscription's lag counter, after advancing it to the current checkpoint. Reads no database."""
         lag = self._lags.get(state.name)
         if lag is None or not lag.is_for(state):
@@ -193,24 +140,24 @@ class Progress:
         lag.advance(max(state.checkpoint, dispatcher.settled_through if dispatcher else 0), state.settled)
         return lag
 
-    def _delivered(self, name: str) -> tuple[int, int]:
-        delivered, redeliveries = self._counts.get(name, (0, 0))
+    def _delivered(self, name: str) -> _Deliveries:
+        delivered, redeliveries = self._counts.get(name, _Deliveries())
         dispatcher = self._dispatchers.get(name)
         if dispatcher is not None:
             delivered += dispatcher.delivery.delivered
             redeliveries += dispatcher.delivery.redeliveries
-        return delivered, redeliveries
+        return _Deliveries(delivered, redeliveries)
 
     async def findings(self, may_see: MaySee) -> list[Finding]:
         """Report the problems of the subscriptions and outputs that pass `may_see`."""
         found = await find_parked(self._context, may_see) + await self._recent_losses.findings(may_see)
         stalls = [
-            find_stall(self._context, name, self._dispatchers[name], self._lag(state))
+            find_stall(self._context, name, self._dispatchers[name], self.lag_of(state))
             for name, state in self._context.memory.subscriptions.items()
             if name in self._dispatchers and may_see(state.definition.type, state.subscription.selector)
         ]
         found += chain(*await asyncio.gather(*stalls))
-        return [*found, *self._retries.findings(may_see, lambda state: self._lag(state).settled_through)]
+        return [*found, *self._retries.findings(may_see, lambda state: self.lag_of(state).settled_through)]
 
     def metrics(self) -> Iterator[tuple[str, float]]:
         """Yield (name, value) pairs for shoal.observe.metrics. Each name has the form `metric:store:subscription`."""
@@ -221,7 +168,7 @@ class Progress:
             in_flight = self._dispatchers[name].delivery.in_flight if name in self._dispatchers else 0
             delivered, redeliveries = self._delivered(name)
             label = f"{self._context.name}:{name}"
-            lag = self._lag(state)
+            lag = self.lag_of(state)
             lag.count_newest()
             yield f"subscription_lag:{label}", lag.events
             yield f"subscription_in_flight:{label}", in_flight

@@ -59,6 +59,7 @@ from shoal.store.subscriptions.lease_extensions import LeaseExtensions
 from shoal.store.subscriptions.output_progress import OutputProgress
 from shoal.store.subscriptions.progress import Progress
 from shoal.store.subscriptions.requests import await_state, require_current, require_same, state_of
+from shoal.store.subscriptions.waits import Waits
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import (
     MAX_VERSION,
@@ -93,6 +94,7 @@ class LocalSubscriptions(Subscriptions):
         self._extensions = LeaseExtensions(context.now_ms)
         self._dispatchers: dict[str, Dispatcher] = {}
         self.progress = Progress(context, self._dispatchers)
+        self._waits = Waits(context, self._dispatchers, self.progress)
         self._closed = False
         self._drop_at = IDLE_DISPATCHERS
         memory = context.memory
@@ -112,10 +114,12 @@ class LocalSubscriptions(Subscriptions):
         for dispatcher in self._dispatchers.values():
             dispatcher.unblock(stream_id)
         self.progress.deleted(stream_id)
+        self._waits.waiters.wake_all()
 
     def changed(self, change: SubscriptionChange) -> None:
         """Update the local state after a subscription was changed or deleted."""
         self.progress.changed(change)
+        self._waits.changed(change)
         self._streams.losses.changed(change)
         if isinstance(change, SubscriptionDeleted):
             self._resumed.discard(change.name)
@@ -448,7 +452,7 @@ class LocalSubscriptions(Subscriptions):
         for dispatcher in self._dispatchers.values():
             dispatcher.end(requests.not_leading(self._context))
         self._dispatchers.clear()
-        self.progress.waiters.wake_all()
+        self._waits.waiters.wake_all()
         if leading:
             self._resumed = set(self._context.memory.subscriptions)
             self.outputs.inherited = self._context.memory.state.position
@@ -481,7 +485,7 @@ class LocalSubscriptions(Subscriptions):
                 resumed=resumed,
                 blocked=blocked,
                 extended=self._extensions.deadlines(state),
-                is_awaited=partial(self.progress.waiters.has, name),
+                is_awaited=partial(self._waits.waiters.has, name),
             )
         return self._dispatchers[name]
 
@@ -543,7 +547,7 @@ class LocalSubscriptions(Subscriptions):
         self, name: str, position: int, timeout_ms: int, check: Check | None = None, *, stream_id: str | None
     ) -> Processed:
         """Like `wait_for`, but returns whether the events were processed in time."""
-        if await self.progress.wait(name, position, timeout_ms, check, stream_id):
+        if await self._waits.wait(name, position, timeout_ms, check, stream_id):
             is_known = stream_id is None or await self._streams.had_event(stream_id, 0)
             return Processed(processed=True, unknown_stream=not is_known)
         delivery = self.progress.delivery_of(name)
@@ -564,7 +568,7 @@ class LocalSubscriptions(Subscriptions):
     async def close(self) -> None:
         """Replicate pending acks and stop. Waiting consumers get an error saying the store is closed or dropped."""
         self._closed = True
-        self.progress.close()
+        self._waits.close()
         dispatchers = list(self._dispatchers.values())
         for outcome in await asyncio.gather(
             *(dispatcher.close() for dispatcher in dispatchers), return_exceptions=True

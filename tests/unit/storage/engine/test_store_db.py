@@ -20,6 +20,7 @@ from shoal.model.time.event_time import FIRST_US, LAST_US, happened_us
 from shoal.storage.engine.sql_view import fetch_one
 from shoal.storage.engine.store_db import StoreDb
 from shoal.storage.queries import queries
+from shoal.storage.queries.event_ids import IDS_AT_ONCE
 from shoal.storage.tables.verify_store import StoreVerifier, Verification
 from shoal.store.common.ports import Bounds, Need
 
@@ -339,7 +340,7 @@ def test_new_ids_of_many_streams_are_looked_up_with_one_statement(store):
     assert len(statements) == 1
 
 
-@pytest.mark.parametrize("before", [0, 2, queries.IDS_AT_ONCE - 1, queries.IDS_AT_ONCE, 300])
+@pytest.mark.parametrize("before", [0, 2, IDS_AT_ONCE - 1, IDS_AT_ONCE, 300])
 def test_a_stored_id_is_found_among_any_number_of_new_ids(store, before):
     store.apply([appended("a", 0, 1, 1), appended("b", 0, 2, 2)], StoreState(3, 1_000))
     need = Need("main", ids={"a": [b"%016d" % n for n in range(before)], "b": ["b-1"], "c": ["b-1"]})

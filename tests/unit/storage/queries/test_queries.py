@@ -199,7 +199,7 @@ def test_a_page_ends_at_its_byte_limit_and_returns_the_position_reached(connecti
 
 
 def test_a_pattern_scans_a_bounded_number_of_rows(connection, monkeypatch):
-    monkeypatch.setattr(queries, "SCAN_ROWS", 50)
+    monkeypatch.setattr("shoal.storage.queries.events.SCAN_ROWS", 50)
     for direction, through in (("forward", 149), ("backward", 451)):
         at = bounds(direction)
         assert queries.event_rows(connection, selection(stream_pattern="nothing*"), at) == ([], through)
@@ -273,7 +273,7 @@ def test_first_match_returns_the_matching_event_with_the_lowest_position(
         if first is None and shown and matches(stream, "xyz"[n % 3], tags):
             first = Hit(position, stream, n // STREAMS)
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(queries, "FIRST_RANGE", first_range)
+        patch.setattr("shoal.storage.queries.conditions.FIRST_RANGE", first_range)
         assert queries.first_match(connection, Query(tuple(items)), low, high, hidden) == first
 
 
@@ -283,7 +283,7 @@ def test_the_same_item_many_times_costs_what_it_costs_once(connection):
 
 
 def test_an_early_match_narrows_the_search_for_the_other_items(connection, monkeypatch):
-    monkeypatch.setattr(queries, "FIRST_RANGE", 8)
+    monkeypatch.setattr("shoal.storage.queries.conditions.FIRST_RANGE", 8)
     at_2, at_1, at_3 = QueryItem(("y",)), QueryItem((), ("a", "b", "c", "d")), QueryItem(("z",))
     assert searched(connection, at_3, at_2, at_1, at_3) == [8, 2, 1]
     assert searched(connection, QueryItem(("x",), ("a", "b")))[0] == 8

@@ -1,0 +1,186 @@
+"""Queries for the events of all streams, in order of position."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Iterable, Mapping
+from functools import partial
+
+import apsw
+
+from shoal.model.delivery.selectors import Selector
+from shoal.model.machine.sizes import row_bytes
+from shoal.model.reads.query import items_of, scope_of
+from shoal.model.rows import POSITION, Row
+from shoal.model.time.timestamps import span_of
+from shoal.storage.extents import (
+    Extent,
+    no_payloads,
+    reads,
+    search,
+)
+from shoal.storage.filters import (
+    JOINS,
+    READABLE,
+    all_branches,
+    fields,
+    page_of,
+    select,
+    version_after,
+)
+from shoal.storage.queries.placeholders import (
+    has_placeholders,
+    merged,
+    placeholders,
+)
+from shoal.storage.queries.places import Places, places_of
+from shoal.storage.tables.time_index import CLOCK_US, read_within
+from shoal.store.common.pages import take
+from shoal.store.common.ports import Bounds
+from shoal.types import EventFilter
+
+SCAN_ROWS = 20_000
+"""The number of rows scanned per page when the only filter is a stream pattern."""
+SCOPED_POSITIONS = 100_000
+"""How many positions one page of a read by type or tag searches, if the token is limited to some streams.
+
+The limit counts positions, not index entries. Otherwise the `next` cursor would reveal how many matching events are in
+streams that the token may not read.
+"""
+_NOT_HIDDEN = (
+    " AND (s.name NOT IN (SELECT key FROM json_each(?)) "
+    "OR e.version >= (SELECT value FROM json_each(?) WHERE key = s.name))"
+)
+
+
+def last_event_us(connection: apsw.Connection) -> int | None:
+    """Return when the last event was recorded, with clock corrections applied, or None if there are no events."""
+    sql = f"SELECT {CLOCK_US} FROM event e ORDER BY e.position DESC LIMIT 1"  # noqa: S608 - a constant
+    time_us: int | None = connection.execute(sql).get
+    return time_us
+
+
+@reads(lambda found, selection, bounds: search(found, bounds, span_of(selection)))
+def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> tuple[list[Row], int]:
+    """Return the matching readable events in the requested order, and the last position that was scanned.
+
+    The result includes the placeholders of lost events that could have matched.
+    """
+    span, places = span_of(selection), places_of(connection, selection, bounds)
+    read = partial(_page_from_places, connection, selection, places)
+    rows, reached = (
+        read(bounds) if span is None or not places.scanned else read_within(connection, span, bounds, read)
+    )
+    if not has_placeholders(connection):
+        return rows, reached
+    part = bounds.through(reached)
+    return page_of(merged(rows, placeholders(connection, selection, part), part), part)
+
+
+def _page_from_places(
+    connection: apsw.Connection, selection: EventFilter, places: Places, bounds: Bounds
+) -> tuple[list[Row], int]:
+    """Read one page from the parts of `bounds` in which events can match."""
+    backward = bounds.direction == "backward"
+    found: list[Row] = []
+    for part, listed in places.parts(bounds):
+        left, left_bytes = bounds.limit - len(found), bounds.max_bytes - sum(map(row_bytes, found))
+        if found and (left <= 0 or left_bytes <= 0):
+            return found, found[-1][POSITION]
+        rows, reached = _page_from_range(
+            connection, selection, part._replace(limit=left, max_bytes=left_bytes), listed
+        )
+        found += rows
+        if reached != (part.low if backward else part.high):
+            return found, reached
+    if len(found) == bounds.limit:
+        return found, found[-1][POSITION]
+    return found, bounds.low if backward else bounds.high
+
+
+def _page_from_range(
+    connection: apsw.Connection, selection: EventFilter, bounds: Bounds, listed: list[int] | None
+) -> tuple[list[Row], int]:
+    """Return one page of events in position order. A scan with a stream filter covers a limited range.
+
+    `listed` has the only positions that can match, if they are known.
+    """
+    if listed is None and items_of(selection) is None:
+        if selection.stream_pattern is not None or scope_of(selection):
+            bounds = bounds.first(SCAN_ROWS)
+    elif listed is None and scope_of(selection):
+        bounds = bounds.first(SCOPED_POSITIONS)
+    branches = all_branches(connection, selection)
+    if len(branches) == 1:
+        sql, arguments = branches[0]
+        rows = connection.execute(
+            *select(connection, f"s.name, {fields(connection)}", sql, arguments, selection, bounds, listed)
+        )
+        return page_of(rows, bounds)
+    # Each type or tag has its own range of an index. Merge their positions first, so that only one page is read.
+    positions: set[int] = set()
+    for sql, arguments in branches:
+        found = connection.execute(
+            *select(connection, "e.position", sql, arguments, selection, bounds, listed)
+        )
+        positions.update(position for (position,) in found)
+    chosen = sorted(positions, reverse=bounds.direction == "backward")[: bounds.limit]
+    rows = connection.execute(
+        f"SELECT s.name, {fields(connection)} FROM json_each(?) j JOIN event e ON e.position = j.value {JOINS} "  # noqa: S608
+        "ORDER BY j.key",
+        (json.dumps(chosen),),
+    )
+    return page_of(rows, bounds)
+
+
+@reads(lambda found, *_: Extent(rows=found[0] if found else ()))
+def events_at(
+    connection: apsw.Connection, positions: Iterable[int], max_bytes: int
+) -> tuple[list[Row], int | None]:
+    """Return the readable events at `positions` in ascending order, and where reading stopped.
+
+    Reading stops once `max_bytes` have been read, but always returns at least one event. The second value is then the
+    last returned event's position. It is None if the byte limit was not reached.
+    """
+    # CROSS JOIN returns the rows in the order of the sorted positions. ORDER BY would make SQLite copy the rows into a
+    # temporary table to sort them.
+    rows = connection.execute(
+        f"SELECT s.name, {fields(connection)} FROM json_each(?) j CROSS JOIN event e ON e.position = j.value {JOINS} "  # noqa: S608 - constants
+        f"WHERE {READABLE}",
+        (json.dumps(sorted(positions)),),
+    )
+    found, full = take(rows, max_bytes)
+    return found, found[-1][POSITION] if full else None
+
+
+@reads(no_payloads)
+def matching_positions(
+    connection: apsw.Connection, selector: Selector, bounds: Bounds, hidden: Mapping[str, int]
+) -> list[int]:
+    """Return the first positions within `bounds` whose events match `selector`, without reading payloads.
+
+    `hidden` lists the streams with deletions that are not committed to SQLite yet. It maps each of these streams to its
+    first readable version.
+    """
+    if (stream_id := selector.stream_id) is None:
+        deleted = (json.dumps(hidden),) * 2
+        statements = [
+            select(
+                connection, "e.position", sql + _NOT_HIDDEN, arguments + deleted, selector.selection, bounds
+            )
+            for sql, arguments in all_branches(connection, selector.selection)
+        ]
+    else:
+        sql = (
+            "SELECT e.position FROM stream s CROSS JOIN event e ON e.stream = s.id WHERE s.name = ? "
+            "AND NOT s.tombstoned AND e.version >= max(s.visible_from, ?) ORDER BY e.version LIMIT ?"
+        )
+        first = max(version_after(connection, stream_id, bounds.low - 1) or 0, hidden.get(stream_id, 0))
+        statements = [(sql, (stream_id, first, bounds.limit))]
+    found: set[int] = set()
+    for sql, arguments in statements:
+        listed = connection.execute(f"SELECT json_group_array(position) FROM ({sql})", arguments).get  # noqa: S608 - constants
+        found.update(json.loads(listed))
+    if stream_id is None:
+        found.update(row[POSITION] for row in placeholders(connection, selector.selection, bounds, hidden))
+    return sorted(position for position in found if position <= bounds.high)[: bounds.limit]

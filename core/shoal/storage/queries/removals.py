@@ -1,0 +1,111 @@
+"""Queries about the oldest events of streams, which retention or scavenging is about to remove, or has removed."""
+
+from __future__ import annotations
+
+from functools import partial
+from typing import Final
+
+import apsw
+
+from shoal.model.delivery.selectors import compile_selector
+from shoal.model.machine.commands import Definition
+from shoal.model.machine.removed_positions import ANY_EVENT, Removed, last_match
+from shoal.model.machine.sizes import EVENT_ROW_BYTES
+from shoal.storage.extents import (
+    Extent,
+    no_payloads,
+    reads,
+)
+from shoal.storage.queries.placeholders import (
+    has_placeholders,
+)
+from shoal.storage.queries.retention import (
+    MATCHES_PATTERN,
+    pattern_bindings,
+)
+from shoal.storage.tables.deletions_db import has_deletions, last_removed
+from shoal.store.common.ports import Removable
+from shoal.types import (
+    LOST_MARK,
+    EventFilter,
+    Query,
+    QueryItem,
+)
+
+_SIZE = (  # SQL for `row_bytes`, but without the length of the stream id
+    f"{EVENT_ROW_BYTES} + length(e.event_id) + length(t.name) + length(e.data) + "
+    "ifnull(length(e.metadata), 0) + ifnull(length(e.tags), 0)"
+)
+_CUT_STREAMS: Final = "deletion d JOIN stream s ON s.id = d.stream WHERE d.life_from < s.visible_from"
+"""A stream is *cut* if it has lost its oldest events since it was last created. A delete is not a cut."""
+
+
+@reads(lambda _, stream_id, low, high: Extent(stream_id, (low, high)))
+def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) -> Removable:
+    """Summarise a stream's events with versions `low` to `high`, before they are removed.
+
+    The result holds the total size and the highest position of these events. It also holds the highest position for
+    each event type and each tag. Placeholders count under the type `ANY_EVENT`.
+    """
+    chosen = "e.stream = (SELECT id FROM stream WHERE name = ?) AND e.version BETWEEN ? AND ?"
+    arguments = (stream_id, low, high)
+    name, group = "t.name", "t.id"
+    if has_placeholders(connection):
+        name = group = f"iif(e.metadata_type = '{LOST_MARK}', '{ANY_EVENT}', t.name)"
+    types: list[tuple[str, int, int]] = [
+        *connection.execute(
+            f"SELECT {name}, max(e.position), sum({_SIZE}) FROM event e JOIN type t ON t.id = e.type "  # noqa: S608 - constants
+            f"WHERE {chosen} GROUP BY {group}",
+            arguments,
+        )
+    ]
+    tags: dict[str, int] = dict(
+        connection.execute(
+            "SELECT j.value, max(e.position) FROM event e, json_each(CAST(e.tags AS TEXT)) j "  # noqa: S608 - constants
+            f"WHERE {chosen} AND e.tags IS NOT NULL GROUP BY j.value",
+            arguments,
+        )
+    )
+    last = max((position for _, position, _ in types), default=0)
+    removed = Removed(last, {name: position for name, position, _ in types}, tags)
+    return Removable(sum(size for *_, size in types), removed)
+
+
+@reads(no_payloads)
+def has_cut(connection: apsw.Connection, definition: Definition) -> bool:
+    """Return whether retention or scavenging has removed events that a subscription could have selected."""
+    selector = compile_selector(definition)
+    # The file remembers the types and tags of removed events, but not for each stream. So there are two tests.
+    query = _types_and_tags(selector.selection)
+    if not (has_deletions(connection) and last_match(query, partial(last_removed, connection))):
+        return False
+    is_selected = MATCHES_PATTERN if selector.stream_id is None else "s.name = :name AND NOT s.tombstoned"
+    sql = f"SELECT 1 FROM {_CUT_STREAMS} AND {is_selected} LIMIT 1"  # noqa: S608 - constants
+    bindings = pattern_bindings(selector.selection.stream_pattern or "*") | {"name": selector.stream_id}
+    return bool(connection.execute(sql, bindings).get)
+
+
+def _types_and_tags(selection: EventFilter) -> Query:
+    if selection.tags and selection.tags_match == "any":
+        return Query(tuple(QueryItem(selection.types, (tag,)) for tag in selection.tags))
+    return Query((QueryItem(selection.types, selection.tags),))
+
+
+@reads(no_payloads)
+def cut_streams(connection: apsw.Connection, stream_pattern: str, after: int, count: int) -> list[str]:
+    """Return up to `count` streams from which retention or scavenging may have removed events after a position."""
+    if not has_deletions(connection) or last_removed(connection, "any", "") <= after:
+        return []
+    # The position of a stream's last removed event is in its row until that is reclaimed, and then beside its id until
+    # that is forgotten. After that, it is only known to precede the next event.
+    sql = f"""
+        SELECT s.name FROM {_CUT_STREAMS} AND {MATCHES_PATTERN} AND :after < coalesce(
+            (SELECT position FROM event WHERE stream = s.id AND version = s.visible_from - 1),
+            (SELECT position FROM deleted_id WHERE stream = s.id AND version = s.visible_from - 1),
+            (SELECT position - 1 FROM event WHERE stream = s.id AND version = s.visible_from),
+            :after + 1
+        )
+        LIMIT :count
+    """  # noqa: S608 - constants
+    found = connection.execute(sql, pattern_bindings(stream_pattern) | {"after": after, "count": count})
+    return [name for (name,) in found]

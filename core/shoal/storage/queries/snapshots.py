@@ -1,0 +1,77 @@
+"""Queries for a stream's snapshots."""
+
+from __future__ import annotations
+
+from typing import Any
+
+import apsw
+
+from shoal.storage.extents import (
+    Extent,
+    about_stream,
+    reads,
+)
+from shoal.storage.queries.streams import head
+from shoal.types import Snapshot
+
+_SNAPSHOT = "n.stream, n.version, n.epoch_us, n.data, n.content_type, n.metadata, n.metadata_type"
+
+
+@reads(lambda found, stream_id, *_, **__: Extent(stream_id, snapshots=found or ()))
+def snapshots(
+    connection: apsw.Connection,
+    stream_id: str,
+    version: int | None,
+    latest: bool,  # noqa: FBT001 - the reader thread passes arguments positionally
+) -> list[Snapshot]:
+    """Return a stream's snapshots in ascending order, ignoring any from before the stream was last recreated.
+
+    - If `latest` is set, only the latest snapshot is returned, and `version` is an optional upper bound.
+    - Otherwise, `version` selects exactly one version, or all versions if it is None.
+    """
+    found = head(connection, stream_id)
+    if found is not None and not found.live:
+        return []
+    sql = f"SELECT {_SNAPSHOT} FROM snapshot n WHERE stream = ? AND version >= ?"  # noqa: S608 - constants
+    arguments: list[Any] = [stream_id, 0 if found is None else found.recreated_from]
+    if version is not None:
+        sql += " AND version <= ?" if latest else " AND version = ?"
+        arguments.append(version)
+    sql += " ORDER BY version DESC LIMIT 1" if latest else " ORDER BY version"
+    return [Snapshot(*row) for row in connection.execute(sql, arguments)]
+
+
+@reads(about_stream)
+def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int]:
+    """Map the version of each of the stream's current snapshots to its size, in ascending order.
+
+    The payloads are not read.
+    """
+    found = head(connection, stream_id)
+    if found is not None and not found.live:
+        return {}
+    rows = connection.execute(
+        "SELECT version, length(data) + ifnull(length(metadata), 0) FROM snapshot "
+        "WHERE stream = ? AND version >= ? ORDER BY version",
+        (stream_id, 0 if found is None else found.recreated_from),
+    )
+    return dict(rows)
+
+
+@reads(lambda found, stream_id, _: Extent(stream_id, snapshots=[found] if found else ()))
+def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) -> Snapshot | None:
+    """Return the latest usable snapshot of the stream whose version is at most `last`.
+
+    A snapshot is unusable if it was saved before the event with its version was appended. Timestamps show this
+    reliably, because an event's timestamp is always later than those of all earlier snapshots.
+    """
+    found = head(connection, stream_id)
+    if found is None or not found.live:
+        return None
+    row = connection.execute(
+        f"SELECT {_SNAPSHOT} FROM snapshot n WHERE n.stream = ? AND n.version BETWEEN ? AND ? "  # noqa: S608 - constants
+        "AND NOT EXISTS (SELECT 1 FROM event e WHERE e.stream = (SELECT id FROM stream WHERE name = ?) "
+        "AND e.version = n.version AND e.epoch_us > n.epoch_us) ORDER BY n.version DESC LIMIT 1",
+        (stream_id, found.recreated_from, min(last, found.version), stream_id),
+    ).fetchone()
+    return None if row is None else Snapshot(*row)
