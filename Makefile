@@ -244,7 +244,7 @@ lint: $(LINT)  ## Ruff's rules, its formatting, who may import whom, and what is
 
 # The modules whose own calls run only on Linux, and those that only a node or `shoal up` runs.
 NOT_ON_MACOS := shoal_host/(bench/|lab/|local/service)|shoal/firmware/delta
-NOT_ON_WINDOWS := $(NOT_ON_MACOS)|server/service_manager|http/board_health|local/(cluster\.|nats_servers)|dev/up_cluster
+NOT_ON_WINDOWS := $(NOT_ON_MACOS)|server/service_manager|http/board_health|local/(cluster\.|nats_servers)|start/up_cluster
 MYPY_ON = $(BIN)/mypy --platform $(1) --cache-dir .mypy_cache/$(1) --exclude '$(2)' --follow-imports silent core/shoal host_tools
 
 .PHONY: types

@@ -217,7 +217,7 @@ def test_list_shows_what_is_available(monkeypatch):
 def test_a_release_names_its_devices_and_asks_if_several_were_not_chosen(monkeypatch):
     def on_terminal(*options, agrees=False, code=0):
         with monkeypatch.context() as patch:
-            for module in ("terminal.risks", "commands.mp.release"):
+            for module in ("terminal.risks", "commands.firmware.mp.release"):
                 patch.setattr(f"shoal_host.{module}.can_ask", lambda: True)
             patch.setattr("shoal_host.terminal.risks.ask_yes_no", lambda _: agrees)
             return mp("release", "app", *options, code=code)

@@ -1,1 +1,1 @@
-"""The commands of `shoal`, grouped by topic. `shoal_host.group` maps each command's name to its module."""
+"""The commands of `shoal`, in a folder for each group of `shoal --help`. `shoal_host.group` lists them."""

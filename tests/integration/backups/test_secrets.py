@@ -462,7 +462,7 @@ async def test_the_ways_of_the_manual_change_the_key(services, is_service, monke
 
 
 def install(target, monkeypatch):
-    monkeypatch.setattr("shoal_host.commands.cluster.service.require_usable", lambda _: None)
+    monkeypatch.setattr("shoal_host.commands.boards.service.require_usable", lambda _: None)
     programs = target.root.with_name("programs")
     programs.mkdir()
     for name in ("systemctl", "systemd-sysusers"):

@@ -361,7 +361,7 @@ async def test_doctor_checks_tls_connections_to_the_members_with_the_nodes_keys(
         rows = json.loads((await shoal(*asked, code=code)).stdout)["steps"]
         return {row["step"]: row["result"] for row in rows} | {"do": " ".join(row["do"] for row in rows)}
 
-    monkeypatch.setattr("shoal_host.commands.cluster.doctor.LISTEN_MORE_S", 0)
+    monkeypatch.setattr("shoal_host.commands.boards.doctor.LISTEN_MORE_S", 0)
     write(cluster.directory / "tls" / "n1")
     found = await steps(0)
     tls_steps = [f"TLS to {name} at {cluster.peer_address(name)}" for name in ("n1", "n2")]
@@ -424,7 +424,7 @@ async def test_a_node_with_data_is_adopted(cluster: InProcessCluster, tmp_path: 
 async def test_the_current_directory_is_adopted(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
+    monkeypatch.setattr("shoal_host.commands.boards.cluster.ADOPTED_WAIT_S", 0.1)
     async with running_node(tmp_path / "alone") as node:
         await node.append("s", 1)
     leader = await cluster.grow(1)
@@ -441,7 +441,7 @@ async def test_the_current_directory_is_adopted(
 async def test_adoption_compares_only_the_events_that_the_cluster_has_kept(
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, first_kept, code, message
 ) -> None:
-    monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
+    monkeypatch.setattr("shoal_host.commands.boards.cluster.ADOPTED_WAIT_S", 0.1)
     alone = tmp_path / "alone"
     events = [{"event_type": "t", "data": n, "event_id": f"e-{n}"} for n in range(5)]
     async with running_node(alone) as node:
@@ -486,7 +486,7 @@ async def test_an_interrupted_adoption_resumes_even_if_the_cluster_has_newer_eve
     cluster: InProcessCluster, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     """`cluster add --adopt` must not overwrite a stream snapshot that the cluster has at the same version."""
-    monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
+    monkeypatch.setattr("shoal_host.commands.boards.cluster.ADOPTED_WAIT_S", 0.1)
     alone = tmp_path / "alone"
     events = [{"event_type": "t", "data": n, "event_id": f"e-{n}"} for n in range(3)]
     async with running_node(alone) as node:
@@ -514,7 +514,7 @@ async def test_an_interrupted_adoption_resumes_even_if_the_cluster_has_newer_eve
 async def test_data_of_a_removed_node_is_adopted_but_not_that_of_a_stopped_member(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("shoal_host.commands.cluster.cluster.ADOPTED_WAIT_S", 0.1)
+    monkeypatch.setattr("shoal_host.commands.boards.cluster.ADOPTED_WAIT_S", 0.1)
     leader = await cluster.grow(3)
     await leader.http.append("s", 1)
     for node_id in cluster.up:

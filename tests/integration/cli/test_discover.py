@@ -116,7 +116,7 @@ def test_without_a_secret_discovery_uses_mdns(
         methods.append(settings.discovery.methods)
         return [], []
 
-    monkeypatch.setattr("shoal_host.commands.cluster.discover.listen", listen)
+    monkeypatch.setattr("shoal_host.commands.boards.discover.listen", listen)
     result = run("discover", *arguments)
     assert (result.exit_code, "--secret-file FILE" in result.stderr) == (code, code == 0)
     assert methods == ([("mdns",)] if code == 0 else [])

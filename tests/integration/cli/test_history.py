@@ -11,7 +11,8 @@ import pytest
 
 from shoal import connect
 from shoal.store.series import rolling_up
-from shoal_host.commands.events import append, series
+from shoal_host.commands.events import series
+from shoal_host.commands.start import append
 from tests.integration.cli.test_cluster import shoal
 from tests.support.fixtures.http_node import running_node
 

@@ -21,7 +21,7 @@ import pytest
 import shoal.sync
 from shoal.errors import Unauthorized
 from shoal.security.tokens import TokenFile, find
-from shoal_host.commands.cluster import service as command
+from shoal_host.commands.boards import service as command
 from shoal_host.local import service, service_python
 from shoal_host.local.service import AGENT, NODE, System
 from tests.support.fixtures.cli import run

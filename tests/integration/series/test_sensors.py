@@ -13,7 +13,6 @@ import cbor2
 import pytest
 import pytest_asyncio
 
-from shoal.http.routes.store import series_and_related
 from tests.support.fixtures.http_node import HttpNode, running_node
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -104,7 +103,8 @@ async def test_following_the_links_finds_each_stream_once(
     limit: int,
     searched: int,
 ) -> None:
-    monkeypatch.setattr(series_and_related, "SEARCHED_STREAMS", searched)
+    for route in ("series", "latest"):
+        monkeypatch.setattr(f"shoal.http.routes.store.{route}.SEARCHED_STREAMS", searched)
     found, link = [], f"</v1/{path}&limit={limit}>"
     while link:
         reply = await node.call("GET", link[1:].partition(">")[0])
@@ -187,7 +187,7 @@ async def test_no_name_or_state_becomes_a_formula(node: HttpNode) -> None:
 
 
 async def test_csv_is_refused_rather_than_cut_off(node: HttpNode, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(series_and_related, "RESPONSE_POINTS", 200)
+    monkeypatch.setattr("shoal.http.routes.store.series.RESPONSE_POINTS", 200)
     path = "/v1/series?stream_pattern=air-*&field=c&format=csv"
     assert (await node.call("GET", path)).json["pointer"] == "stream_pattern"
     assert "after=air-1" in (await node.call("GET", f"{path}&limit=5")).headers["Link"]

@@ -23,7 +23,7 @@ from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent, timestamp
 from shoal_host.admin import time_corrections
 from shoal_host.admin.time_corrections import read_shift, read_time_span, shown_shift
-from shoal_host.commands.cluster import cluster_time
+from shoal_host.commands.boards import cluster_time
 from shoal_host.group import main
 from tests.support.fixtures.cluster import Member, in_process_cluster
 from tests.support.fixtures.http_node import HttpNode, configured

@@ -12,7 +12,7 @@ import pytest
 
 from shoal.accel import crypto, native
 from shoal.accel.hash import fast_phash, partition_hash, partition_hash_batch, xxhash3, xxhash64
-from shoal_host.commands.cluster.doctor import acceleration
+from shoal_host.commands.boards.doctor import acceleration
 
 REPORT = """
 import importlib, json, sys

@@ -12,7 +12,7 @@ import pytest
 
 from shoal.errors import ConfigError
 from shoal.security.identity import load_identity
-from shoal_host.commands.dev.up_cluster import run_keys
+from shoal_host.commands.start.up_cluster import run_keys
 from shoal_host.local import cluster_layout
 from shoal_host.local.cluster import LocalCluster
 from shoal_host.local.cluster_layout import (

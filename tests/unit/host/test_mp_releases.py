@@ -93,9 +93,9 @@ def test_deep_sleep_stops_only_a_person_who_declines(command, on_terminal, tmp_p
 
     monkeypatch.chdir(tmp_path)
     application(tmp_path, {"app/app.py": b"import machine\nmachine.deepsleep(1)"})
-    monkeypatch.setattr("shoal_host.commands.mp.deploy.load_settings", lambda *_: None)
+    monkeypatch.setattr("shoal_host.commands.firmware.mp.deploy.load_settings", lambda *_: None)
     for module in ("deploy", "release"):
-        monkeypatch.setattr(f"shoal_host.commands.mp.{module}.steps", go_on)
+        monkeypatch.setattr(f"shoal_host.commands.firmware.mp.{module}.steps", go_on)
     for module in ("terminal.risks", "mp.releases"):
         monkeypatch.setattr(f"shoal_host.{module}.can_ask", lambda: on_terminal)
     monkeypatch.setattr(risks, "ask_yes_no", lambda _: False)

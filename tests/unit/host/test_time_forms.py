@@ -11,7 +11,7 @@ import pytest
 
 from shoal.errors import InvalidRequest
 from shoal.http.protocol.params import parse
-from shoal.http.routes.store.series_and_related import SeriesRead
+from shoal.http.routes.store.series import SeriesRead
 from shoal.model.time.timestamps import parse_timestamp
 from shoal_host.arguments.times import read_time
 from shoal_host.event_files.times import checked_format, time_reader

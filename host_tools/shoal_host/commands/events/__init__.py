@@ -1,1 +1,1 @@
-"""Commands that write, read and remove events. The file formats are in `shoal_host.event_files`."""
+"""The group "Events": find, summarise and remove events."""

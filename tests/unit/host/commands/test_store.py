@@ -84,14 +84,14 @@ def test_read_uses_the_requested_consistency(
         return await read_page(self, *arguments, **options)
 
     monkeypatch.setattr(LocalStreams, "read_page", noted)
-    monkeypatch.setattr("shoal_host.commands.events.read.PAGE", 2)
+    monkeypatch.setattr("shoal_host.commands.start.read.PAGE", 2)
     assert len(shoal.json("read", "count-1", "--consistency", consistency)["events"]) == 5
     assert asked == [consistency] * 3
     assert "Invalid value" in shoal("read", "count-1", "--consistency", "strong", code=2).stderr
 
 
 def test_read_continues_across_pages(shoal: Shell, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("shoal_host.commands.events.read.PAGE", 2)
+    monkeypatch.setattr("shoal_host.commands.start.read.PAGE", 2)
     monkeypatch.setattr("shoal_host.commands.events.query.PAGE", 2)
     assert [event["version"] for event in shoal.json("read", "count-1")["events"]] == [0, 1, 2, 3, 4]
     assert [event["position"] for event in shoal.json("query")["events"]] == [1, 2, 3, 4, 5, 6, 7]

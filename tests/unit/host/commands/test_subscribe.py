@@ -100,7 +100,7 @@ def test_the_command_starts_although_there_is_no_leader() -> None:
 
 
 def test_the_command_waits_for_a_leader_to_look_up_the_selector(monkeypatch) -> None:
-    monkeypatch.setattr("shoal_host.commands.subscriptions.subscribe._LEADER_POLL_S", 0)
+    monkeypatch.setattr("shoal_host.commands.consumers.subscribe._LEADER_POLL_S", 0)
     store, errors = Scripted([None, None]), [NoLeader("an election")] * 2
     get = store.get
 
@@ -160,7 +160,7 @@ def test_a_standby_consumer_reports_why_it_receives_nothing(
 @pytest.mark.slow
 def test_the_warning_of_the_library_is_not_printed_as_well() -> None:
     script = (
-        "import logging, shoal_host.commands.subscriptions.subscribe\n"
+        "import logging, shoal_host.commands.consumers.subscribe\n"
         "logging.getLogger('shoal.client.subscriptions').warning('it gets nothing')"
     )
     done = subprocess.run([sys.executable, "-c", script], capture_output=True, check=True, timeout=60)

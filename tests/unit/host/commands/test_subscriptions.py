@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 
 import shoal as package
 from shoal_host.arguments.options import Environment
-from shoal_host.commands.subscriptions import subscribe as module
+from shoal_host.commands.consumers import subscribe as module
 from shoal_host.group import main
 
 

@@ -10,7 +10,7 @@ import pytest
 from shoal.model.machine.shared_tokens import TOKENS_BYTES_MAX
 from shoal.security.token_record import TokenRecord, save_record
 from shoal.security.tokens import TokenFile
-from shoal_host.commands.cluster.doctor import Check, _settings
+from shoal_host.commands.boards.doctor import Check, _settings
 from tests.support.fixtures.cli import run
 
 

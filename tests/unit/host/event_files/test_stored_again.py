@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from shoal_host.commands.events import append_checks
+from shoal_host.commands.start import append_checks
 from tests.support.fixtures.cli import Shell
 
 TIMED = ("--time-column", "time", "--time-zone", "+00:00")

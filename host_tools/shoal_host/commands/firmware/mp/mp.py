@@ -6,12 +6,12 @@ from typing import Any
 
 import click
 
-from shoal_host.commands.mp.deploy import deploy, image
-from shoal_host.commands.mp.flash import flash
-from shoal_host.commands.mp.inspection import list_, logs
-from shoal_host.commands.mp.keys import provision, revoke, rotate
-from shoal_host.commands.mp.options import explaining_extras
-from shoal_host.commands.mp.release import release
+from shoal_host.commands.firmware.mp.deploy import deploy, image
+from shoal_host.commands.firmware.mp.flash import flash
+from shoal_host.commands.firmware.mp.inspection import list_, logs
+from shoal_host.commands.firmware.mp.keys import provision, revoke, rotate
+from shoal_host.commands.firmware.mp.options import explaining_extras
+from shoal_host.commands.firmware.mp.release import release
 
 
 class _WithExtras(click.Group):

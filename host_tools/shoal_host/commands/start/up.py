@@ -17,7 +17,7 @@ from shoal.config import load
 from shoal.errors import ConfigError
 from shoal.raft.membership import MEMBERS_MAX
 from shoal_host.arguments.options import DEFAULT_URL, data_dir_option, examples, json_option
-from shoal_host.commands.dev.up_cluster import UpOptions, up_cluster
+from shoal_host.commands.start.up_cluster import UpOptions, up_cluster
 from shoal_host.local.agent import show_readings
 from shoal_host.local.children import discard
 from shoal_host.local.cluster_layout import count_nodes, has_nats

@@ -25,7 +25,7 @@ from shoal.features.connectors.definitions import (
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal_host.arguments.amounts import DURATIONS_MS, Amount
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
-from shoal_host.commands.subscriptions.subscription import parked, replay, skip
+from shoal_host.commands.consumers.subscription import parked, replay, skip
 from shoal_host.terminal.exits import ERROR, exiting_with, one_line
 from shoal_host.terminal.output import note, print_json, print_result, print_table
 

@@ -19,9 +19,9 @@ from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.positions import parse_expected_version
 from shoal_host.arguments.times import When
-from shoal_host.commands.events import append_checks
-from shoal_host.commands.events.append_lines import Appender, BatchAppender, Tally, batches
-from shoal_host.commands.events.table_options import table_options
+from shoal_host.commands.start import append_checks
+from shoal_host.commands.start.append_lines import Appender, BatchAppender, Tally, batches
+from shoal_host.commands.start.table_options import table_options
 from shoal_host.event_files.event_ids import with_chained_ids
 from shoal_host.event_files.json_events import allowing_nan, event_of, read_json_events, read_whole_events
 from shoal_host.event_files.json_times import with_times

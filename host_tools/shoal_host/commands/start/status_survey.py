@@ -14,7 +14,7 @@ from shoal.client.support import lacks_route
 from shoal.errors import NoLeader, NotFound, ShoalError
 from shoal_host.admin.cluster_client import ClusterClient, NodeResponse, View, decode_response, views
 from shoal_host.admin.diagnosis import best_view, https_advice
-from shoal_host.commands.cluster.doctor import Check, check_clock
+from shoal_host.commands.boards.doctor import Check, check_clock
 
 Answer = dict[str, Any] | ShoalError
 """A node's response, or the reason why there is none."""

@@ -26,8 +26,8 @@ from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store, Streams
 from shoal.types import MAX_VERSION, Event, NewEvent, timestamp
 from shoal_host.arguments.options import Target, environment
-from shoal_host.commands.events.append_lines import Appender
 from shoal_host.commands.events.history_checks import ImportCheck
+from shoal_host.commands.start.append_lines import Appender
 from shoal_host.event_files.event_ids import RowIds, with_chained_ids
 from shoal_host.event_files.layout import TableOptions, find_layout
 from shoal_host.event_files.lines import Lines

@@ -17,7 +17,7 @@ from shoal.observe.locality import in_cluster
 from shoal.observe.released_texts import IN_PROBLEMS, in_health, in_plan, misses_values
 from shoal_host.admin.cluster_client import reported_views
 from shoal_host.admin.diagnosis import NOT_CHECKED, accepts_writes, best_view, by_severity, diagnose
-from shoal_host.commands.cluster.status_survey import Answer, Survey
+from shoal_host.commands.start.status_survey import Answer, Survey
 
 _SUBJECTS_NAMED: Final = 3
 _PARTS: Final = {

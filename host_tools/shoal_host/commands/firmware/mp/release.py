@@ -8,7 +8,7 @@ import click
 from click.core import ParameterSource
 
 from shoal_host.arguments.options import Target, target_options
-from shoal_host.commands.mp.options import SHORT_NAME, mp_dir_option
+from shoal_host.commands.firmware.mp.options import SHORT_NAME, mp_dir_option
 from shoal_host.mp.offers import publish_release, withdraw_release
 from shoal_host.mp.registry import registered_devices
 from shoal_host.mp.releases import application_files, confirm_application

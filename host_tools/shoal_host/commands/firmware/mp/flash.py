@@ -8,7 +8,7 @@ from pathlib import Path
 import click
 
 from shoal_host.arguments.options import examples, json_option
-from shoal_host.commands.mp.options import port_option
+from shoal_host.commands.firmware.mp.options import port_option
 from shoal_host.mp import esp, uf2
 from shoal_host.mp.images import MAX_FLASH_BYTES
 from shoal_host.terminal.exits import DAMAGED, USAGE, Failure, one_line

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from shoal.errors import InvalidRequest
 from shoal_host.admin.cluster_client import ClusterClient, views, with_cluster
 from shoal_host.arguments.options import Target, examples, target_options
-from shoal_host.commands.mp.options import SHORT_NAME, mp_dir_option
+from shoal_host.commands.firmware.mp.options import SHORT_NAME, mp_dir_option
 from shoal_host.mp.addresses import (
     CLOCK_ADVICE,
     LOOPBACK_ADVICE,

@@ -123,7 +123,7 @@ def _read_archived(
 ) -> None:
     """Show archived events, and name the versions that are missing. Raises Failure if a file is damaged."""
     # Imported here, so that reading from a node does not load the storage modules.
-    from shoal_host.commands.events.archived_events import ArchivedStream, find_files
+    from shoal_host.commands.start.archived_events import ArchivedStream, find_files
 
     files = find_files(directories, store, stream_id)
     last = max(file.last for file in files)

@@ -38,8 +38,8 @@ from shoal_host.admin.diagnosis import (
     severity,
 )
 from shoal_host.arguments.options import NAME, Target, examples, target_options
-from shoal_host.commands.cluster.cluster_time import time
-from shoal_host.commands.cluster.invitations import invite, join
+from shoal_host.commands.boards.cluster_time import time
+from shoal_host.commands.boards.invitations import invite, join
 from shoal_host.terminal.exits import UNAVAILABLE, exiting_with, one_line
 from shoal_host.terminal.output import note, print_json, print_result, print_table
 from shoal_host.terminal.prompts import ask_yes_no

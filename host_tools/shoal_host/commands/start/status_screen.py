@@ -9,7 +9,7 @@ from typing import Any, Final
 import click
 
 from shoal.base.text import counted, human_bytes
-from shoal_host.commands.cluster.status_problems import named
+from shoal_host.commands.start.status_problems import named
 from shoal_host.terminal.exits import one_line
 
 _LINES: Final = 22

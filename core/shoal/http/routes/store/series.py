@@ -1,11 +1,10 @@
-"""Routes that read a field as a time series, read the latest values of streams, and find related events."""
+"""The route that reads a field as a time series."""
 
 from __future__ import annotations
 
 import asyncio
 import math
 from collections import defaultdict
-from contextlib import suppress
 from typing import Annotated, Final, Literal
 from urllib.parse import quote
 
@@ -15,14 +14,12 @@ from msgspec import UNSET, Meta, UnsetType
 
 from shoal.base.csv_text import CsvWriter, wall_clock
 from shoal.errors import DatabaseCorrupt, InvalidRequest
-from shoal.http.formats import responses
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.negotiation import CSV, PLAIN
 from shoal.http.protocol.params import (
     WITHOUT_DEFAULT,
     PageLimit,
     Pattern,
-    Position,
     ReadQuery,
     Since,
     Text,
@@ -35,14 +32,10 @@ from shoal.model.series.latest import StreamSearch
 from shoal.model.series.series import Fields, Intervals, Series, SeriesQuery, Summary, field_path
 from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span, parse_timestamp
-from shoal.sensors.latest import read_latest
-from shoal.sensors.namesakes import namesakes_of, qualifiers_of
-from shoal.sensors.search import matches, only_described, with_candidates
-from shoal.sensors.shown import ShownStream, shortened
 from shoal.store.api.series_request import calendar, local_time
-from shoal.store.common.ports import Relation, Scope
+from shoal.store.common.ports import Scope
 from shoal.store.series.scans import check_series
-from shoal.types import MAX_VERSION, Direction, Limits, timestamp
+from shoal.types import MAX_VERSION, Limits, timestamp
 
 DEFAULT_POINTS: Final = 200
 MAX_POINTS: Final = 500
@@ -50,8 +43,6 @@ RESPONSE_POINTS: Final = 50_000
 """The maximum number of time series points in one response, summed over all streams."""
 SEARCHED_STREAMS: Final = 1_000
 """The maximum number of streams that one time series request examines."""
-MAX_LATEST: Final = 200
-LATEST_BATCH: Final = 25
 _TURN_POINTS: Final = 1_000
 """After formatting this many points, a request lets others run."""
 
@@ -174,47 +165,6 @@ class SeriesPoints(msgspec.Struct, frozen=True, kw_only=True):
     gaps_from_us: tuple[int, ...] | UnsetType = UNSET
 
 
-class LatestRead(ReadQuery, frozen=True, kw_only=True):
-    """The parameters for reading the latest values of streams.
-
-    The result has the streams that meet all given conditions, sorted by id and starting after the id `after`. `search`
-    matches any part of the id, title or group, ignoring case. `with_values` leaves out the streams that have no fields.
-    `described` leaves out those that have neither a description nor an override. Each stream has only its 24 most
-    important fields, unless `stream` selects it.
-    """
-
-    stream: Text | None = None
-    stream_pattern: Pattern | None = None
-    prefix: Text | None = None
-    exclude_prefix: Text | None = None
-    search: Text | None = None
-    with_values: bool = False
-    described: bool = False
-    after: Text | None = None
-    limit: PageLimit | None = None
-
-
-class LatestStreams(msgspec.Struct, frozen=True):
-    """A page of streams. To get the next page, pass `next` as `after`. Even an empty page may have a next page."""
-
-    streams: list[ShownStream]
-    next: str | None
-
-
-class RelatedRead(ReadQuery, frozen=True, kw_only=True):
-    """Returns the events whose metadata has the given `correlation_id` or `causation_id`. Give exactly one of the two.
-
-    While the index of these ids is still being built, each page scans only a limited number of positions. A page may
-    then be empty even though later pages have events.
-    """
-
-    correlation_id: Text | None = None
-    causation_id: Text | None = None
-    after: Position | None = None
-    limit: PageLimit | None = None
-    direction: Direction = "forward"
-
-
 ROUTES: Final = RouteTable()
 
 
@@ -243,7 +193,7 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
             else call.respond_with_data(one)
         )
     page = _with_lost(await _series_of_streams(call, query, checked, scope, whole=in_csv), lost)
-    headers = {"Link": _next_link(call, page.next)} if page.next else {}
+    headers = {"Link": next_link(call, page.next)} if page.next else {}
     if not in_csv:
         return call.respond_with_data(page, headers=headers)
     if page.next and query.limit is None:
@@ -415,7 +365,8 @@ async def _shared_span(
     return query.span(Span(min(times), max(times))) if len(times) >= 2 else None
 
 
-def _next_link(call: Call, after: str) -> str:
+def next_link(call: Call, after: str) -> str:
+    """Return a `Link` header that repeats the request for the streams after the id `after`."""
     path, _, query = call.request.raw_path.partition("?")
     kept = [part for part in query.split("&") if part and not part.startswith("after=")]
     query = quote(
@@ -520,79 +471,3 @@ def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
         increase=query.increase,
         time_mean=query.time_mean,
     )
-
-
-@ROUTES.add(
-    "GET",
-    "/latest",
-    "read",
-    "List streams with their latest values",
-    Response("A page of streams", LatestStreams, headers=("Link",)),
-)
-async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
-    """Respond with a page of streams, each with the time of its latest event and its latest values."""
-    texts = {
-        name: getattr(query, name)
-        for name in ("stream", "stream_pattern", "prefix", "exclude_prefix", "search", "after")
-    }
-    for name, text in texts.items():
-        if text is not None:
-            check_text(text, call.context.limits.stream_id_bytes, name)
-    if query.stream is not None:
-        call.access.check(query.stream)
-    scope = Scope(
-        call.access.patterns, call.access.names_system(query.stream or query.stream_pattern or query.prefix)
-    )
-    limit = min(call.page_limit(query.limit), MAX_LATEST)
-    index = await call.store.descriptions.index()
-    search = StreamSearch(query.stream, query.stream_pattern, query.prefix, query.exclude_prefix, query.after)
-    if query.described:
-        search = await asyncio.to_thread(only_described, search, index)
-    elif query.search:
-        search = await asyncio.to_thread(with_candidates, search, index, query.search)
-    searched = SEARCHED_STREAMS if query.with_values or query.search else limit
-    names = await call.store.scans.stream_ids(search, scope, searched + 1)
-    found: list[ShownStream] = []
-    done = 0
-    while len(found) < limit and done < min(searched, len(names)):
-        some = names[done : min(done + LATEST_BATCH, searched)]
-        done += len(some)
-        wanted = [name for name in some if not query.search or matches(index, name, query.search)]
-        found += (
-            shortened(each) if query.stream is None else each
-            for each in await read_latest(call.store, wanted, scope)
-            if each.fields or each.incomplete or not query.with_values
-        )
-    following = (
-        found[limit - 1].stream_id if len(found) > limit else names[done - 1] if done < len(names) else None
-    )
-    headers = {} if following is None else {"Link": _next_link(call, following)}
-    namesakes = namesakes_of(call.store)
-    with suppress(DatabaseCorrupt):  # damage to other streams is reported by health, and must not hide these
-        await namesakes.refresh(call.store, found)
-    if (parts := namesakes.qualifiers) and call.access.patterns:
-        parts = await asyncio.to_thread(qualifiers_of, namesakes.titles, call.access.allows)
-    found = [msgspec.structs.replace(each, qualifier=parts.get(each.stream_id, UNSET)) for each in found]
-    return call.respond_with_data(LatestStreams(found[:limit], following), headers=headers)
-
-
-@ROUTES.add(
-    "GET",
-    "/related",
-    "read",
-    "Find the events with a correlation id or a causation id",
-    Response("A page of events", responses.AllEvents),
-)
-async def related(call: Call, query: RelatedRead) -> web.StreamResponse:
-    """Respond with a page of the events that have the given correlation id or causation id."""
-    ids = {"correlation_id": query.correlation_id, "causation_id": query.causation_id}
-    given = [Relation(key, value) for key, value in ids.items() if value is not None]
-    if len(given) != 1:
-        raise InvalidRequest(
-            "give exactly one of `correlation_id` and `causation_id`", pointer="correlation_id"
-        )
-    scope = Scope(call.access.patterns, call.access.names_system(None))
-    page = await call.store.scans.related(
-        given[0], scope, query.after, call.page_limit(query.limit), query.direction
-    )
-    return call.respond_with_data(responses.all_page(page, call.media))

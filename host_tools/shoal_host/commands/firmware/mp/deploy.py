@@ -9,7 +9,7 @@ from typing import Final
 import click
 
 from shoal_host.arguments.options import examples, json_option
-from shoal_host.commands.mp.options import SHORT_NAME, mp_dir_option, port_option
+from shoal_host.commands.firmware.mp.options import SHORT_NAME, mp_dir_option, port_option
 from shoal_host.mp.addresses import LOOPBACK_ADVICE, has_loopback
 from shoal_host.mp.deployment import (
     check_micropython,

@@ -13,7 +13,7 @@ from shoal.errors import ShoalError
 from shoal.features.devices.views import RegisteredDevice
 from shoal.model.time.event_time import FIRST_US, LAST_US
 from shoal_host.arguments.options import Target, json_option, target_options
-from shoal_host.commands.mp.options import explaining_extras
+from shoal_host.commands.firmware.mp.options import explaining_extras
 from shoal_host.mp.logs import BadRecord, LoggedEvent, read_log
 from shoal_host.mp.registry import registered_devices
 from shoal_host.mp.serial_device import serial_ports

@@ -22,7 +22,7 @@ from shoal.types import (
 from shoal_host.arguments.json_text import read_json
 from shoal_host.arguments.options import NAME, Target, examples, former_option, target_options, with_store
 from shoal_host.arguments.positions import parse_start
-from shoal_host.commands.subscriptions.watch import watch
+from shoal_host.commands.consumers.watch import watch
 from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import (
     brief_payload,

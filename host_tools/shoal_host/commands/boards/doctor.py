@@ -318,7 +318,7 @@ async def check_clock(client: ClusterClient, url: str, date: str, here_s: float)
 async def _discovery(settings: Config, found: Sequence[View]) -> list[Check]:
     """Check whether the node's configured discovery methods find any peers."""
     from shoal.cluster.discovery.discovery import read_secret
-    from shoal_host.commands.cluster.discover import listen
+    from shoal_host.commands.boards.discover import listen
 
     methods = ", ".join(settings.discovery.methods) or "no method"
     try:

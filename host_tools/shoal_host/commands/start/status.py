@@ -15,9 +15,9 @@ from shoal.errors import ShoalError, Unavailable
 from shoal_host.admin.cluster_client import ClusterClient, View, reported_views, with_cluster
 from shoal_host.admin.diagnosis import accepts_writes, best_view, diagnose, on_jetstream, printed, release_of
 from shoal_host.arguments.options import Target, examples, target_options
-from shoal_host.commands.cluster.status_problems import find_problems, find_unchecked, listed
-from shoal_host.commands.cluster.status_screen import screen
-from shoal_host.commands.cluster.status_survey import Survey, take_survey
+from shoal_host.commands.start.status_problems import find_problems, find_unchecked, listed
+from shoal_host.commands.start.status_screen import screen
+from shoal_host.commands.start.status_survey import Survey, take_survey
 from shoal_host.terminal.exits import DAMAGED, ERROR, UNAVAILABLE, exiting_with
 from shoal_host.terminal.output import note, print_json
 

@@ -1,0 +1,116 @@
+"""The route that reads the latest values of streams."""
+
+from __future__ import annotations
+
+import asyncio
+from contextlib import suppress
+from typing import Final
+
+import msgspec
+from aiohttp import web
+from msgspec import UNSET
+
+from shoal.errors import DatabaseCorrupt
+from shoal.http.protocol.context import Call
+from shoal.http.protocol.params import (
+    PageLimit,
+    Pattern,
+    ReadQuery,
+    Text,
+)
+from shoal.http.protocol.routing import Response, RouteTable
+from shoal.http.routes.store.series import SEARCHED_STREAMS, next_link
+from shoal.model.encoding.names import check_text
+from shoal.model.series.latest import StreamSearch
+from shoal.sensors.latest import read_latest
+from shoal.sensors.namesakes import namesakes_of, qualifiers_of
+from shoal.sensors.search import matches, only_described, with_candidates
+from shoal.sensors.shown import ShownStream, shortened
+from shoal.store.common.ports import Scope
+
+ROUTES: Final = RouteTable()
+
+
+MAX_LATEST: Final = 200
+LATEST_BATCH: Final = 25
+
+
+class LatestRead(ReadQuery, frozen=True, kw_only=True):
+    """The parameters for reading the latest values of streams.
+
+    The result has the streams that meet all given conditions, sorted by id and starting after the id `after`. `search`
+    matches any part of the id, title or group, ignoring case. `with_values` leaves out the streams that have no fields.
+    `described` leaves out those that have neither a description nor an override. Each stream has only its 24 most
+    important fields, unless `stream` selects it.
+    """
+
+    stream: Text | None = None
+    stream_pattern: Pattern | None = None
+    prefix: Text | None = None
+    exclude_prefix: Text | None = None
+    search: Text | None = None
+    with_values: bool = False
+    described: bool = False
+    after: Text | None = None
+    limit: PageLimit | None = None
+
+
+class LatestStreams(msgspec.Struct, frozen=True):
+    """A page of streams. To get the next page, pass `next` as `after`. Even an empty page may have a next page."""
+
+    streams: list[ShownStream]
+    next: str | None
+
+
+@ROUTES.add(
+    "GET",
+    "/latest",
+    "read",
+    "List streams with their latest values",
+    Response("A page of streams", LatestStreams, headers=("Link",)),
+)
+async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
+    """Respond with a page of streams, each with the time of its latest event and its latest values."""
+    texts = {
+        name: getattr(query, name)
+        for name in ("stream", "stream_pattern", "prefix", "exclude_prefix", "search", "after")
+    }
+    for name, text in texts.items():
+        if text is not None:
+            check_text(text, call.context.limits.stream_id_bytes, name)
+    if query.stream is not None:
+        call.access.check(query.stream)
+    scope = Scope(
+        call.access.patterns, call.access.names_system(query.stream or query.stream_pattern or query.prefix)
+    )
+    limit = min(call.page_limit(query.limit), MAX_LATEST)
+    index = await call.store.descriptions.index()
+    search = StreamSearch(query.stream, query.stream_pattern, query.prefix, query.exclude_prefix, query.after)
+    if query.described:
+        search = await asyncio.to_thread(only_described, search, index)
+    elif query.search:
+        search = await asyncio.to_thread(with_candidates, search, index, query.search)
+    searched = SEARCHED_STREAMS if query.with_values or query.search else limit
+    names = await call.store.scans.stream_ids(search, scope, searched + 1)
+    found: list[ShownStream] = []
+    done = 0
+    while len(found) < limit and done < min(searched, len(names)):
+        some = names[done : min(done + LATEST_BATCH, searched)]
+        done += len(some)
+        wanted = [name for name in some if not query.search or matches(index, name, query.search)]
+        found += (
+            shortened(each) if query.stream is None else each
+            for each in await read_latest(call.store, wanted, scope)
+            if each.fields or each.incomplete or not query.with_values
+        )
+    following = (
+        found[limit - 1].stream_id if len(found) > limit else names[done - 1] if done < len(names) else None
+    )
+    headers = {} if following is None else {"Link": next_link(call, following)}
+    namesakes = namesakes_of(call.store)
+    with suppress(DatabaseCorrupt):  # damage to other streams is reported by health, and must not hide these
+        await namesakes.refresh(call.store, found)
+    if (parts := namesakes.qualifiers) and call.access.patterns:
+        parts = await asyncio.to_thread(qualifiers_of, namesakes.titles, call.access.allows)
+    found = [msgspec.structs.replace(each, qualifier=parts.get(each.stream_id, UNSET)) for each in found]
+    return call.respond_with_data(LatestStreams(found[:limit], following), headers=headers)

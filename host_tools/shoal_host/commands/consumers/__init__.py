@@ -1,0 +1,1 @@
+"""The group "Consumers": consume, watch and manage subscriptions."""
