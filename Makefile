@@ -170,7 +170,7 @@ repository unit property contract integration damage e2e released fuzz evidence:
 	$(BIN)/pytest tests/$@ $(ARGS)
 
 .PHONY: docs
-docs: reference $(PAGE)  ## `make reference`, and the screenshot in the README; needs chromium and npm.
+docs: reference $(PAGE)  ## `make reference`, and the screenshots in the manual; needs chromium and npm.
 	$(BIN)/python -m tools.screenshot
 
 .PHONY: reference

@@ -90,7 +90,7 @@ def problems() -> str:
 
 
 def commands() -> str:
-    """Links to all commands, followed by each command with its options. Examples are left to `--help`."""
+    """Links to all commands, followed by each command with its examples and options."""
     index = " · ".join(f"[{name}](#shoal-{name})" for name in sorted(COMMANDS))
     described: dict[str, str] = {}
     return f"{index}\n\n" + "\n".join(
@@ -140,6 +140,8 @@ def _command(group: click.Group, name: str, path: str, described: dict[str, str]
     if any(isinstance(param, click.Argument) for param in command.params):  # Else the heading says it all.
         yield f"`{path} {' '.join(arguments)}`\n"
     yield _paragraphs(command.help or "")
+    if command.epilog:
+        yield _examples(command.epilog)
     if rows := list(_own_rows(command, path, described)):
         yield _options(rows)
     if isinstance(command, click.Group):
@@ -163,6 +165,12 @@ def _own_rows(command: click.Command, path: str, described: dict[str, str]) -> I
             continue
         elsewhere.setdefault(place, []).append(f"`{option.opts[-1]}`")
     yield from (f"- {', '.join(names)}: {place}" for place, names in elsewhere.items())
+
+
+def _examples(epilog: str) -> str:
+    """The command lines of an epilog, which are those that `examples` has indented."""
+    lines = re.findall(r"^  (.*)", epilog, re.MULTILINE)
+    return "\n".join(("```text", *lines, "```\n"))
 
 
 def _paragraphs(text: str) -> str:

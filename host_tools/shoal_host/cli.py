@@ -24,7 +24,7 @@ def main() -> None:
     except KeyboardInterrupt:
         sys.exit(130)
     except ModuleNotFoundError as error:
-        if error.name not in {"click", "rich", "sqlite_utils"}:
+        if error.name not in {"click", "markdown_it", "rich", "sqlite_utils"}:
             raise
         from shoal.base.extras import install_command
 

@@ -47,6 +47,7 @@ COMMANDS: Final = {
     "input": "sensors.connectors:input_",
     "keys": "firmware.keys:keys",
     "lab": "development.lab:lab",
+    "manual": "start.manual:manual",
     "mp": "firmware.mp.mp:mp",
     "ota": "firmware.ota:ota",
     "output": "sensors.connectors:output",
@@ -88,6 +89,7 @@ SECTIONS: Final = {
         "read": "Show the events of a stream.",
         "tail": "Show the latest events, and new ones until Ctrl-C.",
         "status": "Show the state of a node, and what needs attention.",
+        "manual": "Read the manual, without a network.",
     },
     "Sensors, alarms and other systems": {
         "input": "Store the messages of an MQTT broker as events.",

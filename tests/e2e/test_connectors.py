@@ -21,10 +21,12 @@ from tests.support.fixtures.http_node import running_node
 from tests.support.processes.shoald import clean_environ, free_port
 from tests.support.servers.mosquitto import Mosquitto
 from tests.support.servers.postgresql import shared_postgresql
+from tests.support.shown_output import assert_printed, shown_in
 from tests.support.waiting import eventually
 
-MANUAL = Path(__file__).parents[2] / "docs/guide/connectors.md"
-EXAMPLES = dict(re.findall(r"^```\w+ (\w+)\n(.*?)^```$", MANUAL.read_text(), re.MULTILINE | re.DOTALL))
+DOCS = Path(__file__).parents[2] / "docs"
+MANUAL = (DOCS / "guide/connectors.md").read_text() + (DOCS / "reference/mqtt.md").read_text()
+EXAMPLES = dict(re.findall(r"^```\w+ (\w+)\n(.*?)^```$", MANUAL, re.MULTILINE | re.DOTALL))
 ZIGBEE = {"battery": 97, "linkquality": 80, "temperature": 12.5}
 DESCRIPTION = (
     "homeassistant/sensor/cellar/config",
@@ -79,12 +81,12 @@ async def test_a_reading_goes_from_a_sensor_to_the_query_for_grafana(tmp_path, b
     async def example(title):
         text = EXAMPLES[title].replace("mqtt://broker.local", broker.url)
         text = text.replace("postgresql://shoal:password@db.local/home", postgresql.url(database))
-        for line in text.replace("shoal tail", "shoal tail --count 2").splitlines():
+        for line in text.replace("tail --pattern", "tail --count 2 --pattern").splitlines():
             if line.startswith("shoal "):
                 printed = await shoal(node, line.removeprefix("shoal "))
                 assert "warning" not in printed
             else:
-                assert line.removeprefix("#> ") in printed
+                assert_printed(shown_in(line), printed)
 
     database = await asyncio.to_thread(postgresql.new_database)
     async with running_node(tmp_path) as node:
@@ -105,6 +107,8 @@ async def test_a_reading_goes_from_a_sensor_to_the_query_for_grafana(tmp_path, b
         )
         await example("check")
         await example("topics")
+        await asyncio.to_thread(broker.publish, "garden/soil", b"21.5", retain=True)
+        await example("mqtt")
     query = EXAMPLES["grafana"].replace("$__timeFilter(time)", "time > now() - interval '1 hour'")
     rows = await asyncio.to_thread(postgresql.sql, query, database)
     assert [row.split("|")[1:] for row in rows] == [["home/zigbee2mqtt/cellar", "12.5"]]

@@ -46,6 +46,7 @@ def test_shoal_is_installed_from_a_clone_a_git_url_and_a_wheel(tmp_path: Path, s
     run("env/bin/pip", "install", "--quiet", source.format(quote(str(ROOT))))
     assert run("env/bin/python", "-c", PROGRAM) == "1\n"
     assert run("env/bin/shoal", "--version").startswith("shoal, version")
+    assert run("env/bin/shoal", "manual", "operate/backup").startswith("Backups and repair\n")
 
     # The advice for a missing extra works outside the clone, and leaves shoal as it was installed.
     (origin,) = tmp_path.glob("env/lib/*/site-packages/shoal-*.dist-info/direct_url.json")

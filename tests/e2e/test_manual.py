@@ -1,6 +1,6 @@
 """The commands and programs of README and the manual, run as written.
 
-A line `#> text` in a block means that the block must print `text`, in the order given. Only addresses and
+A block must print its `#>` lines, as `tests.support.shown_output` describes. Only addresses and
 directories differ from a reader's machine, so that tests can run beside a developer's own node. Blocks marked `text`
 are not run; tests/repository/test_manual_names.py checks the commands and options in them.
 """
@@ -10,13 +10,11 @@ from __future__ import annotations
 import asyncio
 import os
 import re
-import shlex
 import signal
 import sys
 from asyncio.subprocess import DEVNULL, PIPE, STDOUT
 from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager, suppress
-from itertools import pairwise
 from pathlib import Path
 from typing import NamedTuple
 
@@ -30,6 +28,7 @@ from shoal_host.local.nats_servers import find_server
 from tests.damage.worn_store import make_store, zero_a_page
 from tests.support.fixtures.micropython import needs_micropython
 from tests.support.processes.shoald import Shoald, clean_environ, free_port
+from tests.support.shown_output import assert_printed, first_missing, shown_in
 from tests.support.waiting import eventually
 
 ROOT = Path(__file__).parents[2]
@@ -40,8 +39,9 @@ EXIT_CODES = {
     "shoal salvage --data-dir ./shoal-data --to ./salvaged": (7,),
 }
 """The exit codes that these commands must have. Every other command must end with 0."""
-REPEATED = ("shoal alarm list",)
-"""Commands that show what a node does in the background. They run again until they print their `#>` line."""
+REPEATED = {("alarms", "shoal alarm list"): "firing", ("monitoring", "shoal status"): "refused"}
+"""The commands of pages that show what a node does in the background. They run again until they print this word."""
+CURL_WITH_LINE_END = 'curl() { command curl "$@" && echo; }'
 
 
 class Block(NamedTuple):
@@ -54,20 +54,20 @@ class Block(NamedTuple):
 
     @property
     def expected_output(self) -> list[str]:
-        return [line.removeprefix("#> ") for line in self.text.splitlines() if line.startswith("#> ")]
+        # The machine that runs the tests may have problems of its own, such as its disk.
+        return shown_in(self.text.replace("1 problem needs attention", "... attention"))
 
     @property
     def script(self) -> str:
         """The text of a shell block, with the waits and the checks of exit codes that a reader does not need."""
         lines = self.text.splitlines()
-        for number, (line, following) in enumerate(pairwise((*lines, ""))):
+        for number, line in enumerate(lines):
             command = line.partition(" # ")[0].strip()
             if codes := EXIT_CODES.get(command):
                 accepted = "|".join(map(str, codes))
                 lines[number] = f"code=0; {command} || code=$?; case $code in {accepted}) ;; *) exit 1;; esac"
-            elif command in REPEATED and following.startswith("#> "):
-                awaited = shlex.quote(following.removeprefix("#> "))
-                lines[number] = f"until {command} | grep -F -- {awaited}; do sleep 0.2; done"
+            if word := REPEATED.get((self.page, command)):
+                lines[number] = f"until [[ $({command}) == *{word}* ]]; do sleep 0.2; done; {lines[number]}"
         return "\n".join(lines)
 
 
@@ -110,12 +110,17 @@ async def output_of(*command: str, cwd: Path) -> str:
     return out.decode()
 
 
-def assert_printed(expected_output: list[str], printed: str) -> None:
-    """Assert that the expected texts were printed in order."""
-    rest = printed
-    for expected in expected_output:
-        assert expected in rest, f"{expected!r} is not in {rest!r}, all of it: {printed!r}"
-        rest = rest.partition(expected)[2]
+@pytest.mark.parametrize(
+    ("shown", "missing"),
+    [
+        (["a is at version ...", "...", "name  lag", ""], None),
+        (["is at version 0"], "is at version 0"),
+        (["name lag", "a is ..."], "a is ..."),
+        (["a.is at version 0"], "a.is at version 0"),
+    ],
+)
+def test_shown_output_must_have_whole_lines_in_their_order(shown, missing) -> None:
+    assert first_missing(shown, "a is at version 0\nname\tlag\n") == missing
 
 
 @pytest.mark.sampled
@@ -136,8 +141,8 @@ async def test_python_prints_what_the_manual_says(block: Block, node: Shoald, tm
 )
 async def test_shell_prints_what_the_manual_says(block: Block, node: Shoald, tmp_path: Path) -> None:
     await node.start()
-    text = block.script.replace(DEFAULT_URL, node.url)
-    script = f"set -eu -o pipefail; export SHOAL_URL={node.url}\n{text}"
+    text = block.script.replace(DEFAULT_URL, node.url).replace(":1884", f":{free_port()}")
+    script = f"set -eu -o pipefail; {CURL_WITH_LINE_END}; export SHOAL_URL={node.url}\n{text}"
     assert_printed(block.expected_output, await output_of("bash", "-c", script, cwd=tmp_path))
 
 
@@ -259,7 +264,7 @@ async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(t
     async with AsyncExitStack() as stack:
         await boards.start("board", stack, tmp_path, 1, 2, 3)
         await output_of("bash", "-ec", step("token"), cwd=tmp_path)
-        (healthy,) = TITLED["status"].expected_output
+        healthy = TITLED["status"].expected_output
 
         async def status() -> str:
             text = await output_of("bash", "-c", f"{step('status')}\ntrue", cwd=tmp_path)
@@ -268,7 +273,9 @@ async def test_three_manually_started_nodes_form_a_cluster_with_a_subscription(t
 
         # Wait until the cluster is healthy and the status command warns about no node. A node causes a warning until it
         # accepts the new token.
-        await eventually(status, lambda text: healthy in text and "warning: https://" not in text)
+        await eventually(
+            status, lambda text: not first_missing(healthy, text) and "warning: https://" not in text
+        )
         client = (
             step("client").replace("http:", "https:").replace("=token", "=token, ca_file='shoal-ca/ca.pem'")
         )
@@ -315,7 +322,7 @@ async def test_readings_of_the_unix_port_reach_the_node(tmp_path: Path) -> None:
             "cd desk; micropython main.py; micropython main.py &\n"
             "until shoal read device-desk | grep -F ':22.5}'; do :; done; kill $!"
         )
-        for text, expected in (*steps, (updated, ['{"celsius":22.5}'])):
+        for text, expected in (*steps, (updated, ['... measured {"celsius":22.5}'])):
             script = f"export SHOAL_URL={node.url}\n{text}"
             # If the script hangs, `timeout` kills its whole process group, including the device that runs in the
             # background.
@@ -353,6 +360,5 @@ async def test_make_run_shows_readings_until_ctrl_c(tmp_path: Path) -> None:
             os.killpg(process.pid, signal.SIGKILL)
             await process.wait()
     assert b"Traceback" not in err
-    shown = "...".join(TITLED["run"].expected_output).replace(":4589", f":{port}")
-    assert_printed([part for part in shown.split("...") if part], "".join(seen))
+    assert_printed(TITLED["run"].expected_output, "".join(seen))
     assert not [child for child in started if child.is_running()]

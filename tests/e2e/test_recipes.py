@@ -20,9 +20,10 @@ import shoal.sync
 from shoal import ANY_VERSION, NewEvent
 from shoal.errors import OtherHistory
 from shoal.types import LOST_MARK
-from tests.e2e.test_manual import DEFAULT_URL, PYTHON, TITLED, Block, activated, assert_printed, output_of
+from tests.e2e.test_manual import DEFAULT_URL, PYTHON, TITLED, Block, activated, output_of
 from tests.support.processes import recipe_faults
 from tests.support.processes.shoald import Shoald
+from tests.support.shown_output import assert_printed
 
 RECIPES = [
     block for block in PYTHON if block.page in {"event-sourcing", "recipes"} or "def decode(" in block.text
@@ -48,7 +49,7 @@ def test_a_recipe_survives_a_fault_at_any_line(block: Block, fault: str, step: i
     results = json.loads(subprocess.check_output(command, cwd=tmp_path, env=activated()))
     assert results
     for line, printed in results.items():
-        assert_printed(block.expected_output, f"after a fault in line {line}: {printed}")
+        assert_printed(block.expected_output, f"after a fault in line {line}:\n{printed}")
 
 
 @asynccontextmanager

@@ -140,6 +140,7 @@ def test_readme_has_three_commands_that_the_makefile_has() -> None:
 def wrong_citations(text: str) -> Iterator[str]:
     """Yields what `text` cites and the manual lacks: a page, an anchor, or a heading in quotes before its page."""
     text = re.sub(r'"\s*\n\s*f?"', "", text)  # A message may continue in the next string.
+    text = re.sub(r"`shoal manual (\w+/[\w-]+)`", r"docs/\1.md", text)
     for heading, name, anchor in re.findall(r"(?:'([^'\n]+)' in )?\bdocs/([\w/-]+\.md)(?:#([\w-]+))?", text):
         page = DOCS / name
         if not page.exists():
@@ -159,6 +160,6 @@ def test_the_pages_and_headings_that_the_source_cites_exist() -> None:
 def test_a_wrong_citation_is_found() -> None:
     text = """docs/operate/gone.md docs/operate/backup.md#gone docs/operate/backup.md#damaged-data
         "see 'Damaged data' in docs/operate/backup.md, or 'Damage' "
-        "in docs/operate/backup.md"
+        "in `shoal manual operate/backup`"
     """
     assert list(wrong_citations(text)) == ["operate/gone.md", "gone", "Damage"]

@@ -44,7 +44,7 @@ def pi(boot):
 
 @pytest.fixture(scope="module")
 def token(pi):
-    (installation,) = commands(TUTORIAL, "1.")
+    installation = commands(TUTORIAL, "1.")[-1]
     return re.search(r"shoal_[0-9a-f]{64}", pi.run(installation))[0]
 
 
@@ -191,7 +191,7 @@ def admit(boot, pi, boards):
         if new is None:
             new = boards[name] = boot(name)
             host(f"cp -a '{pi.root}/opt/shoal' '{new.root}/opt'")  # This is quicker than pip.
-            new.run("\n".join(commands(TUTORIAL, "1.")[0].splitlines()[-2:]))
+            new.run("\n".join(commands(TUTORIAL, "1.")[-1].splitlines()[-2:]))
         invite, join = commands(CLUSTER, "From one node to three")[:2]
         inviting, said = inviter.start(command or invite.replace("board-2", name)), ""
         print("y", file=inviting.stdin, flush=True)

@@ -229,9 +229,7 @@ class Connection:
             return
         server, text = self.client.server, escape_lines(str(error).removeprefix("nats: ")) or "no response"
         if "permissions violation" in text:
-            text = (
-                f"NATS reports a {text}. Give the node's user the permissions in docs/reference/jetstream.md"
-            )
+            text = f"NATS reports a {text}. Give the node's user the permissions in `shoal manual reference/jetstream`"
             if "for subscription" in text:
                 self._denied_subscription = text
             else:

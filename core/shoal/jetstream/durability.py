@@ -129,7 +129,9 @@ def _guest_warning(connection: Connection) -> Finding | None:
         remedy = "Make the node's key a user of the guests' account, remove `no_auth_user`, and restart NATS"
         return Finding("nats-settings", "warning", what, remedy, "guests")
     what = f"guests of NATS have a stream {stream} too, although this node logs in"
-    remedy = "If they share the key's account, remove `no_auth_user`. Or see docs/reference/jetstream.md"
+    remedy = (
+        "If they share the key's account, remove `no_auth_user`. Or see `shoal manual reference/jetstream`"
+    )
     found = Finding("nats-settings", "warning", what, remedy, "guests")
     return found if client.key_is_optional and connection.guests_have_log else None
 

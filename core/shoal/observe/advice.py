@@ -29,10 +29,11 @@ from shoal.observe.incidents import (
 )
 
 _ANY_NODE: Final = Setup()
-_MANUAL: Final = "See 'A disk that went back in time' in docs/operate/backup.md"
+_MANUAL: Final = "See 'A disk that went back in time' in `shoal manual operate/backup`"
 _REPEAT: Final = "repeat the deletes and the revocations of tokens that you have made since the image"
 _FORM_CLUSTER: Final = (
-    "To form the cluster again from this result, follow 'From one node to three' in docs/operate/cluster.md, with "
+    "To form the cluster again from this result, follow 'From one node to three' in "
+    "`shoal manual operate/cluster`, with "
     "empty other nodes and new certificates. So copy neither of the directories member and shoal-ca"
 )
 _SERVE_COPY: Final = "start that copy with `shoald --data-dir rescued --listen 127.0.0.1:4599`"
@@ -265,7 +266,7 @@ def _restore(folder: LeftFolder, node: Setup) -> str:
     if node.role != "single":
         return (
             f"stop all members, run `{restore} --data-dir restored`, and form the cluster again from that node, as "
-            "in 'From one node to three' in docs/operate/cluster.md"
+            "in 'From one node to three' in `shoal manual operate/cluster`"
         )
     if node.installation == "card":
         key = " --key-file shoal-ca/backup-key" if node.backup_key_file else ""

@@ -49,7 +49,7 @@ NEXT_CA_KEY_FILE: Final = "next-ca-key.pem"
 HTTPS_CA_FILE: Final = "https-ca.pem"
 HTTPS_CA_KEY_FILE: Final = "https-ca-key.pem"
 NEXT_HTTPS_CA_KEY_FILE: Final = "next-https-ca-key.pem"
-IF_LOST: Final = 'If every copy is lost, follow "A lost authority" in docs/operate/cluster.md'
+IF_LOST: Final = 'If every copy is lost, follow "A lost authority" in `shoal manual operate/cluster`'
 
 Step = Literal["begin", "switch", "finish"]
 

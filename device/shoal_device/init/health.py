@@ -23,7 +23,8 @@ _CONFIGURATION_REFUSED: Final = "exit code 2"
 _CARD_PROBLEMS: Final = {
     "full": "The card is full, so appends may be refused. Remove old events with `shoal scavenge`.",
     "read-only": (
-        "The card is read-only: it is worn out or damaged. Follow 'Replace a worn card' in docs/operate/cards.md."
+        "The card is read-only: it is worn out or damaged. Follow 'Replace a worn card' in "
+        "`shoal manual operate/cards`."
     ),
     "missing": "The data partition cannot be mounted. Nothing was erased. Run e2fsck on it from another computer.",
 }

@@ -74,7 +74,10 @@ def connection_problem(paths: BoardPaths, pattern: str) -> str:
         return "The board has no network. Check the cable, or set up Wi-Fi with `shoal provision`."
     name = "The Wi-Fi interface" if pattern == "wl*" else f"The interface {pattern}"
     if not interfaces(paths, pattern):
-        return f"{name} is missing. Check its name, adapter and firmware: see 'Boards' in docs/reference/cards.md."
+        return (
+            f"{name} is missing. Check its name, adapter and firmware: see 'Boards' in "
+            "`shoal manual reference/cards`."
+        )
     return f"{name} is not connected. {_WIFI_ADVICE if pattern.startswith('wl') else 'Check its cable.'}"
 
 

@@ -65,7 +65,7 @@ def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
     if kept:
         raise ValueError(
             "the tokens were replaced, but not the cluster's authority, because the board has had other members: "
-            "see 'Lost keys' in docs/operate/cards.md"
+            "see 'Lost keys' in `shoal manual operate/cards`"
         )
 
 

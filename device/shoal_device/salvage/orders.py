@@ -26,7 +26,7 @@ _BACKUP_BYTES: Final = 2**40
 """In practice, the free space limits the size of a backup."""
 _WRITABLE: Final = frozenset({"ok", "full"})
 _ELSEWHERE: Final = (
-    "follow 'Replace a worn card' in docs/operate/cards.md, and salvage the data on the new card"
+    "follow 'Replace a worn card' in `shoal manual operate/cards`, and salvage the data on the new card"
 )
 
 

@@ -14,7 +14,7 @@ _BOOT_SECTOR: Final = struct.Struct("<11xHBHBH3xH")
 _ENTRY: Final = struct.Struct("<11s15xHI")  # name, first cluster, size
 _FIRST_CLUSTER: Final = 2
 _DAMAGED: Final = (
-    "autoboot.txt is missing, damaged or edited: follow 'Replace a worn card' in docs/operate/cards.md"
+    "autoboot.txt is missing, damaged or edited: follow 'Replace a worn card' in `shoal manual operate/cards`"
 )
 
 

@@ -52,7 +52,7 @@ def warn_of_remaining_access(release: Release, board: BoardRecords) -> None:
         note("If others may know the broker's password, set a new mqtt_password in a provisioning file.")
     note(
         "The update keys are part of the image and stay, but an update also needs an admin token. "
-        "If they are lost too, see 'Lost keys' in docs/operate/cards.md."
+        "If they are lost too, see 'Lost keys' in `shoal manual operate/cards`."
     )
 
 

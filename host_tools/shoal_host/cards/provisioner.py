@@ -150,7 +150,7 @@ class Provisioner:
             raise ConfigError(
                 "--new-credentials",
                 f"{board.node_id} is one of several boards, and new keys would cut it off from the others: "
-                "see 'Lost keys' in docs/operate/cards.md",
+                "see 'Lost keys' in `shoal manual operate/cards`",
             )
         if board.tls_dir or board.https_dir:
             raise ConfigError(

@@ -166,7 +166,8 @@ class _Rollout:
     async def _step(self, found: Survey) -> None:
         if not found.devices:
             raise Failure(
-                "no member runs shoal's firmware image: upgrade the members as docs/operate/upgrading.md describes"
+                "no member runs shoal's firmware image: upgrade the members as "
+                "`shoal manual operate/upgrading` describes"
             )
         step, remaining = self._decide(found)
         if not remaining and not self.plan.remaining:

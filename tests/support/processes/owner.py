@@ -19,7 +19,7 @@ SECOND_WAY = "To keep this node's data instead"
 
 
 def commands_in(advice):
-    return re.findall(r"`([^`]+)`", advice)
+    return [each for each in re.findall(r"`([^`]+)`", advice) if not each.startswith("shoal manual")]
 
 
 class Owner:

@@ -47,7 +47,7 @@ def require_replaceable(config: Config, role: str) -> None:
     if role != "single":
         raise InvalidRequest(
             "this node is a member of a cluster of several nodes, which have its events too: see 'Replace a node' "
-            "in docs/operate/cluster.md. If all are lost, restore onto a new single node, and add others to it"
+            "in `shoal manual operate/cluster`. If all are lost, restore onto a new single node, and add others to it"
         )
     if layout_of(config).other_directories:
         raise InvalidRequest(

@@ -38,7 +38,11 @@ async def modules(bench: Bench) -> list[Row]:
     for name, (what, is_native, _) in phases[0][0].items():
         if not is_native:
             rows.append(
-                Row(name, what, problem="its native library is missing: see docs/reference/acceleration.md")
+                Row(
+                    name,
+                    what,
+                    problem="its native library is missing: see `shoal manual reference/acceleration`",
+                )
             )
             continue
         pairs = [(1 / fast[name][2], 1 / pure[name][2]) for fast, pure in phases]

@@ -266,7 +266,10 @@ def acceleration(info: dict[str, Any]) -> Check:
     seen = "; ".join(
         f"{implementation}: {', '.join(names)}" for implementation, names in sorted(modules.items())
     )
-    remedy = "for more speed, install the C extension and leave SHOAL_PURE unset: see docs/reference/acceleration.md"
+    remedy = (
+        "for more speed, install the C extension and leave SHOAL_PURE unset: see "
+        "`shoal manual reference/acceleration`"
+    )
     return Check("acceleration", "ok", seen, remedy if "python" in modules else "")
 
 

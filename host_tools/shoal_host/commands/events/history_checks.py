@@ -33,7 +33,9 @@ CHECKED_STREAMS: Final = 200
 JITTER_US: Final = 3_600_000_000
 """Readings that arrive out of order by less than this are ordinary."""
 _DAY_US: Final = 86_400_000_000
-_OWN_STREAM: Final = "Keep history in its own stream, which the sensor `continues` (docs/guide/importing.md)"
+_OWN_STREAM: Final = (
+    "Keep history in its own stream, which the sensor `continues` (`shoal manual guide/importing`)"
+)
 
 
 class _Sample:

@@ -125,7 +125,7 @@ def build(
     warnings = [] if overlay is None else hidden_file_warnings(overlay)
     if board == "zero2w" and not (overlay and any(overlay.rglob("brcm/brcmfmac43430b0-sdio.*bin"))):
         radio = "one of the Zero 2 W's two radios needs firmware that Debian lacks"
-        warnings.append(f"{radio}: for its Wi-Fi, follow 'Boards' in docs/reference/cards.md")
+        warnings.append(f"{radio}: for its Wi-Fi, follow 'Boards' in `shoal manual reference/cards`")
     # With --json, an error must be alone on stderr. On a terminal, the spinner occupies the line.
     postponed: list[str] = []
     with warning_of(warnings, as_json=as_json), steps(quiet=as_json) as step:

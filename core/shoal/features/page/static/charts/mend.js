@@ -54,7 +54,7 @@ function edit(chart, { defaults, override }) {
 		await chart.load();
 	}
 	const about = hint(
-		"No event changes, and alarms still see every reading. You can undo this until retention removes the readings.",
+		"No event changes. A reading outside the valid range can still fire an alarm, but cannot end one. You can undo this until retention removes the readings.",
 	);
 	openDialog(TITLE, [about, !states && valid.element, periods.element, effect.element, earlier.element], "Save", save);
 	effect.update();
