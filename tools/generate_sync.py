@@ -62,12 +62,14 @@ def method_source(method, target: str) -> str:
     passed += [f"**{parameters.kwarg.arg}"] if parameters.kwarg else []
     call = f"self._{target}.{node.name}({', '.join(passed)})"
     if isinstance(node, ast.AsyncFunctionDef):
-        returns, result = ast.unparse(node.returns), f"self._loop.call({call})"
+        returns = ast.unparse(node.returns)
+        result = f"self._loop.call({call})"
     elif node.name in WRAPPERS:
         returns = WRAPPERS[node.name]
         result = f"{returns}(self._loop, {call})"
     else:
-        returns, result = ast.unparse(node.returns), call
+        returns = ast.unparse(node.returns)
+        result = call
     body = result if returns == "None" else f"return {result}"
     return f"    def {node.name}({ast.unparse(parameters)}) -> {returns}:\n        {body}\n"
 

@@ -168,7 +168,8 @@ def table(outcomes: dict[Mutant, str]) -> Iterable[str]:
         yield f"  {'ALIVE ' if why else 'killed'}  {mutant.name:<52} {mutant.test.partition('::')[2]}"
         if why:
             yield f"          {why}"
-    killed, rules = sum(not why for why in outcomes.values()), len({mutant.rule for mutant in outcomes})
+    killed = sum(not why for why in outcomes.values())
+    rules = len({mutant.rule for mutant in outcomes})
     yield f"\n{killed} of {len(outcomes)} mutants of {rules} rules killed: {killed / len(outcomes):.1%}"
 
 

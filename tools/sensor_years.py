@@ -73,11 +73,13 @@ def live(plan: Plan, data_dir: Path, on_day: Callable[[int, int], None]) -> list
 async def _simulate(
     plan: Plan, data_dir: Path, clock: FakeClock, on_day: Callable[[int, int], None]
 ) -> list[Part]:
-    random, start_ms = Random(0), clock.epoch_ms()
+    random = Random(0)
+    start_ms = clock.epoch_ms()
     readings = peak_journal = 0
     config = Config(data_dir=data_dir, telemetry_handlers=())
     async with await Node.open(config, dependencies=Dependencies(clock=clock)) as node:
-        store, lasting = node.store("main"), asyncio.all_tasks()
+        store = node.store("main")
+        lasting = asyncio.all_tasks()
         await store.retention.set("air-*", max_age_ms=plan.kept_days * DAY_MS, roll_up_ms=HOUR_MS)
         last_month = plan.days - plan.kept_days
         for day in (*range(0, last_month, plan.every_days), *range(last_month, plan.days)):
@@ -144,7 +146,8 @@ def report(parts: list[Part]) -> tuple[list[str], bool]:
             "" if part.full_items == 1 else f"{number:,.0f}"
             for number in (part.items, part.measured_bytes / part.items, part.full_items)
         )
-        measured_mb, full_mb = part.measured_bytes / 1e6, part.full_bytes / 1e6
+        measured_mb = part.measured_bytes / 1e6
+        full_mb = part.full_bytes / 1e6
         lines.append(f"{part.name:28}{items:>12}{measured_mb:8,.0f}{each:>12}{full:>14}{full_mb:8,.0f}")
     total = sum(part.full_bytes for part in parts) + FILE_BYTES
     is_met = total < GOAL_BYTES
@@ -158,7 +161,8 @@ def report(parts: list[Part]) -> tuple[list[str], bool]:
 
 def main() -> int:
     """Print the progress and the sizes. The exit code is 1 if the goal is missed."""
-    plan, shown = Plan(), 0
+    plan = Plan()
+    shown = 0
 
     def show(day: int, readings: int) -> None:
         nonlocal shown

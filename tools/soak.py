@@ -69,9 +69,11 @@ def take_turns(
     """
     first = first_seed // SEEDS_A_ROUND % len(sets)
     sets = [*sets[first:], *sets[:first]]
-    end, rounds = now() + budget_s, list[Round]()
+    end = now() + budget_s
+    rounds: list[Round] = []
     while (chosen := next_set(sets, rounds, end - now())) is not None:
-        seed, begun = first_seed + len(rounds) * SEEDS_A_ROUND, now()
+        seed = first_seed + len(rounds) * SEEDS_A_ROUND
+        begun = now()
         passed = run(chosen, seed)
         rounds.append(Round(chosen, seed, now() - begun, passed))
         yield rounds[-1]
@@ -113,12 +115,11 @@ def run_round(chosen: LongSet, seed: int, limit_s: float | None = ROUND_LIMIT_S)
             timeout=limit_s,
         )
     except subprocess.TimeoutExpired as hung:
-        output, passed = (
-            f"{(hung.stdout or b'').decode(errors='replace')}\nit hung for {limit_s} s",
-            False,
-        )
+        output = f"{(hung.stdout or b'').decode(errors='replace')}\nit hung for {limit_s} s"
+        passed = False
     else:
-        output, passed = done.stdout, done.returncode == 0
+        output = done.stdout
+        passed = done.returncode == 0
     if not passed:
         print_line(f"{output}\n{chosen.name} FAILED; again: make soak ONLY={chosen.name} SEED={seed}")
     return passed

@@ -137,7 +137,8 @@ async def _open_in_cluster(config: Config, name: str, means: Dependencies) -> Lo
 def _hand_over(store: LocalStore, close_node: Callable[[], Awaitable[None]]) -> LocalStore:
     """Return the store for the application. It is closed once the application has dropped it and all its parts."""
     store.on_close = close_node
-    home, token = store.settle(), _Token()
+    home = store.settle()
+    token = _Token()
     weakref.finalize(token, home.call_soon, partial(run_detached, store.close)).atexit = False
     # The node refers to the store and its parts for as long as it runs, so the application gets aliases of them.
     return _alias(store, token=token, **{name: _alias(getattr(store, name), token=token) for name in _PARTS})

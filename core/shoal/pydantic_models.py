@@ -109,7 +109,8 @@ def _adapter(kind: Any) -> TypeAdapter[Any]:
 @lru_cache(maxsize=256)
 def _is_ambiguous(kind: Any) -> bool:
     """Whether a field's alias is the name of another field. Reading by aliases would then mix up their values."""
-    seen, waiting = set(), [kind]
+    seen = set()
+    waiting = [kind]
     while waiting:
         each = waiting.pop()
         waiting += get_args(each)

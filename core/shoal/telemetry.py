@@ -230,8 +230,11 @@ class Span:
         metadata: Values,
         starting: Values,
     ) -> None:
-        self._start, self._stop, self._error = start, stop, error
-        self._metadata, self._starting = metadata, starting
+        self._start = start
+        self._stop = stop
+        self._error = error
+        self._metadata = metadata
+        self._starting = starting
         self.measurements: dict[str, Any] = {}
         self.result: dict[str, Any] = {}
 

@@ -59,7 +59,8 @@ def read(kind: Any, data: Any) -> Any:
 
 
 def _read_parts(kind: Any, data: Any, refusal: Exception) -> Any:
-    origin, arguments = get_origin(kind) or kind, get_args(kind)
+    origin = get_origin(kind) or kind
+    arguments = get_args(kind)
     plain = _decode_exactly(data) if isinstance(data, Raw) else data
     if origin in {Union, UnionType}:
         return _read_union(arguments, data, plain, refusal)
@@ -78,7 +79,8 @@ def _read_parts(kind: Any, data: Any, refusal: Exception) -> Any:
 
 
 def _read_container(kind: Any, data: Any, refusal: Exception) -> Any:
-    origin, arguments = get_origin(kind), get_args(kind)
+    origin = get_origin(kind)
+    arguments = get_args(kind)
     if origin in _ARRAYS and arguments:
         items = _split(data, list)
         kinds = arguments if origin is tuple and ... not in arguments else arguments[:1] * len(items)
@@ -109,7 +111,8 @@ def _read_at(step: str, kind: Any, data: Any) -> Any:
 
 
 def _read_record(kind: Any, data: Any) -> Any:
-    cls, fields = get_origin(kind) or kind, _fields_of(kind) or {}
+    cls = get_origin(kind) or kind
+    fields = _fields_of(kind) or {}
     config = getattr(cls, "__struct_config__", None)
     if _is_array_like(cls):
         items = _split(data, list)
@@ -118,7 +121,8 @@ def _read_record(kind: Any, data: Any) -> Any:
         members = _split(data, dict)
     if config and config.forbid_unknown_fields and (unknown := [key for key in members if key not in fields]):
         raise ValidationError(f"Object contains unknown field `{unknown[0]}`")
-    given, later = dict[str, Any](), dict[str, Any]()
+    given: dict[str, Any] = {}
+    later: dict[str, Any] = {}
     for key, field in fields.items():
         if key in members:
             value = _read_at(f".{key}", field.kind, members[key])
@@ -202,7 +206,8 @@ def _read_union(kinds: Sequence[Any], data: Any, plain: Any, refusal: Exception)
         }
         most = max(bool(plain), *known.values())
         kinds = [each for each in kinds if known.get(each, most) == most]
-    fits, errors = [], []
+    fits = []
+    errors = []
     for kind in kinds:
         try:
             fits.append(read(kind, data))

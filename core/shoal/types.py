@@ -692,10 +692,8 @@ class Delivered(Event):
         events = []
         for row, lease in zip(rows, leases, strict=True):
             event = cls(*row[:_CLOCK_US])
-            event.clock_raw, event.lease = (
-                row[_CLOCK_US] if row[_OCCURRED_US] is None else row[_OCCURRED_US],
-                lease,
-            )
+            event.clock_raw = row[_CLOCK_US] if row[_OCCURRED_US] is None else row[_OCCURRED_US]
+            event.lease = lease
             events.append(event)
         return events
 

@@ -85,7 +85,8 @@ def _reopen(log_files: LogFiles) -> None:
 
 
 async def _run(arguments: argparse.Namespace) -> None:
-    loop, stop = asyncio.get_running_loop(), asyncio.Event()
+    loop = asyncio.get_running_loop()
+    stop = asyncio.Event()
     log_files = await asyncio.to_thread(LogFiles)
     for signal_number in (signal.SIGTERM, signal.SIGINT):
         loop.add_signal_handler(signal_number, stop.set)
@@ -121,7 +122,8 @@ async def _set_retention(arguments: argparse.Namespace) -> bool:
 
 
 def _connect(urls: str, store_name: str) -> RemoteStore:
-    token, ca_file = os.environ.get("SHOAL_TOKEN"), os.environ.get("SHOAL_CA_FILE") or None
+    token = os.environ.get("SHOAL_TOKEN")
+    ca_file = os.environ.get("SHOAL_CA_FILE") or None
     return shoal.connect(*urls.split(), store=store_name, token=token, ca_file=ca_file)
 
 

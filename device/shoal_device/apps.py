@@ -130,7 +130,8 @@ def _checked_size(entries: list[ZipInfo]) -> int:
     size = 0
     created: set[str] = set()
     for entry in entries:
-        name, parts = entry.filename[:200], entry.filename.removesuffix("/").split("/")
+        name = entry.filename[:200]
+        parts = entry.filename.removesuffix("/").split("/")
         if {"", ".", ".."} & set(parts) or len(parts) > _MAX_DEPTH:
             raise InvalidRequest(
                 f"{name!r} must be a path inside the program, at most {_MAX_DEPTH} levels deep"

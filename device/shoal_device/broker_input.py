@@ -73,7 +73,8 @@ class BrokerInput:
         return saved_provisioning(self._paths), file.read_text() if file.exists() else ""
 
     async def _apply(self, settings: Provisioning, applied: str) -> None:
-        name, env = broker_input_name(settings), self._environ
+        name = broker_input_name(settings)
+        env = self._environ
         async with shoal.connect(
             env["SHOAL_URL"], token=env.get("SHOAL_TOKEN"), ca_file=env.get("SHOAL_CA_FILE")
         ) as store:

@@ -45,11 +45,14 @@ def read_log(paths: BoardPaths, service: str, cursor: str | None) -> LogText:
         with suppress(FileNotFoundError), path.open("rb") as file:
             files[str(os.fstat(file.fileno()).st_ino)] = file.read()
     inode, _, offset = (cursor or "").partition(":")
-    content, end, skipped = b"", None, cursor is not None
+    content = b""
+    end = None
+    skipped = cursor is not None
     for number, data in reversed(files.items()):
         content += data
         if number == inode and offset.isdecimal() and len(offset) < 10 and int(offset) <= len(data):
-            content, skipped = data[int(offset) :], False
+            content = data[int(offset) :]
+            skipped = False
         end = number, len(data)
     # Leave an incomplete UTF-8 sequence at the end for the next request.
     text, used = codecs.utf_8_decode(content, "replace")

@@ -15,7 +15,10 @@ import psutil
 from shoal_device.paths import BoardPaths
 
 GROUP: Final = ("224.0.0.251", 5353)
-_A, _AAAA, _NSEC, _ANY = 1, 28, 47, 255
+_A = 1
+_AAAA = 28
+_NSEC = 47
+_ANY = 255
 _HEADER: Final = struct.Struct("!6H")
 _MAX_QUESTIONS: Final = 64
 _MAX_LABELS: Final = 64
@@ -47,7 +50,8 @@ def question_about(name: bytes, packet: bytes) -> bytes | None:
 
 def _read_name(packet: bytes, offset: int) -> tuple[bytes, int]:
     """Decompress the DNS name at `offset`. Returns the name and the offset just after it."""
-    name, end = b"", 0
+    name = b""
+    end = 0
     for _ in range(_MAX_LABELS):
         length = packet[offset]
         if length >= 0xC0:

@@ -54,7 +54,8 @@ class Minutes:
             completed = self._summary()
             self._readings = []
         if not self._readings:
-            self._minute, self._first = minute, event.version
+            self._minute = minute
+            self._first = event.version
         self._readings.append(event.data)
         self._last = event.version
         self._occurred_us = measured_us if measured_us == event.clock_us else None

@@ -116,7 +116,8 @@ class Outbox:
         self._batch = ()
 
     def _take(self) -> NewEvent:
-        event, dropped = self._waiting.popleft(), self._dropped
+        event = self._waiting.popleft()
+        dropped = self._dropped
         self._dropped = 0
         if not dropped:
             return event
@@ -137,7 +138,8 @@ class OccurredAtFallback:
 
     async def append(self, stream_id: str, expected_version: int, events: Sequence[NewEvent]) -> int:
         """Append through the wrapped sink."""
-        first, now_ms = events[0].event_id, self._clock.monotonic_ms()
+        first = events[0].event_id
+        now_ms = self._clock.monotonic_ms()
         refuses = self._without_until_ms is not None and now_ms < self._without_until_ms
         if not refuses and first != self._sent_without:
             try:
@@ -202,7 +204,8 @@ class Monitor:
         The first reading is not stored. It only provides the starting values of the counters.
         """
         interval_ms = round(self._settings.interval_s * 1000)
-        clock, board = self._dependencies.clock, self._dependencies.board
+        clock = self._dependencies.clock
+        board = self._dependencies.board
         before = await board.read()
         now_ms = clock.monotonic_ms()
         due_ms = now_ms + FIRST_READING_MS

@@ -84,7 +84,8 @@ class RepairPort:
 
     async def _open(self) -> None:
         settings = await asyncio.to_thread(self._store_settings)
-        handler, tls = self._handle, None
+        handler = self._handle
+        tls = None
         try:
             tls = await asyncio.to_thread(self._certificate, settings)
         except ConfigError as error:
@@ -110,7 +111,8 @@ class RepairPort:
             return config.load({}, {}, self._paths.store_config.read_text("utf-8"))
         except (FileNotFoundError, ConfigError) as error:
             self._report(f"the repair port cannot use the store's settings: {error}")
-        keys, http = self._paths.keys, config.HttpConfig()
+        keys = self._paths.keys
+        http = config.HttpConfig()
         for prefix in ("", "https-"):
             if (keys / f"{prefix}cert.pem").exists():
                 http = config.HttpConfig(
@@ -119,7 +121,8 @@ class RepairPort:
         return config.Config(listen=f"0.0.0.0:{REPAIR_PORT}", http=http)
 
     def _certificate(self, settings: config.Config) -> ssl.SSLContext | None:
-        http, keys = settings.http, settings.tls_dir or self._paths.keys
+        http = settings.http
+        keys = settings.tls_dir or self._paths.keys
         if http.tls == "cluster":
             return load_certificate(*ServedFiles(keys / "cert.pem", keys / "key.pem", keys).choose())
         if http.tls_cert is not None and http.tls_key is not None:

@@ -32,7 +32,8 @@ class Order:
     def apply(self, event: shoal.Event) -> None:
         """Take the order's next event into account."""
         if isinstance(placed := decode(event), Placed):
-            self.customer, self.cents = placed.customer, placed.cents
+            self.customer = placed.customer
+            self.cents = placed.cents
         self.status = event.event_type
 
     def require(self, status: str) -> None:

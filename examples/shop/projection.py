@@ -82,7 +82,8 @@ def _checkpoint(database: sqlite3.Connection) -> Checkpoint:
 
 
 def _apply(database: sqlite3.Connection, event: shoal.Event, saved: Checkpoint, reached: Checkpoint) -> None:
-    order_id, change = event.stream_id, decode(event)
+    order_id = event.stream_id
+    change = decode(event)
     with database:
         advance = "UPDATE checkpoint SET history = ?, position = ? WHERE history IS ? AND position = ?"
         if not database.execute(advance, (*reached, *saved)).rowcount:

@@ -28,8 +28,10 @@ async def simulate(store: shoal.Store, projection: Projection, pause_s: float) -
 
 async def visit(store: shoal.Store) -> None:
     """Place an order, and then pay or cancel it."""
-    order_id, customer = orders.new_order_id(), f"customer-{random.randrange(1_000)}"
-    article, quantity = random.choice(list(orders.PRICES_CENTS)), random.randint(1, 3)
+    order_id = orders.new_order_id()
+    customer = f"customer-{random.randrange(1_000)}"
+    article = random.choice(list(orders.PRICES_CENTS))
+    quantity = random.randint(1, 3)
     place = partial(orders.place, store, order_id, customer, article, quantity)
     await send(place, f"{order_id}: place {quantity} x {article}")
     if random.random() < 0.8:

@@ -45,7 +45,8 @@ def test_an_order_is_shipped_only_after_its_whole_price_is_paid() -> None:
 def test_a_repeated_payment_is_stored_once() -> None:
     async def scenario() -> None:
         store = MemoryStore("main", FakeClock())
-        order_id, command_id = await order_two_teas(store), uuid7()
+        order_id = await order_two_teas(store)
+        command_id = uuid7()
         results = [await orders.pay(store, order_id, 1_240, command_id=command_id) for _ in range(2)]
         assert [(each.version, each.duplicate) for each in results] == [(1, False), (1, True)]
 

@@ -22,10 +22,12 @@ def _number(name: str, signal: Signal, decimals: int, unit: str, device_class: s
 
 
 def _node(name: str, room: str, entities: list[Entity]) -> Device:
-    node, mac = name.lower().replace(" ", "-"), address(name)
+    node = name.lower().replace(" ", "-")
+    mac = address(name)
     signal = _number("WiFi Signal", daily(node, -64, 3), 0, "dBm", "signal_strength", ent_cat="diagnostic")
     about = {"ids": mac, "name": name, "sw": "2025.9.1", "mdl": "esp32dev", "mf": "Espressif", "sa": room}
-    sensors, retained = [], [(f"{node}/status", "online")]
+    sensors = []
+    retained = [(f"{node}/status", "online")]
     noise = [
         (f"{node}/debug", "\x1b[0;36m[D][sensor:104]: 'WiFi Signal': Sending state -64.00000 dBm\x1b[0m")
     ]
@@ -75,7 +77,8 @@ def water_meter(name: str, room: str, litres: Meter) -> Device:
 
 
 def garage(name: str, room: str) -> Device:
-    is_open, lit = spells(name, 0.04), spells(f"{name} light", 0.1, HOUR)
+    is_open = spells(name, 0.04)
+    lit = spells(f"{name} light", 0.1, HOUR)
     door = Entity(
         "binary_sensor", "Door", lambda at: "ON" if is_open(at) else "OFF", {"dev_cla": "garage_door"}
     )

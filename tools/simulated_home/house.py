@@ -42,7 +42,8 @@ class Home:
         zigbee_discovery: bool = False,
         cellar_is_wet: Callable[[float], bool] = lambda _: False,
     ) -> None:
-        self.now, start = now, now - WEEK - 2 * DAY
+        self.now = now
+        start = now - WEEK - 2 * DAY
 
         def meter(name: str, idle: float, busy: float, share: float) -> Meter:
             return Meter(load(name, idle, busy, share), start, 400 * busy * share)

@@ -22,7 +22,8 @@ def _announcement(name: str, model: str) -> list[tuple[str, str]]:
 def first_plug(key: str, meter: Meter, restarted_at: float) -> Device:
     """A Plug S. It counts watt-minutes, and begins again at zero at `restarted_at`."""
     name = f"shellyplug-s-{address(key, 3).upper()}"
-    base, inside = f"shellies/{name}", daily(name, 31, 2)
+    base = f"shellies/{name}"
+    inside = daily(name, 31, 2)
 
     def energy(at: float) -> str:
         return str(round(60 * (meter(at) - (meter(restarted_at) if at >= restarted_at else 0))))
@@ -44,7 +45,9 @@ def first_plug(key: str, meter: Meter, restarted_at: float) -> Device:
 def first_thermometer(key: str, celsius: float, swing: float) -> Device:
     """An H&T. Its messages do not tell whether it is set to Celsius or Fahrenheit."""
     name = f"shellyht-{address(key, 3).upper()}"
-    base, warmth, damp = f"shellies/{name}", daily(name, celsius, swing), daily(name, 55, -6)
+    base = f"shellies/{name}"
+    warmth = daily(name, celsius, swing)
+    damp = daily(name, 55, -6)
     sensors = [
         Sensor(f"{base}/sensor/temperature", lambda at: f"{warmth(at):.2f}", "value", retained=True),
         Sensor(f"{base}/sensor/humidity", lambda at: f"{damp(at):.1f}", "value", "%", retained=True),
@@ -59,7 +62,8 @@ def second_switch(key: str, meter: Meter, *, status: bool) -> Device:
     With `status`, its owner has made `key` the prefix of its topics, and it publishes all values each time.
     """
     name = key if status else f"shellyplus1pm-{address(key)}"
-    volts, inside = daily("mains", 231, 2), daily(name, 44, 3)
+    volts = daily("mains", 231, 2)
+    inside = daily(name, 44, 3)
 
     def power(at: float) -> dict[str, Any]:
         return {"apower": round(meter.rate(at), 1), "current": round(meter.rate(at) / volts(at), 3)}

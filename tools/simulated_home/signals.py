@@ -62,7 +62,9 @@ class Meter:
     """Sums a rate per hour from the time `start`, at which it reads `initial`. Watts give watt-hours."""
 
     def __init__(self, rate: Signal, start: float, initial: float = 0) -> None:
-        self.rate, self._start, self._sums = rate, start // STEP * STEP, [initial]
+        self.rate = rate
+        self._start = start // STEP * STEP
+        self._sums = [initial]
 
     def __call__(self, at: float) -> float:
         steps, rest = divmod(max(0, at - self._start), STEP)

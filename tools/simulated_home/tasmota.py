@@ -60,7 +60,8 @@ def _device(
     topic = f"tasmota_{mac[6:]}"
 
     def state(at: float) -> str:
-        up, quality = int(at - start), 60 + 2 * int(10 * chance(name, at // HOUR))
+        up = int(at - start)
+        quality = 60 + 2 * int(10 * chance(name, at // HOUR))
         uptime = f"{up // DAY}T{time.strftime('%H:%M:%S', time.gmtime(up))}"
         wifi = {
             "AP": 1,
@@ -104,7 +105,8 @@ def plug(name: str, meter: Meter, start: float) -> Device:
     volts = daily("mains", 231, 2)
 
     def readings(at: float) -> dict[str, Any]:
-        watts, midnight = meter.rate(at), at - local(at) % DAY
+        watts = meter.rate(at)
+        midnight = at - local(at) % DAY
         energy = {
             "TotalStartTime": "2024-03-02T17:21:40",
             "Total": round(meter(at) / 1000, 3),
@@ -124,7 +126,8 @@ def plug(name: str, meter: Meter, start: float) -> Device:
 
 
 def thermometer(name: str, celsius: float, swing: float, start: float) -> Device:
-    warmth, damp = daily(name, celsius, swing), daily(name, 70, -12)
+    warmth = daily(name, celsius, swing)
+    damp = daily(name, 70, -12)
 
     def readings(at: float) -> dict[str, Any]:
         dew_point = warmth(at) - (100 - damp(at)) / 5

@@ -9,7 +9,8 @@ from typing import Any
 from tools.simulated_home.devices import Device, Message, Sensor, address, compact
 from tools.simulated_home.signals import DAY, HOUR, Meter, Signal, chance, daily, local, spells
 
-PUBLISHED, SETTABLE = 1, 7
+PUBLISHED = 1
+SETTABLE = 7
 CLASSES = {
     "contact": "door",
     "water_leak": "moisture",
@@ -83,7 +84,9 @@ def _cell(percent: int) -> dict[str, Any]:
 
 
 def thermometer(name: str, celsius: float, swing: float, humidity: float, battery: int = 87) -> Paired:
-    warmth, damp, air = daily(name, celsius, swing), daily(name, humidity, -5), daily("air", 1012, 3)
+    warmth = daily(name, celsius, swing)
+    damp = daily(name, humidity, -5)
+    air = daily("air", 1012, 3)
     return _paired(
         name,
         "Climate sensor",
@@ -187,7 +190,8 @@ def lamp(name: str) -> Paired:
 
 
 def _listed(paired: Paired) -> dict[str, Any]:
-    name, on_battery = paired.device.name, BATTERY[0] in paired.exposes
+    name = paired.device.name
+    on_battery = BATTERY[0] in paired.exposes
     definition = {"model": address(paired.model, 3).upper(), "vendor": "Acme", "description": paired.model}
     return {
         "ieee_address": f"0x{address(name, 8)}",
@@ -241,7 +245,8 @@ def _entity(expose: dict[str, Any], topic: str) -> tuple[str, str, dict[str, Any
 
 def _discovery(paired: Paired) -> list[Message]:
     name = paired.device.name
-    ieee, topic = f"0x{address(name, 8)}", f"zigbee2mqtt/{name}"
+    ieee = f"0x{address(name, 8)}"
+    topic = f"zigbee2mqtt/{name}"
     shared = {
         "availability": [
             {"topic": source, "value_template": "{{ value_json.state }}"}

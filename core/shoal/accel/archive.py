@@ -181,7 +181,8 @@ def _frames(inputs: Iterator[bytes], new: Callable[[], Any], damaged: type[Excep
     """
     frame = new()
     for chunk in inputs:
-        data, more = chunk, True
+        data = chunk
+        more = True
         while more:
             if frame.eof:
                 frame = new()

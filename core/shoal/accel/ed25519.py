@@ -52,9 +52,14 @@ def verify(message: bytes, signature: bytes, public_key: bytes) -> bool:
 def _add(left: _Point, right: _Point) -> _Point:
     x1, y1, z1, t1 = left
     x2, y2, z2, t2 = right
-    a, b = (y1 - x1) * (y2 - x2) % _P, (y1 + x1) * (y2 + x2) % _P
-    c, d = 2 * _D * t1 * t2 % _P, 2 * z1 * z2 % _P
-    e, f, g, h = b - a, d - c, d + c, b + a
+    a = (y1 - x1) * (y2 - x2) % _P
+    b = (y1 + x1) * (y2 + x2) % _P
+    c = 2 * _D * t1 * t2 % _P
+    d = 2 * z1 * z2 % _P
+    e = b - a
+    f = d - c
+    g = d + c
+    h = b + a
     return e * f % _P, g * h % _P, f * g % _P, e * h % _P
 
 

@@ -79,7 +79,8 @@ def has_cycle(nodes: Iterable[Id], edges: Iterable[tuple[Id, Id]]) -> bool:
 def graph_stats(nodes: Iterable[Id], edges: Iterable[tuple[Id, Id]]) -> GraphStats:
     """Count the nodes, edges, roots and leaves, and measure the depth."""
     effects = _effects(nodes, edges)
-    roots, degrees = _roots(effects), [len(each) for each in effects.values()]
+    roots = _roots(effects)
+    degrees = [len(each) for each in effects.values()]
     depth = max(_depths(effects, roots).values(), default=0)
     return GraphStats(len(effects), sum(degrees), len(roots), degrees.count(0), depth)
 

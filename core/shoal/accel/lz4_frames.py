@@ -10,7 +10,12 @@ _MAGIC = 0x184D2204
 _SKIPPABLE_MAGIC = 0x184D2A50  # the lowest four bits may have any value
 _WINDOW_BYTES = 1 << 16
 _UNCOMPRESSED = 1 << 31
-_VERSION, _INDEPENDENT, _BLOCK_CHECKSUM, _CONTENT_SIZE, _CONTENT_CHECKSUM, _DICTIONARY = 64, 32, 16, 8, 4, 1
+_VERSION = 64
+_INDEPENDENT = 32
+_BLOCK_CHECKSUM = 16
+_CONTENT_SIZE = 8
+_CONTENT_CHECKSUM = 4
+_DICTIONARY = 1
 
 
 class CutOff(Exception):
@@ -40,7 +45,8 @@ class Compressor:
         return self._blocks(1) + _u32(0) + _u32(self._checksum.value())
 
     def _blocks(self, least_bytes: int) -> bytes:
-        parts, self._header = [self._header], b""
+        parts = [self._header]
+        self._header = b""
         while len(self._pending) >= least_bytes:
             raw = bytes(self._pending[:_WINDOW_BYTES])
             del self._pending[:_WINDOW_BYTES]
@@ -72,7 +78,8 @@ class _Source:
     """Reads exact numbers of bytes from chunks of any size."""
 
     def __init__(self, chunks: Iterator[bytes]) -> None:
-        self._chunks, self._buffer = chunks, bytearray()
+        self._chunks = chunks
+        self._buffer = bytearray()
 
     def has(self, size: int) -> bool:
         while len(self._buffer) < size and (chunk := next(self._chunks, None)) is not None:
@@ -99,7 +106,9 @@ def _frame(source: _Source) -> Iterator[bytes]:
     if source.number(1) != _header_checksum(descriptor):
         raise Damaged("the checksum of a header is wrong")
     block_bytes = 1 << 8 + 2 * (sizes >> 4)
-    checksum, window, total = Xxh32(), b"", 0
+    checksum = Xxh32()
+    window = b""
+    total = 0
     while header := source.number(4):
         if header & ~_UNCOMPRESSED > block_bytes:
             raise Damaged("a block is larger than its frame allows")
@@ -121,7 +130,9 @@ def _frame(source: _Source) -> Iterator[bytes]:
 
 
 def _decompress_block(block: bytes, window: bytes, max_bytes: int) -> bytes:
-    out, at, limit = bytearray(window), 0, len(window) + max_bytes
+    out = bytearray(window)
+    at = 0
+    limit = len(window) + max_bytes
     try:
         while True:
             token = block[at]
@@ -152,7 +163,10 @@ def _compress_block(raw: bytes) -> bytes:
     seen: dict[bytes, int] = {}
     # LZ4 requires the last match to begin at least 12 bytes before the block's end, and to end at least 5 bytes before
     # the block's end.
-    anchor, at, last_start, last_end = 0, 0, len(raw) - 12, len(raw) - 5
+    anchor = 0
+    at = 0
+    last_start = len(raw) - 12
+    last_end = len(raw) - 5
     while at <= last_start:
         key = raw[at : at + 4]
         earlier = seen.get(key)
@@ -160,12 +174,14 @@ def _compress_block(raw: bytes) -> bytes:
         if earlier is None:
             at += 1 + (at - anchor >> 6)  # move faster through data that does not compress
             continue
-        offset, end = at - earlier, at + 4
+        offset = at - earlier
+        end = at + 4
         while end + 16 <= last_end and raw[end : end + 16] == raw[end - offset : end - offset + 16]:
             end += 16
         while end < last_end and raw[end] == raw[end - offset]:
             end += 1
-        literals, length = at - anchor, end - at - 4
+        literals = at - anchor
+        length = end - at - 4
         out.append(min(literals, 15) << 4 | min(length, 15))
         out += _long_length(literals) + raw[anchor:at] + offset.to_bytes(2, "little") + _long_length(length)
         anchor = at = end

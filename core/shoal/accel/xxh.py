@@ -4,10 +4,18 @@ from __future__ import annotations
 
 from struct import iter_unpack
 
-_U32, _U64 = (1 << 32) - 1, (1 << 64) - 1
-_P1, _P2, _P3, _P4, _P5 = 0x9E3779B1, 0x85EBCA77, 0xC2B2AE3D, 0x27D4EB2F, 0x165667B1
-_Q1, _Q2, _Q3 = 0x9E3779B185EBCA87, 0xC2B2AE3D27D4EB4F, 0x165667B19E3779F9
-_Q4, _Q5 = 0x85EBCA77C2B2AE63, 0x27D4EB2F165667C5
+_U32 = (1 << 32) - 1
+_U64 = (1 << 64) - 1
+_P1 = 0x9E3779B1
+_P2 = 0x85EBCA77
+_P3 = 0xC2B2AE3D
+_P4 = 0x27D4EB2F
+_P5 = 0x165667B1
+_Q1 = 0x9E3779B185EBCA87
+_Q2 = 0xC2B2AE3D27D4EB4F
+_Q3 = 0x165667B19E3779F9
+_Q4 = 0x85EBCA77C2B2AE63
+_Q5 = 0x27D4EB2F165667C5
 
 
 class Xxh32:
@@ -15,7 +23,8 @@ class Xxh32:
 
     def __init__(self, data: bytes = b"") -> None:
         self._lanes = [(_P1 + _P2) & _U32, _P2, 0, -_P1 & _U32]
-        self._size, self._rest = 0, b""
+        self._size = 0
+        self._rest = b""
         self.update(data)
 
     def update(self, data: bytes) -> None:

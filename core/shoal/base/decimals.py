@@ -68,7 +68,8 @@ def add_exactly(left: float | Decimal, right: float | Decimal, field: str) -> in
     if type(left) is float and type(right) is float and abs(left) + abs(right) < 1e9:
         # Fast path for numbers below 1e9 with up to six decimal places. They have at most 15 digits, which a double
         # preserves.
-        a, b = round(left * 1e6), round(right * 1e6)
+        a = round(left * 1e6)
+        b = round(right * 1e6)
         # If the sum is zero, use the slow path below, because integer addition would lose the sign of -0.0.
         if a + b and a / 1e6 == left and b / 1e6 == right:
             return (a + b) / 1e6

@@ -66,7 +66,8 @@ def human_bytes(count: float) -> str:
     """Format `count` bytes in the largest unit for which the number is at least 1."""
     power = 0
     while count >= 1000 and power < len(_UNITS) - 1:
-        count, power = count / 1000, power + 1
+        count = count / 1000
+        power = power + 1
     return f"{count:.0f} {_UNITS[power]}" if power == 0 or count >= 10 else f"{count:.1f} {_UNITS[power]}"
 
 

@@ -44,7 +44,8 @@ def overlap(one: str, other: str, never_first: str = "") -> bool:
     if "*" in one and "*" in other:
         # Compare only the text before the first star and after the last star. The middle parts never conflict, because
         # each pattern's star can match the other pattern's middle part.
-        ones, others = one.split("*"), other.split("*")
+        ones = one.split("*")
+        others = other.split("*")
         ends = (*zip(ones[0], others[0], strict=False), *zip(ones[-1][::-1], others[-1][::-1], strict=False))
         return all(a == b or "?" in (a, b) for a, b in ends)
     fixed, pattern = (other, one) if "*" in one else (one, other)

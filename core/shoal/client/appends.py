@@ -124,7 +124,8 @@ class Appends:
         self, request: Request, began_ms: int, channel: Channel, late: asyncio.Future[Outcome]
     ) -> Response:
         """Wait for an overdue outcome until the call's deadline, and return it as if a request had been sent."""
-        transport, url = self._transport, channel.node.url
+        transport = self._transport
+        url = channel.node.url
         timeout_ms = transport.options.call_ms()
         try:
             async with asyncio.timeout((began_ms + timeout_ms - self._now_ms()) / 1000):

@@ -22,7 +22,8 @@ def urls_of(environ: Mapping[str, str]) -> tuple[str, ...]:
 
 def token_of(environ: Mapping[str, str]) -> str | None:
     """Return SHOAL_TOKEN, or else the content of the file named by SHOAL_TOKEN_FILE. Raises ConfigError."""
-    token, file = environ.get("SHOAL_TOKEN"), environ.get("SHOAL_TOKEN_FILE")
+    token = environ.get("SHOAL_TOKEN")
+    file = environ.get("SHOAL_TOKEN_FILE")
     return token or (token_in(Path(file), "SHOAL_TOKEN_FILE") if file else None)
 
 

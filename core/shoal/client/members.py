@@ -155,7 +155,8 @@ class MemberDiscovery:
             or (self._refreshing is not None and not self._refreshing.done())
         ):
             return
-        self._due_ms, self._allowed_ms = now_ms + REFRESH_MS, now_ms + MIN_REFRESH_MS
+        self._due_ms = now_ms + REFRESH_MS
+        self._allowed_ms = now_ms + MIN_REFRESH_MS
         self._refreshing = asyncio.create_task(self._refresh(), name="members")
 
     async def wait_for_refresh(self) -> None:

@@ -137,7 +137,8 @@ class RemoteStore(AsyncOnly):
         if until is not None:
             newer["until"] = str(as_sent(parse_timestamp(until, "until")))
         # The state may contain bytes, which JSON cannot tell from text.
-        path, accept = f"{stream_path(stream_id)}/aggregate", {"Accept": CBOR}
+        path = f"{stream_path(stream_id)}/aggregate"
+        accept = {"Accept": CBOR}
         request = partial(Request, "GET", path, consistency=consistency, headers=accept)
         try:
             reply = await self._transport.call(request(params=params | newer))

@@ -51,6 +51,8 @@ class Parser:
         return None
 
     def _dispatch(self) -> Message | None:
-        data, event = self._data, self._event
-        self._data, self._event = [], ""
+        data = self._data
+        event = self._event
+        self._data = []
+        self._event = ""
         return Message(event or "message", b"\n".join(data), self._last_id) if data else None

@@ -60,7 +60,8 @@ class RemoteTail:
         elif after:
             self._span.history = self._span.history or self._transport.history
         self._position = require_int(after, "after")
-        options, nodes = self._transport.options, self._transport.nodes
+        options = self._transport.options
+        nodes = self._transport.nodes
         start: _Start | None = _Start(nodes, options)
         failures = 0
         while True:
@@ -153,7 +154,8 @@ class _Start:
 
     def pause_ms(self, error: ShoalError, rounds: int) -> int:
         """Return the pause after a failure, which is none for 0 `rounds`. Raises `error` after the last attempt."""
-        nodes, options = self._nodes, self._options
+        nodes = self._nodes
+        options = self._options
         if not awaits_election(error):
             self._attempts += 1
         if options.counts_attempts(nodes) and self._attempts >= options.retry.attempts * len(nodes):

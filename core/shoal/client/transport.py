@@ -155,8 +155,10 @@ class HttpTransport:
     def for_child(self) -> HttpTransport:
         """Return a transport for a forked child, which has seen what this one has seen, and shares no connection."""
         child = HttpTransport(self._urls, self._path, self._exchange.for_child(), self.options)
-        child.seen_position, child.history = self.seen_position, self.history
-        child.latest_history, child.appended = self.latest_history, self.appended
+        child.seen_position = self.seen_position
+        child.history = self.history
+        child.latest_history = self.latest_history
+        child.appended = self.appended
         child.members.known_id = self.members.known_id
         child.nodes.were_reached = self.nodes.were_reached
         return child
@@ -182,7 +184,8 @@ class HttpTransport:
         if history and self.latest_history not in {"", history}:
             _log.warning("the store was restored or replaced: connect again for calls that name a position")
             # Spans of the earlier history may still add to the earlier queue.
-            self.seen_position, self.appended = 0, deque(maxlen=self.appended.maxlen)
+            self.seen_position = 0
+            self.appended = deque(maxlen=self.appended.maxlen)
         self.history, self.latest_history = self.history or history, history or self.latest_history
 
     def unhurried(self, request: Request) -> Request:
@@ -206,7 +209,8 @@ class HttpTransport:
                 raise
             reply = await self.resume(request, began_ms, None)
         if (span := SPAN.get()) and not span.history:
-            span.history, span.allow_wait = reply.headers.get(HISTORY, ""), self.appended.append
+            span.history = reply.headers.get(HISTORY, "")
+            span.allow_wait = self.appended.append
         return reply
 
     async def fetch(self, request: Request, shape: type[wire.T]) -> wire.T:
@@ -245,7 +249,9 @@ class HttpTransport:
 
     def open_channel(self, node: Endpoint, *, on_trial: bool) -> Channel:
         """Begin to open an append channel to `node`, which refuses it if the current span is outdated."""
-        options, exchange, history = self.options, self._exchange, span_history()
+        options = self.options
+        exchange = self._exchange
+        history = span_history()
         path = self._path + append_frames.PATH
         opening = exchange.websocket(node.url, path, options.call_ms(), self._connect_ms(), history)
 
@@ -375,7 +381,8 @@ class HttpTransport:
         self, outgoing: HttpRequest, node: Endpoint, timeout_ms: int, sending: SendState
     ) -> Response:
         """Send a request, unless `node` turns out not to belong to the client's cluster."""
-        now_ms, send = self.options.clock.monotonic_ms, partial(self._exchange.send, node.url)
+        now_ms = self.options.clock.monotonic_ms
+        send = partial(self._exchange.send, node.url)
         if not self.has_several_nodes:
             return await send(outgoing, timeout_ms, self._connect_ms(), sending)
         until_ms = now_ms() + timeout_ms
@@ -540,7 +547,8 @@ class _Attempts:
 
     def _exhausted(self, pause_ms: int = 0) -> bool:
         """Return whether no further attempt may begin after a pause."""
-        options, nodes = self._options, self._nodes
+        options = self._options
+        nodes = self._nodes
         if options.counts_attempts(nodes) and self._attempt_count >= options.retry.attempts * len(nodes):
             return True
         return pause_ms >= self._left_ms()
@@ -567,7 +575,8 @@ class _Attempts:
 
         Raises the call's final error if no further attempt is allowed.
         """
-        (node, sending), error = self._open.pop(ended), ended.exception()
+        node, sending = self._open.pop(ended)
+        error = ended.exception()
         if not isinstance(error, ShoalError):
             raise error or AssertionError("a failed attempt has no exception")
         now_ms = self._options.clock.monotonic_ms()

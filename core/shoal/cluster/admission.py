@@ -60,10 +60,12 @@ class Admission:
 
     def observe(self, now_ms: int) -> None:
         """Take note of the time, and of whether this node has a leader."""
-        core, self._now_ms = self._core(), now_ms
+        core = self._core()
+        self._now_ms = now_ms
         self._was_member = self._was_member or self._lists_own(core.log.committed_configuration)
         if core.leader is not None:
-            self._leaderless_since_ms, self._removal = None, None
+            self._leaderless_since_ms = None
+            self._removal = None
         elif self._leaderless_since_ms is None:
             self._leaderless_since_ms = now_ms
 
@@ -74,8 +76,10 @@ class Admission:
 
         A member stays in the second until its removal is committed.
         """
-        log, newest = self._core().log, self._newest
-        latest, committed = log.configuration, log.committed_configuration
+        log = self._core().log
+        newest = self._newest
+        latest = log.configuration
+        committed = log.committed_configuration
         if newest is None or not self._is_of_own_history(newest):
             return latest, committed
         if newest.position > (log.last_term, log.last_index):
@@ -91,7 +95,8 @@ class Admission:
     @property
     def is_outdated(self) -> bool:
         """Whether this node knows that its log lacks changes of the members."""
-        own, latest = self._core().configuration, self.configurations()[0]
+        own = self._core().configuration
+        latest = self.configurations()[0]
         return self._is_joining or _identities(own) != _identities(latest)
 
     @property
@@ -137,7 +142,8 @@ class Admission:
 
     @property
     def _is_cut_off(self) -> bool:
-        since_ms, patience_ms = self._leaderless_since_ms, LEADERLESS_TIMEOUTS * self._core().timeout_ms
+        since_ms = self._leaderless_since_ms
+        patience_ms = LEADERLESS_TIMEOUTS * self._core().timeout_ms
         return since_ms is not None and self._now_ms - since_ms >= patience_ms
 
     def _adopt(self, announced: Announcement) -> None:
@@ -150,7 +156,8 @@ class Admission:
 
     def _removal_in(self, seen: PeerSeen, announced: Announcement) -> Removal | None:
         """Return the proof of this node's removal in an announcement that does not list this node, if there is one."""
-        core, sender = self._core(), seen.hello.node_id
+        core = self._core()
+        sender = seen.hello.node_id
         if not core.configuration.members or not announced.committed.members:
             return None
         if not self._is_of_own_history(announced):
@@ -214,7 +221,8 @@ class Admission:
             return Refusal(
                 OLD_KEY, "its key was replaced by a newer one: issue another with `shoal ca issue --new-key`"
             )
-        supported, level = seen.hello.feature_level, self.configurations()[0].feature_level
+        supported = seen.hello.feature_level
+        level = self.configurations()[0].feature_level
         if supported < level:
             return Refusal(
                 OLD_RELEASE,
@@ -243,7 +251,8 @@ class Admission:
 
         Such a node announces nothing, so this node cannot tell whether it joined later.
         """
-        core, hello = self._core(), seen.hello
+        core = self._core()
+        hello = seen.hello
         if hello.members or hello.empty or core.is_alone or self._naming(seen):
             return False
         if self._is_joining and hello.node_id == core.leader and self._newest is None:
@@ -255,7 +264,8 @@ class Admission:
 
     def claims_to_be_ahead(self, seen: PeerSeen) -> bool:
         """Return whether a node announces a log that is more up to date than this node's, and that lists this node."""
-        announced, log = decode_announcement(seen.hello.members), self._core().log
+        announced = decode_announcement(seen.hello.members)
+        log = self._core().log
         return (
             announced is not None
             and announced.position > (log.last_term, log.last_index)
@@ -265,7 +275,8 @@ class Admission:
 
     def shares_history(self, seen: PeerSeen) -> bool:
         """Return whether a node announces this node's history. Raft keeps such nodes from forming a second cluster."""
-        announced, mark = decode_announcement(seen.hello.members), mark_of(self._core().configuration)
+        announced = decode_announcement(seen.hello.members)
+        mark = mark_of(self._core().configuration)
         return announced is not None and mark_of(announced.latest) == mark != b""
 
     def _naming(self, seen: PeerSeen) -> list[Configuration]:

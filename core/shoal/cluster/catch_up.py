@@ -116,7 +116,8 @@ class CatchUp:
         """The members that are catching up. The monitor adds those that need no copy, and removes all."""
         self._worker: Worker | None = None
         self._importer: Importer | None = None
-        self._repairs, self._repair_at_s = 0, 0.0
+        self._repairs = 0
+        self._repair_at_s = 0.0
 
     # -- receiving -------------------------------------------------------------------------------
 
@@ -159,7 +160,8 @@ class CatchUp:
             self._arrived()
             # Leave `_receiving` set, so that no second transfer starts before the node switches databases.
             return
-        self._receiving, self.source = None, ""
+        self._receiving = None
+        self.source = ""
 
     async def _receive_copy(self, source: str) -> Importer | ManifestOnly:
         importer = self._importer
@@ -234,7 +236,8 @@ class CatchUp:
         self._sending[node_id] = (sending, self._loop.create_task(self._run(sending)))
 
     async def _run(self, sending: _Sending) -> None:
-        exporter, failures = self._node.make_exporter(), self._node.workplace.failures
+        exporter = self._node.make_exporter()
+        failures = self._node.workplace.failures
         _log.info("copying the databases to %s", sending.node_id)
         try:
             self._node.journal_only.require_stores()
@@ -259,7 +262,8 @@ class CatchUp:
                 del self._sending[sending.node_id]
 
     async def _send_copy(self, sending: _Sending, exporter: Exporter) -> None:
-        now_ms, exporter.on_step = self._node.dependencies.clock.monotonic_ms(), sending.step
+        now_ms = self._node.dependencies.clock.monotonic_ms()
+        exporter.on_step = sending.step
         progress = self.progress.setdefault(sending.node_id, MemberProgress(now_ms))
         progress.begin_copy(self._node.engine.applied_index, now_ms)
         members = self._node.consensus.configuration.members

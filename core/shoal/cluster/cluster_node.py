@@ -200,7 +200,8 @@ class ClusterNode(Others):
             find_advertised, peer, url, advertise=config.advertise, advertise_peer=config.advertise_peer
         )
         self.members.advertised = await asyncio.to_thread(find_addresses)
-        driver, node = self._driver, self.node
+        driver = self._driver
+        node = self.node
         driver.peers = _Wire(self.transport)
         driver.behind = self._copies.fetch
         driver.forked = self._on_forked
@@ -435,7 +436,8 @@ class ClusterNode(Others):
         while True:
             await asyncio.sleep(INTERFACES_S)
             try:
-                place, before = await asyncio.to_thread(find_addresses), self.members.advertised
+                place = await asyncio.to_thread(find_addresses)
+                before = self.members.advertised
             except OSError as error:  # listing the interfaces needs a file descriptor, and none may be free
                 if not failing:
                     _log.warning(
@@ -455,7 +457,8 @@ class ClusterNode(Others):
 
     def _announce_changes(self) -> None:
         """Reconnect to the leader if it must record this node's new key or addresses, or its proof of a fork."""
-        own, place = self.members.find(self._driver.own.node_id), self.members.advertised
+        own = self.members.find(self._driver.own.node_id)
+        place = self.members.advertised
         leader = self._driver.leader
         if own is None or leader is None:
             return

@@ -31,7 +31,8 @@ class ForkedMembers:
 
     def hear(self, seen: PeerSeen) -> None:
         """Look for a proof in a hello."""
-        hello, own = seen.hello, self._driver.own
+        hello = seen.hello
+        own = self._driver.own
         announced = decode_announcement(hello.members)
         if announced is None or not (
             announced.latest.lists(own.node_id, own.incarnation) or self._is_kin(announced)
@@ -54,7 +55,8 @@ class ForkedMembers:
         )
 
     def _proves_fork(self, announced: Announcement) -> bool:
-        core, mark = self._driver.core, announced.mark
+        core = self._driver.core
+        mark = announced.mark
         if self._driver.own.incarnation in announced.proofs:
             return True
         if mark is None:
@@ -83,7 +85,8 @@ class ForkedMembers:
 
     def sides(self) -> tuple[list[str], list[str]]:
         """Return the members that are known to be outside a fork's quorum, or else those that differ from this node."""
-        configuration, committed = self._driver.configuration, self._driver.core.log.committed_configuration
+        configuration = self._driver.configuration
+        committed = self._driver.core.log.committed_configuration
         forked = [each for each in configuration.members if self._forks.has_forked(each.incarnation)]
         others = sorted(each.node_id for each in forked)
         if not others or any(is_retired(committed, each.incarnation) for each in forked):

@@ -75,7 +75,8 @@ class HardwareChanges:
 
         `before` lists the member's previous addresses.
         """
-        node_id, now = seen.hello.node_id, next(iter(seen.hello.addresses), seen.address)
+        node_id = seen.hello.node_id
+        now = next(iter(seen.hello.addresses), seen.address)
         text = hardware_change_message(node_id, now, before)
         self._waiting[node_id] = (seen, text, self._now_ms())
         return Refusal(MOVED, text)

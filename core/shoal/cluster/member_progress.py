@@ -26,24 +26,32 @@ class MemberProgress:
     def begin_copy(self, index: int, now_ms: int) -> None:
         """Note that the member asks for a copy of the databases, which includes the entry `index`."""
         if self.step == "log":
-            self.moved_ms, self._share, self._attempts, self._least_lag = now_ms, 0.0, 0, None
-        self.step, self._copy_index = "copy", index
+            self.moved_ms = now_ms
+            self._share = 0.0
+            self._attempts = 0
+            self._least_lag = None
+        self.step = "copy"
+        self._copy_index = index
         self._attempts += 1
 
     def advance(self, now_ms: int, share: float = 0.0) -> None:
         """Note work on the copy, of which `share` is sent."""
         self.moved_ms = now_ms
         if share > self._share:
-            self._share, self._attempts = share, 0
+            self._share = share
+            self._attempts = 0
 
     def replicated(self, matched: int, commit: int, now_ms: int) -> None:
         """Note how much of the log the member has. That is progress only if the member gains on the leader."""
         if self.step != "log" and matched < self._copy_index:
             return
         if self._least_lag is None:
-            self.step, self._first_index, self._attempts = "log", matched, 0
+            self.step = "log"
+            self._first_index = matched
+            self._attempts = 0
         if self._least_lag is None or commit - matched < self._least_lag:
-            self.moved_ms, self._least_lag = now_ms, commit - matched
+            self.moved_ms = now_ms
+            self._least_lag = commit - matched
             self._share = max(0, matched - self._first_index) / max(1, commit - self._first_index)
 
     def view(self, now_ms: int) -> dict[str, Any]:

@@ -77,7 +77,8 @@ class MemberProcesses:
 
     def objection(self, seen: PeerSeen) -> Refusal | None:
         """Return a refusal if the peer started from an old copy of its data directory, and otherwise None."""
-        hello, known = seen.hello, self._known.get(seen.hello.node_id)
+        hello = seen.hello
+        known = self._known.get(seen.hello.node_id)
         instance = hello.process
         if known is None or known.incarnation != hello.incarnation or instance.boot == 0 or instance.forgot:
             return None
@@ -114,7 +115,8 @@ class MemberProcesses:
 
         If the process does not identify its hardware, the hardware recorded earlier is kept.
         """
-        before, hardware = self._known.get(node_id), instance.hardware.digests
+        before = self._known.get(node_id)
+        hardware = instance.hardware.digests
         if not hardware and before is not None and before.incarnation == incarnation:
             hardware = before.hardware
         known = KnownProcess(node_id, incarnation, instance.run, instance.boot, hardware)

@@ -346,15 +346,15 @@ class Membership:
     def _updated(self, member: Member) -> Member:
         """Return `member` updated with the key and addresses that the node currently uses."""
         if member.node_id == self.own_id:
-            key_hash, addresses, url = (
-                self._transport.identity.key_hash,
-                self.advertised.addresses,
-                self.advertised.url,
-            )
+            key_hash = self._transport.identity.key_hash
+            addresses = self.advertised.addresses
+            url = self.advertised.url
         elif (seen := self.latest_hello(member)) is None:
             return member
         else:
-            key_hash, addresses, url = seen.key_hash, seen.hello.addresses, seen.hello.url
+            key_hash = seen.key_hash
+            addresses = seen.hello.addresses
+            url = seen.hello.url
         if is_retired(self.configuration, key_hash):  # never replace a newer key with a retired one
             return member
         return msgspec.structs.replace(member, key_hash=key_hash, addresses=addresses, url=url)
@@ -512,7 +512,8 @@ class Membership:
         Events that only the other nodes had are lost, and those nodes must never run again with their old data. As a
         safeguard, `node_id` and `cluster_id` must name this node. Raises InvalidRequest, OSError, DiskFull.
         """
-        own, cluster = self.own_id, self._transport.identity.cluster_id
+        own = self.own_id
+        cluster = self._transport.identity.cluster_id
         if (node_id, cluster_id) != (own, cluster):
             raise InvalidRequest(
                 "nothing was changed, because another name was typed. To confirm the recovery, "

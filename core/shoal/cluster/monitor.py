@@ -175,7 +175,8 @@ class ClusterMonitor:
         _emit(event, alive=members.reachable_voters(), required=size)
 
     def _track_removals(self) -> None:
-        before, now = self._configuration, self._members.configuration
+        before = self._configuration
+        now = self._members.configuration
         keys = self._removed_keys
         # Record removed members only if the history id is unchanged. A changed id means a forced recovery, which drops
         # members without a quorum's consent.
@@ -218,7 +219,8 @@ class ClusterMonitor:
 
     def _track_progress(self) -> None:
         """On the leader, follow each learner and each receiver of a copy until it has caught up."""
-        core, now_ms = self._driver.core, self._clock.monotonic_ms()
+        core = self._driver.core
+        now_ms = self._clock.monotonic_ms()
         before, self._copies.progress = self._copies.progress, {}
         for node_id, (matched, _) in core.followers().items():
             if node_id in before or node_id not in voters(core.configuration):
@@ -377,7 +379,8 @@ class ClusterMonitor:
 
     def stats(self) -> dict[str, float]:
         """Return the Raft and membership metrics of this node."""
-        core, members = self._driver.core, self._members
+        core = self._driver.core
+        members = self._members
         others = [m.node_id for m in core.configuration.members if m.node_id != members.own_id]
         lags = {
             node_id: max(0, core.log.commit - matched) for node_id, (matched, _) in core.followers().items()
@@ -405,8 +408,11 @@ class ClusterMonitor:
         - `plain_http`: whether other machines reach this node's API without HTTPS.
         - `status`: a description of what is wrong with this node, or "".
         """
-        core, info, obstacle = self._driver.core, self._node.info(), self.why_unavailable()
-        config, voting = self._node.config, voters(core.configuration)
+        core = self._driver.core
+        info = self._node.info()
+        obstacle = self.why_unavailable()
+        config = self._node.config
+        voting = voters(core.configuration)
         reachable = sum(map(self._transport.responds, voting))
         size = core.configuration.quorum if voting else 0
         keys = ("node_id", "role", "term", "commit_index", "applied_index", "disk_full", "cluster_id")

@@ -112,7 +112,8 @@ class StaleMemberDetector:
 
     async def begin(self) -> None:
         """Durably increment the boot number. Call this before contacting any peer. Raises OSError."""
-        helper, data_dir = self._node.helper, self._node.config.data_dir
+        helper = self._node.helper
+        data_dir = self._node.config.data_dir
         self._saved = await run_job(helper, partial(load_record, data_dir))
         self._processes.restore(self._saved.processes)
         self._before_crash = self._saved.connected
@@ -133,7 +134,8 @@ class StaleMemberDetector:
 
         No approval is needed if the node is the cluster's only member.
         """
-        own, self._accepted = self._driver.own, self._saved.accepted
+        own = self._driver.own
+        self._accepted = self._saved.accepted
         found = digests(serials, own.incarnation)
         self._update_hardware(digests=found, accepted=not set(found).isdisjoint(self._accepted))
         is_one_of_many = self._members.is_member(*_key(own)) and not self._driver.core.is_alone
@@ -175,7 +177,8 @@ class StaleMemberDetector:
         If the older process keeps sending messages, one of the two processes is a clone. If the older process has died,
         its connections soon time out, and the new process can then connect.
         """
-        instance, node_id = seen.hello.process, seen.hello.node_id
+        instance = seen.hello.process
+        node_id = seen.hello.node_id
         other = self._transport.last_contact_of_duplicate(seen)
         if instance.boot == 0 or other is None:
             self._first_seen_ticks.pop(instance.run, None)
@@ -205,7 +208,8 @@ class StaleMemberDetector:
 
     def on_hello(self, seen: PeerSeen) -> bool:
         """Handle a node's hello. Return False if the node must not be treated as the member that it claims to be."""
-        own, accepts = self.instance.hardware, seen.hello.process.hardware.accepts
+        own = self.instance.hardware
+        accepts = seen.hello.process.hardware.accepts
         was_accepted = not (own.accepted or set(accepts).isdisjoint(own.digests))
         if was_accepted and self._is_known(seen.hello.node_id):
             self._start(self._accept_own)
@@ -253,7 +257,8 @@ class StaleMemberDetector:
         # COPIED means that another running node has this node's id. This node is then a clone, and may lack the
         # original's newer log entries.
         if refusal.reason == COPIED:
-            self._copied, self._copied_ms = refusal.detail, self._now_ms()
+            self._copied = refusal.detail
+            self._copied_ms = self._now_ms()
         if not self.instance.forgot:
             self._reported_by = node_id
             self._later_boot = max(refusal.number, self._later_boot or 0)
@@ -323,7 +328,8 @@ class StaleMemberDetector:
 
     async def _record_data_loss(self) -> None:
         """Durably record that this node has lost acknowledged entries, and tell all peers."""
-        data_dir, helper = self._node.config.data_dir, self._node.helper
+        data_dir = self._node.config.data_dir
+        helper = self._node.helper
         await self._save(forgot=True)
         boot = await run_job(helper, partial(next_boot, data_dir, self._later_boot or 0))
         # Discard the list of this node's earlier starts, because that list came from a copied SD card.
@@ -351,7 +357,8 @@ class StaleMemberDetector:
         The cluster's only voter may always clear the flag. Any other node must first stop being a voter, so that no
         quorum depends on the lost data.
         """
-        log, own_id = self._driver.core.log, self._members.own_id
+        log = self._driver.core.log
+        own_id = self._members.own_id
         known = (log.configuration, log.committed_configuration)
         return self._driver.core.is_alone or all(own_id not in voters(each) for each in known)
 
@@ -464,7 +471,8 @@ class StaleMemberDetector:
             self._work = asyncio.get_running_loop().create_task(self._try(work))
 
     async def _try(self, work: Callable[[], Coroutine[None, None, None]]) -> None:
-        failures, job = self._node.workplace.failures, "recording the restarts of members"
+        failures = self._node.workplace.failures
+        job = "recording the restarts of members"
         try:
             await work()
         except NoLeader:

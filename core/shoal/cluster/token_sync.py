@@ -129,7 +129,8 @@ class TokenSync:
 
     async def revoke_those_of_former_members(self) -> None:
         """On the leader, revoke the tokens of boards that are not members. Raises ShoalError."""
-        node, members = self._node, {each.node_id for each in self._committed().members}
+        node = self._node
+        members = {each.node_id for each in self._committed().members}
         # With JetStream there are no members.
         if node.leads and members and (ids := of_former_members(node.shared_tokens.tokens, members)):
             await self._submit(ChangeTokens([], ids))
@@ -222,7 +223,8 @@ class TokenSync:
             await self._share(_remember)
             return
         shared = await self._cluster_tokens(self._record.index)
-        waits_for, found = self.behind(shared.index), None
+        waits_for = self.behind(shared.index)
+        found = None
         # Skip the merge if the cluster's tokens are older than this node's `tokens.json`. That happens while the log is
         # still being replayed, or until the leader has sent the tokens.
         if shared.index >= self._record.index:
@@ -233,7 +235,8 @@ class TokenSync:
 
     def _load(self) -> TokenRecord:
         """Load this node's `TokenRecord`, or create one if the data directory has none. Blocks. Raises ConfigError."""
-        incarnation, data_dir = self._node.consensus.own.incarnation.hex(), self._node.config.data_dir
+        incarnation = self._node.consensus.own.incarnation.hex()
+        data_dir = self._node.config.data_dir
         record = load_record(data_dir)
         if record is None or record.incarnation != incarnation:
             record = TokenRecord(incarnation=incarnation)
@@ -242,7 +245,9 @@ class TokenSync:
 
     async def _share(self, step: Callable[[Sequence[Token] | None, TokenRecord], Shared]) -> Shared:
         found = await asyncio.to_thread(self._file.share, step)
-        self._record, self.is_current, self.file_error = found.record, True, None
+        self._record = found.record
+        self.is_current = True
+        self.file_error = None
         self._written.set()
         return found
 
@@ -270,7 +275,8 @@ class TokenSync:
 
     async def _propose(self, found: Shared, shared: SharedTokens) -> None:
         """Propose the changes made in this node's local token file to the cluster. Raises ShoalError."""
-        own, made = self._node.consensus.own.node_id, found.made
+        own = self._node.consensus.own.node_id
+        made = found.made
         # A service makes its agent's token before the node has a name, so only this node knows whose it is.
         if self._committed().members:
             made = [tied_to(own, token) for token in made]

@@ -440,7 +440,8 @@ def load(
     values = _converted(_flatten(table))
     values |= _converted(_from_environ(environ), from_environ=True)
     values |= _converted(_read_texts(_flatten(argv_values)))
-    names, values = values.get("store"), complete(values)
+    names = values.get("store")
+    values = complete(values)
     default_names = values.pop("store", None)
     stores = _stores(tables, names if tables else default_names, values.get("mode", "single"))
     return _check(_build(values, stores))
@@ -564,7 +565,9 @@ def _build(values: Values, stores: tuple[StoreConfig, ...]) -> Config:
 
 def _check(config: Config) -> Config:
     """Check the constraints that involve more than one key."""
-    http, discovery, limits = config.http, config.discovery, config.limits
+    http = config.http
+    discovery = config.discovery
+    limits = config.limits
     in_cluster = config.mode == "cluster"
     secrets = [secret for secret in (discovery.secret, discovery.secret_file) if secret is not None]
     if config.bootstrap_expect not in {None, 1} and not in_cluster:
@@ -580,7 +583,8 @@ def _check(config: Config) -> Config:
         raise ConfigError(missing, "set both the certificate and its key")
     if limits.event_bytes > limits.body_bytes:
         raise ConfigError("limits.event_bytes", f"must be at most limits.body_bytes ({limits.body_bytes})")
-    key, disk = config.backup_key_file, config.backup_dir
+    key = config.backup_key_file
+    disk = config.backup_dir
     if key and disk and PurePath(normpath(key)).is_relative_to(normpath(disk)):
         raise ConfigError(
             "backup_key_file", "keep it outside backup_dir, or whoever has the disk can read the secrets"

@@ -364,7 +364,9 @@ class RaftDriver:
         self._process_ready()
 
     def _replace_core(self, start: LogStart, random: RandomSource) -> None:
-        state, now_ms, next_term = self._log.hard_state, self._clock.monotonic_ms(), self.core.next_term
+        state = self._log.hard_state
+        now_ms = self._clock.monotonic_ms()
+        next_term = self.core.next_term
         self.core = RaftNode(self.own, start, state, random=random, now_ms=now_ms, next_term=next_term)
 
     def _write_sole_voter(self, term: int, delivered: int, random_bytes: bytes) -> LogStart:
@@ -489,14 +491,17 @@ class RaftDriver:
             self._timer = self._loop.call_later(delay_ms / 1_000, self._on_timer)
 
     def _on_timer(self) -> None:
-        self._timer, self._timer_ms = None, NEVER_MS
+        self._timer = None
+        self._timer_ms = NEVER_MS
         now_ms = self._clock.monotonic_ms()
         self._reader.release_if_idle()
         # Update the election timeout here, whether or not the deadline has passed. A follower that receives regular
         # heartbeats never reaches its deadline.
         self.core.set_preferred_timeout(self.response_time.election_timeout_ms)
         if self.core.deadline_ms() <= now_ms:
-            served, stalled, stall_ms = self.core.serves, self.core.stalled(now_ms), self.core.stall_ms
+            served = self.core.serves
+            stalled = self.core.stalled(now_ms)
+            stall_ms = self.core.stall_ms
             self.core.handle_deadline(now_ms)
             if served and not self.core.serves:
                 _log.warning(

@@ -178,7 +178,8 @@ class LogReader:
 
     def _read(self, index: int) -> list[Entry]:
         if self._records is None or self._next != index:
-            self._records, self._peeked = iter(self._log.read(index - 1)), None
+            self._records = iter(self._log.read(index - 1))
+            self._peeked = None
         found: list[Entry] = []
         size = 0
         while (record := self._peeked or next(self._records, None)) is not None:

@@ -109,7 +109,8 @@ def _signed_content(signature: bytes) -> str:
 
 def _split_element(der: bytes, tag: int) -> tuple[bytes, bytes]:
     """Return the content of the first DER element, and the bytes after that element."""
-    start, length = 2, int.from_bytes(der[1:2])
+    start = 2
+    length = int.from_bytes(der[1:2])
     if length & 0x80:
         start += length & 0x7F
         length = int.from_bytes(der[2:start])
@@ -122,7 +123,8 @@ def _split_element(der: bytes, tag: int) -> tuple[bytes, bytes]:
 
 
 def _parse_manifest(text: str, signature_offset: int) -> Bundle:
-    values, heading = {}, ""
+    values = {}
+    heading = ""
     for line in text.split("\n"):
         if line.startswith("["):
             heading = line

@@ -64,7 +64,8 @@ def apply_delta(delta: Path, boot: Path, root: Path, output: Path) -> None:
     Writes at most the size declared in the delta's header, and creates `output` only if the declared SHA-256 matches.
     """
     with delta.open("rb") as source, TemporaryDirectory(dir=output.parent) as temporary:
-        header, unfinished = _read_header(source), Path(temporary, "bundle")
+        header = _read_header(source)
+        unfinished = Path(temporary, "bundle")
         end = _read(source, header.end_bytes)
         with unfinished.open("w+b") as bundle:
             for done in range(0, header.payload_bytes, SEGMENT_BYTES):

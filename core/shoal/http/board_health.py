@@ -135,7 +135,8 @@ class PowerSupply:
     """Remembers when a Raspberry Pi's kernel last reported under-voltage. `devices` is the hwmon class in sysfs."""
 
     def __init__(self, devices: Path) -> None:
-        self._devices, self._watching = devices, threading.Lock()
+        self._devices = devices
+        self._watching = threading.Lock()
         self._low_s: float | None = None
 
     def watch(self) -> int | None:
@@ -165,7 +166,8 @@ def read_health(data_dir: Path, now_s: float) -> Health:
     """Read the board's CPU load, memory, disk space and temperatures. Blocks for some milliseconds."""
     import psutil
 
-    machine, disk = psutil.virtual_memory(), psutil.disk_usage(str(data_dir))
+    machine = psutil.virtual_memory()
+    disk = psutil.disk_usage(str(data_dir))
     memory = limit_memory(Memory(machine.total, machine.available))
     process = psutil.Process()
     with process.oneshot():

@@ -141,7 +141,8 @@ class TlsSessions:
         """Send a request to the member `node_id` at `address`."""
         if node_id not in self._sessions:
             self._sessions[node_id] = new_session(_Connector(self._certificates, node_id))
-        url, context = URL(f"https://{address}{target}", encoded=True), self._certificates.http_context()
+        url = URL(f"https://{address}{target}", encoded=True)
+        context = self._certificates.http_context()
         return self._sessions[node_id].request(method, url, ssl=context, server_hostname="", **options)
 
     async def close(self) -> None:
@@ -256,7 +257,8 @@ class LeaderProxy:
             async with asyncio.timeout(STALLED_AFTER_S):
                 await connection.writable()
                 return
-        before, cut_off = call.share.size, partial(disconnect, call.request)
+        before = call.share.size
+        cut_off = partial(disconnect, call.request)
         if not call.share.try_grow(before + STALLED_BYTES):
             cut_off()
             raise ConnectionResetError("too many clients have stopped reading")

@@ -67,7 +67,8 @@ class ServedCertificate:
     """
 
     def __init__(self, served: ServedFiles) -> None:
-        files, load = served.candidates, partial(_load_with_pem, served)
+        files = served.candidates
+        load = partial(_load_with_pem, served)
         before = file_signature(files)
         self._current, self.pem = load()
         self.context = self._current

@@ -87,7 +87,8 @@ class CheckingClient(Client):
         """Names the server of the latest attempt to connect."""
         self.greeting: dict[str, Any] = {}
         self._logged_in = self._is_greeted = False
-        self.is_guest, self.key_is_optional = is_guest, False
+        self.is_guest = is_guest
+        self.key_is_optional = False
         """`key_is_optional` says that a key is the only login, and that the latest server does not demand it."""
         self._latest_server: Srv | None = None
 
@@ -120,7 +121,8 @@ class CheckingClient(Client):
             # Python 3.11's `wait_for` can swallow a cancellation, and nats-py would then retry forever.
             raise asyncio.CancelledError
         self._socket.close()  # nats-py leaves the socket of a failed handshake open.
-        self._latest_server, self._is_greeted = s, False
+        self._latest_server = s
+        self._is_greeted = False
         self.server = f"the NATS server {join_address(s.uri.hostname or '', s.uri.port or 0)}"
         await super()._connect_to_server(s)
 
@@ -172,7 +174,8 @@ class CheckingClient(Client):
 
         The credential files are read for every connection, because they may have been renewed.
         """
-        settings, server = self._settings, self._latest_server
+        settings = self._settings
+        server = self._latest_server
         check_greeting(settings, self.server, (server and server.uri.hostname) or "", greeting)
         self.greeting = greeting
         if self._needs_tls and not greeting.get("tls_required"):
@@ -192,7 +195,8 @@ class CheckingClient(Client):
             key = await asyncio.to_thread(UserKey, settings.credentials_file)
             jwt = key.jwt
             # The arguments of `connect` cannot do this: they fix the kind of credentials, and the public key, for good.
-            self._signature_cb, self._public_nkey = key.sign, key.public_key
+            self._signature_cb = key.sign
+            self._public_nkey = key.public_key
             self._user_jwt_cb = None if jwt is None else lambda: jwt
             # A server with `no_auth_user` demands no credentials, and nats-py would then not send the key.
             self.key_is_optional = not (greeting.get("auth_required") or "@" in "".join(settings.servers))

@@ -59,7 +59,10 @@ async def connect(
     With `guests`, connect without the key if the log is in their account, where releases up to 0.6.0 could put it.
     Raises ConfigError if the operator must act, and Unavailable if no server responds in time.
     """
-    own, guest, chosen, refusal = Connection(config), Connection(config, is_guest=True), None, None
+    own = Connection(config)
+    guest = Connection(config, is_guest=True)
+    chosen = None
+    refusal = None
     try:
         try:
             await own.open(name, patience_s)
@@ -68,7 +71,8 @@ async def connect(
         stays = guests and own.client.key_is_optional and await _stays_guest(own, guest, name, patience_s)
         if refusal and not stays:
             raise refusal
-        chosen, guest.is_probe = guest if stays else own, False
+        chosen = guest if stays else own
+        guest.is_probe = False
         return chosen
     finally:
         for unused in {own, guest} - {chosen}:
@@ -77,7 +81,8 @@ async def connect(
 
 async def _stays_guest(own: Connection, guest: Connection, name: str, patience_s: float) -> bool:
     """Whether to use the guests' log. Anybody can create one, so only a node's cache sets it above the key's log."""
-    ours, theirs = await own.find_log(patience_s) if own.was_opened else None, None
+    ours = await own.find_log(patience_s) if own.was_opened else None
+    theirs = None
     # Guests who are turned away have no log. Their silence matters only if this node would begin a new one.
     with suppress(ConfigError, *([Unavailable] if ours else [])):
         await guest.open(name, 1 if ours else patience_s)
@@ -108,11 +113,13 @@ class Connection:
         self.names: Final = Names(config.cluster_id or DEFAULT_JETSTREAM_CLUSTER, config.nats.domain)
         self.client: Final = CheckingClient(config.nats, self._on_error, is_guest=is_guest)
         self.on_reconnected: Final[list[Callable[[], None]]] = []
-        self.is_probe, self.guests_have_log = is_guest, False
+        self.is_probe = is_guest
+        self.guests_have_log = False
         self._started = self.was_opened = False
         self._refusals: dict[str, ConfigError] = {}
         self._failure = "no response"
-        self._denial, self._denied_s = "", 0.0
+        self._denial = ""
+        self._denied_s = 0.0
         self._denied_subscription: str | None = None
         self._logged: set[str] = set()
 
@@ -149,7 +156,8 @@ class Connection:
         except TimeoutError:
             self._failure = "; ".join(map(str, self._refusals.values())) or self._failure
             raise Unavailable(self._disconnected()) from None
-        self.was_opened, self._failure = True, "no response"
+        self.was_opened = True
+        self._failure = "no response"
 
     async def find_log(self, patience_s: float) -> dict[str, Any] | None:
         """Return what NATS reports of the log, or None if this user has none. Raises Unavailable."""
@@ -187,7 +195,8 @@ class Connection:
         """
         subject = f"{self.names.api}.{operation}"
         body = b"" if request is None else msgspec.json.encode(request)
-        began_s, timeouts = time.monotonic(), 0
+        began_s = time.monotonic()
+        timeouts = 0
         while True:
             try:
                 message = await self.client.request(subject, body, timeout=backoff(timeouts + 1, 0.5, 4.0))
@@ -227,13 +236,15 @@ class Connection:
     async def _on_error(self, error: Exception) -> None:
         if self.client.is_closed:
             return
-        server, text = self.client.server, escape_lines(str(error).removeprefix("nats: ")) or "no response"
+        server = self.client.server
+        text = escape_lines(str(error).removeprefix("nats: ")) or "no response"
         if "permissions violation" in text:
             text = f"NATS reports a {text}. Give the node's user the permissions in `shoal manual reference/jetstream`"
             if "for subscription" in text:
                 self._denied_subscription = text
             else:
-                self._denial, self._denied_s = text, time.monotonic()
+                self._denial = text
+                self._denied_s = time.monotonic()
         elif refusal := _refusal(server, error, text):
             if not self.was_opened:
                 # Give up after a whole round. If guests may have the log, `connect` needs to know at once.

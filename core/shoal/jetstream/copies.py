@@ -83,9 +83,14 @@ class Copy(msgspec.Struct, frozen=True):
 
 async def recorded_copies(connection: Connection) -> list[Copy]:
     """Return the database copies that the JetStream log lists, newest first. Raises Unavailable, StorageError."""
-    names, sequence, copies, parts = connection.names, 0, [], list[bytes]()
+    names = connection.names
+    sequence = 0
+    copies = []
+    parts: list[bytes] = []
     while found := await get_message(connection, names.stream, sequence + 1, f"{names.log}.copy"):
-        follows, sequence, record = found[0] == sequence + 1, found[0], decode(found[1])
+        follows = found[0] == sequence + 1
+        sequence = found[0]
+        record = decode(found[1])
         if record is None or (record.part and not (follows and record.part == len(parts))):
             continue
         parts[record.part :] = [record.data]
@@ -191,7 +196,8 @@ class Copies:
         self._directory = node.config.data_dir / COPY_FOLDER
         self._now_s = asyncio.get_running_loop().time
         self._making = asyncio.Lock()
-        self._polled_index, self._quiet_polls = -1, 0
+        self._polled_index = -1
+        self._quiet_polls = 0
         self._pause_until_s = self._retry_at_s = 0.0
         self._complete: tuple[StreamState | None, dict[str, bool]] = (None, {})
         """Which copies were complete, and the state of the bucket at that time."""
@@ -222,7 +228,9 @@ class Copies:
                 async with asyncio.timeout(POLL_S):
                     await self._woken.wait()
             self._woken.clear()
-            requests, self._room_requests, progress = self._room_requests, [], False
+            requests = self._room_requests
+            self._room_requests = []
+            progress = False
             if self._node.leads or self._danger or self._is_full() or number % IDLE_POLLS == 0:
                 progress = await self._try_to_poll(needs_room=bool(requests) or self._is_full())
             for request in requests:
@@ -259,7 +267,9 @@ class Copies:
             found = await self.survey()
         except Unavailable:
             return False  # the driver reports that NATS does not respond
-        index, log, latest = self._node.consensus.commit_index, found.log, next(iter(found.usable), None)
+        index = self._node.consensus.commit_index
+        log = found.log
+        latest = next(iter(found.usable), None)
         self._quiet_polls = self._quiet_polls + 1 if index == self._polled_index else 0
         self._polled_index = index
         if needs_room and latest is not None and log.first_seq <= latest.index < index:
@@ -279,13 +289,15 @@ class Copies:
     def _needs_copy(self, found: Survey, *, needs_room: bool) -> bool:
         if found.damage() or found.copies[:1] != found.usable[:1]:
             return True
-        grown, limit = found.grown_bytes(self._node.sequencer.decider.applied_index), found.log.max_bytes
+        grown = found.grown_bytes(self._node.sequencer.decider.applied_index)
+        limit = found.log.max_bytes
         # The log holds what has grown since the previous copy, which is up to twice this share of its limit.
         if (needs_room and grown) or (limit is not None and 4 * grown >= limit):
             return True
         if found.erased < self._node.jobs.erasure.erased_index and self._now_s() >= self._pause_until_s:
             return True
-        size, after = found.copies[0].size if found.copies else 0, self._node.config.nats.copy_after_bytes
+        size = found.copies[0].size if found.copies else 0
+        after = self._node.config.nats.copy_after_bytes
         is_idle = self._quiet_polls >= IDLE_POLLS
         return self._now_s() >= self._pause_until_s and is_due(grown, size, after, idle=is_idle)
 
@@ -300,7 +312,8 @@ class Copies:
             await ensure_bucket(self._connection)
             bucket = await bucket_state(self._connection)
         known = self._complete[1] if bucket == self._complete[0] else {}
-        objects, complete = Objects(self._connection, self._node.helper), {}
+        objects = Objects(self._connection, self._node.helper)
+        complete = {}
         for copy in copies[:2]:
             if (is_complete := known.get(copy.folder)) is None:
                 is_complete = all([await objects.has(file) for file in copy.files])
@@ -327,9 +340,11 @@ class Copies:
         Raises NoLeader, Unavailable, DiskFull, DatabaseCorrupt or TransferRefused. The latest earlier copy stays usable
         after an error.
         """
-        node, began_s = self._node, self._now_s()
+        node = self._node
+        began_s = self._now_s()
         async with self._making, copy_thread(node.dependencies) as worker:
-            files, erased = FileCopy(node.engine), node.jobs.erasure.erased_index
+            files = FileCopy(node.engine)
+            erased = node.jobs.erasure.erased_index
             try:
                 await self._write(files, worker)
                 found = await self.survey()
@@ -350,7 +365,8 @@ class Copies:
                 # The entry of a hard delete may also have appends to the deleted stream, so it must not stay.
                 below = max(previous[0].index, previous[0].erased + 1) if previous else 0
                 await self._keep_only([copy, *previous], below=min(below, copy.index))
-        self._failure, self._pause_until_s = "", self._now_s() + PAUSE_FACTOR * (self._now_s() - began_s)
+        self._failure = ""
+        self._pause_until_s = self._now_s() + PAUSE_FACTOR * (self._now_s() - began_s)
         return copy
 
     async def _upload(self, state: TransferState, found: Survey, objects: Objects) -> Copy:

@@ -53,10 +53,8 @@ async def prepare(
     if created == LOST or (not copies and log.first_seq <= 1):
         return []
     async with copy_thread(dependencies) as worker:
-        cache, unusable = (
-            _Cache(config, dependencies, same_stream=created in {None, log.created}),
-            list[Copy](),
-        )
+        cache = _Cache(config, dependencies, same_stream=created in {None, log.created})
+        unusable: list[Copy] = []
         try:
             last_index = await run_job(worker, cache.open)
             purged = last_index + 1 < log.first_seq
@@ -99,7 +97,8 @@ class _Cache:
 
     def open(self) -> int:
         """Lock and recover the data directory, and return the index of the last entry in its journal."""
-        config, places = self._config, self._places
+        config = self._config
+        places = self._places
         for directory in (config.data_dir, *(other.parent for other in places.other_directories)):
             self._opened.callback(Lock(directory, self._files).close)
         reserve = Reserve(self._files, config.data_dir, config.storage.reserve_bytes)
@@ -107,7 +106,8 @@ class _Cache:
         self._opened.callback(opened.journal.close)
         with closing(opened.engine) as engine:
             self._paths = {key: engine.file_of(*key) for key in engine.created.items()}
-        self._journal, self._old_stores = opened.journal, sorted(opened.engine.created.items())
+        self._journal = opened.journal
+        self._old_stores = sorted(opened.engine.created.items())
         self._current = current_generation(self._files, places)
         self._next = next_generation(self._current)
         for note in opened.notes:
@@ -117,7 +117,8 @@ class _Cache:
     async def fill(self, copy: Copy, objects: Objects, worker: Worker) -> None:
         """Download the database copy from NATS into new directories, and then switch to the new files."""
         require_supported(copy.state.configuration.feature_level)
-        files, places = self._files, self._places
+        files = self._files
+        places = self._places
         directories = [places.of_store(self._next, store.name) for store in copy.state.stores]
         directories.append(places.directory(self._next))
         try:

@@ -130,8 +130,10 @@ class JetStreamDriver:
         self._room = Room()
         self._leader_full_until_ms = 0
         self._connection = connection
-        self._client, self._names = connection.client, connection.names
-        self._cache, self._failed = resources.cache, resources.failed
+        self._client = connection.client
+        self._names = connection.names
+        self._cache = resources.cache
+        self._failed = resources.failed
         self._now_ms = resources.dependencies.clock.monotonic_ms
         self._log = log
         self._watch = watch
@@ -160,8 +162,10 @@ class JetStreamDriver:
         `state` is None if the stream is missing. If the stream does not continue the journal, or if the caller says so
         with `lost`, the driver has the attribute `lost` and never starts.
         """
-        journal, dependencies = resources.opened.journal, resources.dependencies
-        data_dir, worker = resources.config.data_dir, resources.journal_worker
+        journal = resources.opened.journal
+        dependencies = resources.dependencies
+        data_dir = resources.config.data_dir
+        worker = resources.journal_worker
 
         async def remember(created: str) -> None:
             await run_job(
@@ -173,7 +177,8 @@ class JetStreamDriver:
             await remember(created := "" if state is None else state.created)
         watch = StreamWatch(connection, created, remember, dependencies.clock.monotonic_ms)
         replay = Replay(journal.last_index, journal.last_term)
-        tail, last = await run_job(worker, partial(_tail, journal)), None
+        tail = await run_job(worker, partial(_tail, journal))
+        last = None
         try:
             last = None if lost else await watch.resume(replay, tail)
         except LogLost as error:
@@ -182,7 +187,8 @@ class JetStreamDriver:
         log = JetStreamLog(resources.own.node_id, replay, last, resources.random, now_ms)
         driver = cls(connection, resources, log, watch)
         if lost:
-            driver.lost, driver._tail = lost, tail
+            driver.lost = lost
+            driver._tail = tail
             await watch.note_loss()
         else:
             driver._room.measured(watch.state, 0)
@@ -474,7 +480,8 @@ class JetStreamDriver:
 
         This needs no space in NATS. It proves less than a barrier, as that server may just have lost its leadership.
         """
-        names, replay = self._names, self._log.replay
+        names = self._names
+        replay = self._log.replay
         while found := await get_message(
             self._connection, names.stream, replay.sequence + 1, f"{names.log}.*"
         ):
@@ -501,7 +508,8 @@ class JetStreamDriver:
 
     async def _ask_leader(self, leader: str, *, confirmed: bool) -> int:
         try:
-            subject, request = self._read_subject(leader), b"confirmed" if confirmed else b"lease"
+            subject = self._read_subject(leader)
+            request = b"confirmed" if confirmed else b"lease"
             response = await self._client.request(subject, request, timeout=READ_MS / 1_000)
             self._leader_full_until_ms = self._now_ms() + READ_MS if response.data == _FULL_RESPONSE else 0
             return int(response.data)
@@ -603,8 +611,10 @@ class JetStreamDriver:
                 self._tasks.start(self._send(self._names.beat, msgspec.msgpack.encode(action)))
 
     async def _publish(self, action: Publish) -> None:
-        record, names = action.record, self._names
-        subject, reply = f"{names.log}.{_SUBJECTS[record.kind]}", f"{self._inbox}.ack.{record.id}"
+        record = action.record
+        names = self._names
+        subject = f"{names.log}.{_SUBJECTS[record.kind]}"
+        reply = f"{self._inbox}.ack.{record.id}"
         try:
             await self._check_after_reconnect()
             await self._client.publish(subject, encode(record), reply, headers(names.stream, action.expected))

@@ -122,7 +122,8 @@ async def _findings(connection: Connection, streams: list[Document]) -> list[Fin
 
 
 def _guest_warning(connection: Connection) -> Finding | None:
-    client, stream = connection.client, connection.names.stream
+    client = connection.client
+    stream = connection.names.stream
     # A server that knows no keys sends no nonce, so the node cannot present its key.
     if client.key_is_optional and (client.is_guest or "nonce" not in client.greeting):
         what = "this node uses its log as a guest of NATS, so anybody without credentials has admin access"

@@ -102,7 +102,8 @@ class StreamWatch:
 
     async def _compare_tail(self, tail: Sequence[Entry]) -> None:
         """Compare the first entry of `tail`, and the next message that has data, as no-op entries all look alike."""
-        names, first = self._connection.names, tail[0].index
+        names = self._connection.names
+        first = tail[0].index
         following = await get_message(self._connection, names.stream, first + 1, f"{names.log}.entry")
         for index, body in ((first, await self._message(first)), following or (0, None)):
             if body is not None and index <= tail[-1].index and not yields(decode(body), tail[index - first]):
@@ -128,7 +129,8 @@ class StreamWatch:
         Raises LogLost once they have been missing for `MISSING_MS`, or at once if the node is `starting`. Raises
         Unavailable if NATS cannot respond.
         """
-        then, reconnects = _position(replay), self._connection.client.stats["reconnects"]
+        then = _position(replay)
+        reconnects = self._connection.client.stats["reconnects"]
         try:
             state = self.state = await stream_state(self._connection, PATIENCE_S if starting else CHECK_S)
             if state.created != self._created:
@@ -151,17 +153,21 @@ class StreamWatch:
                 await ensure_streams(self._connection)
             return 0
         except Unavailable as error:
-            self._missing_since_ms, self.problem = None, error.detail
+            self._missing_since_ms = None
+            self.problem = error.detail
             raise
         if hole not in {None, self.problem}:
             _log.warning("%s", hole)
-        self._missing_since_ms, self.problem, self.has_hole = None, hole, hole is not None
+        self._missing_since_ms = None
+        self.problem = hole
+        self.has_hole = hole is not None
         self._compared_reconnects = reconnects
         return state.first_seq
 
     async def _find_hole(self, wanted: int, state: StreamState) -> str | None:
         """Return an error message if this node is stuck because NATS has lost entry `wanted`, otherwise None."""
-        stuck, self._wanted = wanted == self._wanted, wanted
+        stuck = wanted == self._wanted
+        self._wanted = wanted
         if (
             not stuck
             or not state.first_seq < wanted <= state.last_seq
@@ -188,7 +194,8 @@ class StreamWatch:
         self._created = created
 
     def _missing(self, problem: str, patience_ms: int) -> None:
-        self.problem, now_ms = problem, self._now_ms()
+        self.problem = problem
+        now_ms = self._now_ms()
         if self._missing_since_ms is None:
             self._missing_since_ms = now_ms
         if now_ms - self._missing_since_ms >= patience_ms:

@@ -220,7 +220,8 @@ class JetStreamLog:
         if self._is_current(beat):
             # There is a leader, so clear the reason why this node's own attempt to become leader failed.
             if not self.serves:
-                self.refusal, self.is_full = None, False
+                self.refusal = None
+                self.is_full = False
             self._leader_contact_ms, self._claim_ms = now_ms, self._after_silence(now_ms)
 
     def release(self, successor: str | None, done: Done, now_ms: int) -> None:
@@ -267,7 +268,8 @@ class JetStreamLog:
                 self._begin(_BARRIER, now_ms)
         silent = not self.serves and now_ms >= self._claim_ms
         if silent and self.replay.sequence < self.required:
-            silent, self._must_fetch = False, True
+            silent = False
+            self._must_fetch = True
         if not self.serves and now_ms - self._leader_contact_ms > SILENCE_MS + SPREAD_MS:
             self._heartbeat = None
         if write is None and silent:
@@ -347,7 +349,8 @@ class JetStreamLog:
             return
         write.open_attempts -= why not in {"server full", "unknown"}
         write.resend_ms = min(write.resend_ms, now_ms + RETRY_MS)
-        self.refusal, self.is_full = reason, why == "full"
+        self.refusal = reason
+        self.is_full = why == "full"
         if why == "sequence":
             self._must_fetch = True
             self._fetch(now_ms)
@@ -386,7 +389,8 @@ class JetStreamLog:
             return
         entries = replay.add(record)
         write, self._write = self._write, None
-        self.refusal, self.is_full = None, False
+        self.refusal = None
+        self.is_full = False
         if self._fetch_ms > now_ms + RETRY_MS:  # extend the fetch's timeout while its messages keep arriving
             self._fetch_ms = max(self._fetch_ms, now_ms + FETCH_MS)
         current = record if record is not None and record.term == replay.term else None
@@ -414,7 +418,8 @@ class JetStreamLog:
                 self._claim_ms = now_ms
 
     def _stored(self, write: _Write, now_ms: int) -> None:
-        record, replay = write.record, self.replay
+        record = write.record
+        replay = self.replay
         self._lease_ms = write.began_ms + LEASE_MS
         self._complete_reads(write.reads, replay.sequence - 1 - record.part)
         if record.part + 1 < record.parts:
@@ -451,7 +456,8 @@ class JetStreamLog:
     def fetched(self, now_ms: int, *, more: bool) -> None:
         """Handle the end of the response to a `Fetch`. `more` means that it had entries: if so, fetch again at once."""
         self._must_fetch = more
-        self._fetch_ms, self._fetch_timeout_ms = now_ms + (0 if more else RETRY_MS), FETCH_MS
+        self._fetch_ms = now_ms + (0 if more else RETRY_MS)
+        self._fetch_timeout_ms = FETCH_MS
         self._fetch(now_ms)
 
     # -- reads -----------------------------------------------------------------------------------

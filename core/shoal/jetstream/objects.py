@@ -68,7 +68,9 @@ class Objects:
         name = f"{folder}/{path.name}"
         nuid = f"{folder}_{sha256(name.encode()).hexdigest()[:16]}"
         chunk_bytes = min(CHUNK_BYTES, self._connection.client.max_payload)
-        digest, size, subject = sha256(), 0, f"{self._names.objects}.C.{nuid}"
+        digest = sha256()
+        size = 0
+        subject = f"{self._names.objects}.C.{nuid}"
 
         def read() -> bytes:
             with path.open("rb") as file:
@@ -102,7 +104,8 @@ class Objects:
 
     async def has(self, stored: Stored) -> bool:
         """Return whether the object still has its description and all its chunks. Their content is not checked."""
-        stream, subject = self._names.bucket_stream, f"{self._names.objects}.C.{stored.nuid}"
+        stream = self._names.bucket_stream
+        subject = f"{self._names.objects}.C.{stored.nuid}"
         found = await last_message(self._connection, stream, self._description_subject(stored.name))
         info = await self._connection.api(f"STREAM.INFO.{stream}", {"subjects_filter": subject})
         try:
@@ -119,7 +122,9 @@ class Objects:
 
         Raises TransferRefused if the object is missing or damaged. The written data is then worthless.
         """
-        digest, size, sequence = sha256(), 0, 0
+        digest = sha256()
+        size = 0
+        sequence = 0
 
         def take(data: bytes, offset: int) -> None:
             digest.update(data)
@@ -153,7 +158,8 @@ class Objects:
 
         The list may be short or empty after a timeout or an error.
         """
-        client, chunks = self._connection.client, list[tuple[int, bytes]]()
+        client = self._connection.client
+        chunks: list[tuple[int, bytes]] = []
         request = msgspec.json.encode({"seq": first, "next_by_subj": subject, "batch": WINDOW_CHUNKS})
         # Errors are ignored here. The caller then asks the JetStream leader, and reports any error from that request.
         with keeping_cancellation(), suppress(nats.errors.Error):
@@ -174,7 +180,8 @@ class Objects:
 
     async def delete(self, unwanted: Callable[[str], bool]) -> None:
         """Delete the objects in every folder for which `unwanted(folder)` is true, including partial uploads."""
-        api, stream = self._connection.api, self._names.bucket_stream
+        api = self._connection.api
+        stream = self._names.bucket_stream
         info = await api(f"STREAM.INFO.{stream}", {"subjects_filter": f"{self._names.objects}.>"})
         # Sorting in reverse deletes an object's metadata before its chunks. An object that is still listed is therefore
         # always complete.

@@ -145,10 +145,8 @@ class Peers:
             tunnel.tick()
         self._seen = {key: seen for key, seen in self._seen.items() if now_ms - seen.at_ms < REMEMBERED_MS}
         alive = set(self.listed(ALIVE_MS))
-        now, about = (
-            {"system_time": telemetry.system_time()},
-            {"store_id": "*", "member_count": len(alive) + 1},
-        )
+        now = {"system_time": telemetry.system_time()}
+        about = {"store_id": "*", "member_count": len(alive) + 1}
         for node_id in sorted(alive - self._alive):
             telemetry.emit(telemetry.CLUSTER_NODE_UP, now, {**about, "node": node_id})
         for node_id in sorted(self._alive - alive):
@@ -157,7 +155,8 @@ class Peers:
         self._alive = alive
 
     def _on_presence(self, sender: str, presence: _Presence) -> None:
-        now_ms, status = self._clock.monotonic_ms(), presence.status
+        now_ms = self._clock.monotonic_ms()
+        status = presence.status
         if sender not in self._seen and len(self._seen) >= NODES_MAX:
             del self._seen[min(self._seen, key=lambda address: self._seen[address].at_ms)]
         self._seen[sender] = _Seen(status, now_ms)

@@ -140,7 +140,8 @@ class Replay:
             return self._skip(record.id)
         entries = self._release_parts() if record.part == 0 else []
         self.sequence += 1
-        self.term, self.last_id = record.term, record.id
+        self.term = record.term
+        self.last_id = record.id
         self._parts.append(record.data)
         if len(self._parts) == record.parts:
             entries.extend(self._release_parts(record.kind))

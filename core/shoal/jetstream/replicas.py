@@ -46,7 +46,8 @@ def replicas_of(streams: Sequence[Document]) -> Replicas:
 
 
 def _of_stream(info: Document) -> Replicas:
-    servers, cluster = info["config"]["num_replicas"], info.get("cluster") or {}
+    servers = info["config"]["num_replicas"]
+    cluster = info.get("cluster") or {}
     if servers == 1:
         return Replicas(1, 0)
     if not cluster.get("leader"):  # only the leader hears from the other servers
@@ -63,7 +64,8 @@ def _of_stream(info: Document) -> Replicas:
 
 def _has_new_leader(info: Document) -> bool:
     """Whether the stream's leader was elected so recently that it need not have heard from every server."""
-    since, now = info["cluster"].get("leader_since"), info.get("ts")
+    since = info["cluster"].get("leader_since")
+    now = info.get("ts")
     if not since or not now:  # a follower has responded, which NATS allows only around an election
         return True
     return (datetime.fromisoformat(now) - datetime.fromisoformat(since)).total_seconds() < SILENT_NS / 1e9

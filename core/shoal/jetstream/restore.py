@@ -74,7 +74,8 @@ async def _require_empty(connection: Connection, index: int) -> None:
     An interrupted restore may have advanced the log's last sequence number to `index`. Such a log counts as empty if it
     has no messages.
     """
-    names, log = connection.names, await stream_state(connection)
+    names = connection.names
+    log = await stream_state(connection)
     # `last_seq` may be stale, because a lagging NATS server can report it. Confirm that the log is empty by trying to
     # fetch a message from the NATS stream's leader.
     if log.last_seq in {0, index} and not await get_message(connection, names.stream, 1, f"{names.log}.*"):
@@ -108,7 +109,8 @@ async def _store(
             worker, lambda: TemporaryDirectory(prefix="shoal-restore-", dir=scratch_directory())
         )
         try:
-            places, objects = DataLayout(Path(temporary.name)), Objects(connection, worker)
+            places = DataLayout(Path(temporary.name))
+            objects = Objects(connection, worker)
             state = await run_job(
                 worker, partial(_build, backups, rounds, places, connection.config, dependencies, advance)
             )

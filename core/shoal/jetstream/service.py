@@ -81,7 +81,8 @@ class JetStreamNode(Others):
         self._driver = driver = cast("JetStreamDriver", node.consensus)
         self._connection = connection
         self._checks = checks
-        self._id, self._cluster_id = driver.own.node_id, connection.names.cluster_id
+        self._id = driver.own.node_id
+        self._cluster_id = connection.names.cluster_id
         self._url = ""
         self._tasks = BackgroundTasks(node.fail)
         self._messaging = BackgroundTasks(node.fail)
@@ -114,7 +115,8 @@ class JetStreamNode(Others):
         self._tokens.behind = self._without_tokens
         self.members = _Members(node, driver, self._successors)
         driver.peers = CommandSender(self._id, self.peers, node.sequencer.connection_broke)
-        driver.behind, driver.make_room = self._on_behind, self._copies.make_room
+        driver.behind = self._on_behind
+        driver.make_room = self._copies.make_room
         self.peers.changed = self._heed_others
         self._heed_others()
         node.leadership.on_change.append(self._on_change)
@@ -136,7 +138,8 @@ class JetStreamNode(Others):
             undo.push_async_callback(connection.close)
             state = await open_stream(config, connection)
             checks = ServerChecks(connection)
-            lost, unusable = "", list[Copy]()
+            lost = ""
+            unusable: list[Copy] = []
             if state is not None:
                 await checks.start()
                 try:
@@ -412,7 +415,8 @@ class JetStreamNode(Others):
 
     def _lead(self) -> str:
         """Describe the node that keeps this one from claiming a term, if there is one."""
-        ahead, driver = self._ahead, self._driver
+        ahead = self._ahead
+        driver = self._driver
         if ahead is None or driver.leader is not None or ahead.applied_index <= driver.stream_end:
             return ""
         return describe_lead(ahead, driver.stream_end, self._cluster_id)
@@ -427,7 +431,8 @@ class JetStreamNode(Others):
         return self._why_log_unavailable() or self.why_tokens_unavailable()
 
     def _why_log_unavailable(self) -> Unavailable | None:
-        leader, follows = self._driver.leader, not self._driver.serves
+        leader = self._driver.leader
+        follows = not self._driver.serves
         if follows and (conflict := self._conflict()):
             return Unavailable(conflict)
         if leader is None or self._driver.why_unavailable() is not None:
@@ -468,7 +473,9 @@ class JetStreamNode(Others):
         The field `lost` names the crashed nodes that have dropped out of `members`. Only alarms use that field. Backups
         use `has_all_entries`, which says that the log can confirm no read, but has nothing that this node lacks.
         """
-        info, leader, obstacle = self.node.info(), self._driver.leader, self.why_unavailable()
+        info = self.node.info()
+        leader = self._driver.leader
+        obstacle = self.why_unavailable()
         members = [
             {
                 "id": name,
@@ -525,7 +532,8 @@ class _Members:
 
     async def transfer(self, target: str | None) -> str:
         self._node.changes.require_leader()
-        driver, able = self._driver, self._successors()
+        driver = self._driver
+        able = self._successors()
         if target == driver.own.node_id:
             return driver.own.node_id
         if not able or target not in {None, *able}:

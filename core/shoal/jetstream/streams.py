@@ -60,7 +60,9 @@ async def ensure_streams(connection: Connection, *, create: bool = True) -> Stre
         await ensure_bucket(connection)
     except ConfigError as error:
         # An earlier start with a higher limit may have left an empty log, which reserves the bucket's space.
-        config, limit, used = log["config"], connection.settings.stream_bytes or 0, log["state"]["last_seq"]
+        config = log["config"]
+        limit = connection.settings.stream_bytes or 0
+        used = log["state"]["last_seq"]
         if used or error.key != "nats.stream_bytes" or not 0 < limit < config["max_bytes"]:
             raise
         with suppress(ConfigError):  # Without the permission, the next call fails, and gives the command.
@@ -120,7 +122,8 @@ async def _get(connection: Connection, stream: str, request: Document) -> tuple[
 
 
 def _state(info: Document) -> StreamState:
-    state, config = info["state"], info["config"]
+    state = info["state"]
+    config = info["config"]
     limits = (config[key] if config.get(key, 0) > 0 else None for key in ("max_bytes", "max_msg_size"))
     numbers = (
         state["first_seq"],
@@ -133,7 +136,8 @@ def _state(info: Document) -> StreamState:
 
 
 def _replicas(connection: Connection) -> int:
-    settings, greeting = connection.settings, connection.client.greeting
+    settings = connection.settings
+    greeting = connection.client.greeting
     # The greeting of a leaf node does not say how many servers the domain behind it has.
     elsewhere = settings.domain not in {None, greeting.get("domain")}
     return settings.replicas or (3 if elsewhere or greeting.get("cluster") else 1)
@@ -175,7 +179,8 @@ async def _info(connection: Connection, name: str, patience_s: float, *, expecte
 
 
 async def _create(connection: Connection, required: Document) -> Document:
-    name, replicas = required["name"], _replicas(connection)
+    name = required["name"]
+    replicas = _replicas(connection)
     request = {**required, "num_replicas": replicas, "max_bytes": connection.settings.stream_bytes or -1}
     attempts = 0
     while True:

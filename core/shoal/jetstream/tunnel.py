@@ -60,7 +60,8 @@ class Tunnel(asyncio.Transport):
         self._unread: deque[Segment] = deque()
         self._sent = self._acknowledged = self._received = self._read = self._reported = 0
         self._silent_ticks = 0
-        self._reading, self._writing = True, True
+        self._reading = True
+        self._writing = True
         self._closing = self._closed_by_peer = self._ended = False
         self.responded = asyncio.Event()
         """Set when the other end has responded, or the tunnel has ended."""
@@ -72,7 +73,8 @@ class Tunnel(asyncio.Transport):
 
     def _signal(self, signal: Signal, data: bytes = b"") -> None:
         segment = Segment(self._number, signal, self._sent, self._read, data)
-        self._sent, self._reported = self._sent + len(data), self._read
+        self._sent = self._sent + len(data)
+        self._reported = self._read
         if not self._send(segment):
             self.end(ConnectionResetError("NATS cannot be reached, or is overloaded"))
 

@@ -55,7 +55,8 @@ def _copy(event: Event) -> CopiedEvent:
     if event.content_type is None:
         copy.data = Raw(event.data_raw)
     else:
-        copy.data_base64, copy.data_content_type = b64encode(event.data_raw).decode(), event.content_type
+        copy.data_base64 = b64encode(event.data_raw).decode()
+        copy.data_content_type = event.content_type
     if event.lost:  # the receiver cannot store a placeholder, so it gets an ordinary event that says so
         copy.metadata = Raw(b'{"lost":true}')
     elif event.metadata_raw is not None:

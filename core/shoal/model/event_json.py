@@ -82,7 +82,9 @@ def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
     """Convert an event for a response, as an instance of the class `shape` with the extra fields in `more`."""
     # This runs for every event that is read, so it avoids keyword arguments and the properties of `Event`.
     if recorded.content_type is None and recorded.metadata_type is None and media != CBOR:
-        data, data_base64, metadata_base64 = Raw(recorded.data_raw), UNSET, UNSET
+        data = Raw(recorded.data_raw)
+        data_base64 = UNSET
+        metadata_base64 = UNSET
         metadata = _EMPTY_OBJECT if recorded.metadata_raw is None else Raw(recorded.metadata_raw)
     elif recorded.metadata_type == LOST_MARK:
         unmarked = msgspec.structs.replace(recorded, metadata_type=None)
@@ -91,7 +93,8 @@ def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
         data, data_base64 = _payload(recorded.data_raw, recorded.content_type, media)
         metadata, metadata_base64 = _metadata(recorded, media)
     tags: Any = _EMPTY_LIST if recorded.tags_raw is None else Raw(recorded.tags_raw)
-    epoch_us, clock_us = recorded.epoch_us, recorded.clock_raw
+    epoch_us = recorded.epoch_us
+    clock_us = recorded.clock_raw
     return shape(
         recorded.stream_id,
         recorded.version,
@@ -179,11 +182,9 @@ class ReadPayload(msgspec.Struct, kw_only=True):
 
     def raw(self) -> tuple[bytes, str | None, bytes | None, str | None]:
         """Return (data, content type, metadata, metadata type) in the form that `Event` and `Snapshot` use."""
-        data_type, metadata_type, metadata = (
-            self.data_content_type,
-            self.metadata_content_type,
-            self.metadata_base64,
-        )
+        data_type = self.data_content_type
+        metadata_type = self.metadata_content_type
+        metadata = self.metadata_base64
         if metadata is None and self.metadata != _EMPTY_OBJECT:
             metadata = bytes(self.metadata)
         return (

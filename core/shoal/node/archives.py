@@ -171,7 +171,8 @@ class NodeArchives(Job):
         return finding
 
     async def problem(self, name: str) -> Finding | None:
-        why, archive = await self._obstacle(name), self._archives.get(name)
+        why = await self._obstacle(name)
+        archive = self._archives.get(name)
         if archive and archive.failure and self._loop.time() - archive.failure.at_s <= FAILURE_REPORTED_S:
             why = why or archive.failure.why
         if why is None or archive is None:
@@ -208,7 +209,8 @@ def _how_to_add(name: str) -> str:
 
 def _fail_together(path: Path, other: Path) -> bool:
     """Return whether two directories are the same, or share a disk that is gone, full or read-only."""
-    path, other = path.resolve(), other.resolve()
+    path = path.resolve()
+    other = other.resolve()
     if os.path.exists(path) and os.path.exists(other):  # noqa: PTH110 - Path.exists raises on a broken disk
         is_unwritable = is_read_only(path) or not shutil.disk_usage(path).free
         return path == other or (is_unwritable and path.stat().st_dev == other.stat().st_dev)

@@ -181,13 +181,15 @@ class Erasure(Job):
             raise _Postponed("the disk has some free space") from error
 
     async def _round(self) -> None:
-        journal, consensus = self._journal, self._consensus
+        journal = self._journal
+        consensus = self._consensus
         self._require_sound()
         if not self._has_databases() and not consensus.is_witness:
             raise _Postponed("the databases are copied from the leader")
         # Wait first, because each further segment would take some of a witness's limited space.
         await self._until_safe(journal.erasing_index)
-        index, through = journal.erasing_index, 0
+        index = journal.erasing_index
+        through = 0
         if index > self._done_index:
             through = await run_job(self._journal_worker, self._cache.end_segment)
             await self._until_safe(through)
@@ -243,7 +245,8 @@ class Erasure(Job):
                 await self._pause(STEP_PAUSE_S)
 
     async def _clean_journal(self, through: int) -> None:
-        journal, consensus = self._journal, self._consensus
+        journal = self._journal
+        consensus = self._consensus
         patience = self._loop.time() + LAGGING_S
         while consensus.replicated_index < through and not self._closing.is_set():
             copied, sent_at = self._copy_sent

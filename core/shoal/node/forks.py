@@ -65,7 +65,8 @@ class Forks(Job):
         self._proofs = _Proofs(driver.own.incarnation)
 
     async def start(self) -> None:
-        own, log = self._driver.own.incarnation, self._driver.core.log
+        own = self._driver.own.incarnation
+        log = self._driver.core.log
         saved = await self._bounds_file.load(if_lost="a fork before the journal's first entry goes unnoticed")
         if saved is not None and saved[0] == own:
             # A card may keep this file, and lose the entries that it describes.

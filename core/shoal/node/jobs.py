@@ -85,7 +85,9 @@ class Jobs:
 
     def __init__(self, parts: Parts) -> None:
         self._parts = parts
-        dependencies, engine, layout = parts.dependencies, parts.engine, layout_of(parts.config)
+        dependencies = parts.dependencies
+        engine = parts.engine
+        layout = layout_of(parts.config)
         self.clock_watch = ClockWatch(dependencies.clock, parts.workplace)
         self.archives = NodeArchives(
             parts.config.archives,
@@ -203,10 +205,12 @@ class Jobs:
         await run_job(self._parts.threads.helper, self.compaction.discard_unfinished)
 
     def _growth_state(self) -> NodeState:
-        parts, stores = self._parts, {}
+        parts = self._parts
+        stores = {}
         for name, memory in parts.sequencer.decider.stores.items():
             if (opened := parts.engine.stores.get(name)) is not None:
-                file, state = opened.db, memory.state
+                file = opened.db
+                state = memory.state
                 used_bytes = file.size_bytes - file.free_bytes
                 stores[name] = StoreState(
                     state.position, used_bytes, file.free_bytes, state.policies, state.roll_up_ms

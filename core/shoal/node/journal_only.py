@@ -92,7 +92,8 @@ class JournalOnly:
         """Raise Unavailable if this node has no databases. The message names the nodes to ask instead."""
         if not self.stateless:
             return
-        members, own = self._consensus.configuration.members, self._consensus.own
+        members = self._consensus.configuration.members
+        own = self._consensus.own
         others = [m for m in members if not m.witness and m.node_id != own.node_id]
         ask = ", ".join(f"{m.node_id} ({m.url})" if m.url else m.node_id for m in others) or "another node"
         what = "this node is a witness: it keeps only the journal and has no stores"

@@ -156,15 +156,18 @@ class Node:
         opened: Opened = await run_job(
             self._threads.writer, partial(recover, config, self.dependencies, self._layout, self._reserve)
         )
-        self._opened, self.notes = opened, opened.notes
+        self._opened = opened
+        self.notes = opened.notes
         self.last_event_at_start_us = opened.last_event_us
-        self._journal, self._engine = opened.journal, opened.engine
+        self._journal = opened.journal
+        self._engine = opened.engine
         known = (self.dependencies.installation, self._journal.identity, self._journal.configuration)
         setup = await run_job(self._threads.writer, partial(setup_of, config, *known))
         self._damage = NodeDamage(setup, self._engine, self._journal, self._threads.writer, self.fail)
         self.notes += [f"{each}. {self._damage.advice}" for each in describe(self._damage.known)]
         self.random = Random(int.from_bytes(self.dependencies.entropy(8)))  # noqa: S311 - only for jitter
-        release_reserve, journal_worker = self._free_space.release_reserve, self._threads.journal
+        release_reserve = self._free_space.release_reserve
+        journal_worker = self._threads.journal
         self._cache = JournalCache(
             self._journal, journal_worker, release_reserve=release_reserve, failed=self.fail
         )
@@ -280,7 +283,8 @@ class Node:
             is_damaged=lambda: bool(self._damage.known),
             damage_advice=lambda: self._damage.advice,
         )
-        engine, applied = self._engine, self._engine.applied_index
+        engine = self._engine
+        applied = self._engine.applied_index
         level = level_at(self._journal.configurations, applied)
         self.sequencer.decider.begin_after(applied, engine.applied_term, level, opened.last_event_us)
         self.journal_only = JournalOnly(
@@ -294,7 +298,8 @@ class Node:
         )
 
     def _make_stores(self) -> None:
-        wanted, cluster_id = [store.name for store in self.config.stores], self._journal.identity.cluster_id
+        wanted = [store.name for store in self.config.stores]
+        cluster_id = self._journal.identity.cluster_id
         self.feature_level = FeatureLevel(
             self.changes,
             lambda: self.consensus.configuration,
@@ -509,7 +514,9 @@ class Node:
     def info(self) -> dict[str, Any]:
         """The node's identity and current state."""
         quality = self.dependencies.clock.wall().quality
-        config, identity, consensus = self.config, self._journal.identity, self.consensus
+        config = self.config
+        identity = self._journal.identity
+        consensus = self.consensus
         return {
             "node_id": identity.node_id,
             "cluster_id": identity.cluster_id,
@@ -542,8 +549,12 @@ class Node:
 
     def stats(self) -> dict[str, float]:
         """Counters and gauges for metrics. The name of a per-store value ends with a colon and the store's name."""
-        sequencer, journal, engine, stores = self.sequencer, self._journal, self._engine, self.stores
-        counters, written = sequencer.decider.counters, journal.stats
+        sequencer = self.sequencer
+        journal = self._journal
+        engine = self._engine
+        stores = self.stores
+        counters = sequencer.decider.counters
+        written = journal.stats
         memories = sequencer.decider.stores.values()
         opened = tuple(engine.stores.items())  # a copy, since the writer's thread may add a store
         files = {name: store.db for name, store in opened}
@@ -581,7 +592,9 @@ class Node:
 
     async def _verify_committed(self) -> Verification:
         """Verify the committed data of each store on a separate thread, which stops if the caller is cancelled."""
-        found, engine, abandoned = Verification(), self._engine, threading.Event()
+        found = Verification()
+        engine = self._engine
+        abandoned = threading.Event()
 
         def raise_if_stopping(_what: str, _count: int) -> None:
             if abandoned.is_set():
@@ -596,7 +609,8 @@ class Node:
             catalogue = partial(verify_catalogue, engine.catalog.path, parts[""], self.dependencies.vfs)
             await run_job(worker, catalogue)
             for name in list(self.stores):
-                part, created_index = Findings(), engine.created.get(name, 0)
+                part = Findings()
+                created_index = engine.created.get(name, 0)
                 await run_job(worker, partial(verify, engine.file_of(name, created_index), name, part))
                 # Ignore the result if the store was dropped during the check.
                 if engine.created.get(name) == created_index:

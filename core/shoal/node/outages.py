@@ -47,7 +47,8 @@ class OutageRecord:
     async def start(self, last_event_us: int) -> None:
         """Load what the previous process has saved."""
         if (saved := await self._file.load(if_lost="the latest outage is not reported")) is not None:
-            self._saved, self._has_record = saved, True
+            self._saved = saved
+            self._has_record = True
         # An event from the future is no sign of life, unless it is only the clock that is not set yet.
         if last_event_us <= max(self._clock.wall().epoch_us, self._saved.alive_us + 2_000 * SAVE_MS):
             self._saved.alive_us = max(self._saved.alive_us, last_event_us)
@@ -57,7 +58,9 @@ class OutageRecord:
         if has_leader == self._is_served:
             return
         self._is_served = has_leader
-        saved, now, now_ms = self._saved, self._clock.wall(), self._clock.monotonic_ms()
+        saved = self._saved
+        now = self._clock.wall()
+        now_ms = self._clock.monotonic_ms()
         if not has_leader:
             self._left_ms = now_ms
         elif self._began_ms is None:
@@ -117,7 +120,8 @@ class OutageRecord:
         if self._began_ms is None:  # the outage before this start has not ended
             return
         self._follow_clock()
-        saved, self._saved_ms = self._saved, self._clock.monotonic_ms()
+        saved = self._saved
+        self._saved_ms = self._clock.monotonic_ms()
         if self._saved_ms - self._began_ms >= HOUR_MS:
             saved.in_a_row = 0
         saved.alive_us, saved.quality = self._wall_at(self._saved_ms if self._is_served else self._left_ms)

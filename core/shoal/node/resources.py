@@ -53,8 +53,12 @@ async def open_raft(resources: Resources) -> RaftDriver:
 
     If no members are recorded, a standalone node becomes the sole member.
     """
-    config, own, opened, worker = resources.config, resources.own, resources.opened, resources.journal_worker
-    journal, clock = opened.journal, resources.dependencies.clock
+    config = resources.config
+    own = resources.own
+    opened = resources.opened
+    worker = resources.journal_worker
+    journal = opened.journal
+    clock = resources.dependencies.clock
     if config.mode == "jetstream":
         raise ConfigError("mode", 'start a node of the mode "jetstream" with shoald or `shoal.open`')
     if journal.last_index == 0 and (config.mode == "single" or config.initial_cluster_size == 1):

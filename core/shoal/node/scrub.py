@@ -158,7 +158,9 @@ class Scrub(Job):
     async def _timed_step(self, worker: Worker, place: _Place) -> float:
         """Take one step, and return for how many seconds to rest."""
         async with self._files_lock:
-            began_ms, self._is_stepping, self._processor_s = self._clock.monotonic_ms(), True, 0.0
+            began_ms = self._clock.monotonic_ms()
+            self._is_stepping = True
+            self._processor_s = 0.0
             await self._step(worker, place)
             self._is_stepping = False
         took_s = (self._clock.monotonic_ms() - began_ms) / 1000
@@ -177,7 +179,8 @@ class Scrub(Job):
             file = f"{self._engine.directory.name}/{path.name}"
             if file != place.file:
                 await self._end_check(worker)
-                place.file, place.bookmark = file, Bookmark()
+                place.file = file
+                place.bookmark = Bookmark()
             if self._check is None:
                 self._check = GradualCheck(path, place.store, place.bookmark, self._dependencies.vfs)
             problems, finished = await run_job(worker, partial(self._measured, self._check))
@@ -206,7 +209,8 @@ class Scrub(Job):
 
     def _observe(self) -> None:
         now_ms = self._clock.monotonic_ms()
-        elapsed_ms, self._observed_ms = now_ms - self._observed_ms, now_ms
+        elapsed_ms = now_ms - self._observed_ms
+        self._observed_ms = now_ms
         self._progress.schedule.observe(elapsed_ms, self._clock.wall(), started=not self._has_looked)
         self._has_looked = True
 

@@ -32,10 +32,12 @@ class Schedule(msgspec.Struct):
         if self.finished_us is None:
             return
         self.running_ms += elapsed_ms
-        latest_us, trusted = now.epoch_us - self.running_ms * 1000, now.quality != "unknown"
+        latest_us = now.epoch_us - self.running_ms * 1000
+        trusted = now.quality != "unknown"
         agrees = trusted and self.dated and self.finished_us <= latest_us + DRIFT_MS * 1000
         if trusted and not agrees:
-            self.finished_us, self.dated = latest_us, True
+            self.finished_us = latest_us
+            self.dated = True
         if started and not agrees:
             self.blind_starts += 1
 

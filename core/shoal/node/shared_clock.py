@@ -62,7 +62,8 @@ class SharedClock:
 
     async def keep_in(self, workplace: Workplace) -> None:
         """Restore the time from before a restart, unless the machine has rebooted, and save each new one."""
-        file, boot = StateFile(workplace, TIME_FILE, _SavedTime), await asyncio.to_thread(_boot_id)
+        file = StateFile(workplace, TIME_FILE, _SavedTime)
+        boot = await asyncio.to_thread(_boot_id)
         saved = await file.load(if_lost="the time may have to be set again")
         self.restore(saved.known if saved is not None and boot and saved.boot == boot else None)
         self._save = lambda known: file.save(_SavedTime(boot, known))
@@ -149,7 +150,8 @@ class SharedClock:
 
     def node_times(self) -> dict[str, BoardTime]:
         """Map each node id to that node's current time, for this node and all peers that respond."""
-        now_ms, own = self.monotonic_ms(), self._own_message()
+        now_ms = self.monotonic_ms()
+        own = self._own_message()
         self._forget_silent(now_ms)
         return {self._own_id: BoardTime(own.time_us, SOURCES[own.source], own.known_by)} | {
             name: BoardTime(each.offset_us + now_ms * 1000, each.source, each.known_by)

@@ -124,7 +124,8 @@ class Stores:
                 "a store name must be 1 to 64 letters, digits, '_', '.' or '-'", pointer="store"
             )
         if name not in self._open:
-            most, fit = self._config.http.max_stores, stores_that_fit()
+            most = self._config.http.max_stores
+            fit = stores_that_fit()
             if len({*self._open, *self._making}) >= min(most, fit):
                 why = "" if most <= fit else " because of its open file limit: raise `ulimit -n`"
                 raise InvalidRequest(
@@ -184,7 +185,8 @@ class Stores:
         elif name in self._open:
             # Close the dropped store at once. The next entry may create a store of the same name, which must not read
             # from the dropped store's file.
-            context, readers = self._contexts.pop(name), self._readers.pop(name)
+            context = self._contexts.pop(name)
+            readers = self._readers.pop(name)
             context.close(dropped=True)
             self._summaries.pop(name).close()
             self.discard_summaries()
@@ -257,7 +259,8 @@ class Stores:
             clock_state=self._clock_state,
             damage=lambda: describe(self._damage.known),
         )
-        self._readers[name], self._contexts[name] = readers, context
+        self._readers[name] = readers
+        self._contexts[name] = context
         self._summaries[name] = StoreSummaries(
             self._summaries_db,
             self._summaries_worker,

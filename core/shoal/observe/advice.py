@@ -112,7 +112,8 @@ def _all_lost(node: Setup) -> str:
 
 
 def _replace_member(node: Setup) -> str:
-    name, data_dir = quote(node.node_id), quote(node.data_dir)
+    name = quote(node.node_id)
+    data_dir = quote(node.data_dir)
     add = f"`shoal cluster add {name}{' --role witness' if node.role == 'witness' else ''}`"
     invite = f"shoal cluster invite {name} --replace {name}"
     if node.installation == "card":

@@ -34,7 +34,8 @@ def of_progress(member: View) -> Finding | None:
     """Say how far a member has caught up, if the leader reports that."""
     if not (progress := member.get("progress")) or is_down(member):
         return None
-    name, doing = member["id"], _STEPS.get(progress["step"], "catching up").format_map(progress)
+    name = member["id"]
+    doing = _STEPS.get(progress["step"], "catching up").format_map(progress)
     if progress["stalled"]:
         remedy = f"see the log of {name}, and check its disk and network"
         return Finding(
@@ -51,7 +52,8 @@ def is_down(member: View) -> bool:
 
 def unreachable(view: View) -> list[View]:
     """Return the members that are down, without those that are only kept apart by a fork."""
-    outside, is_outside = view.get("forked", ()), view["node_id"] in view.get("forked", ())
+    outside = view.get("forked", ())
+    is_outside = view["node_id"] in view.get("forked", ())
     own_side = (each for each in view["members"] if (each["id"] in outside) == is_outside)
     return [each for each in own_side if is_down(each) and each["id"] not in view.get("disputed", ())]
 
@@ -111,7 +113,8 @@ def of_quorum(view: View, responding: Container[str] = ()) -> Iterator[Finding]:
     elif quorum["margin"] < 0:
         missing = [m["id"] for m in voting if not m["alive"]]
         reached = (m["id"] for m in unreachable(view) if m["id"] in missing and m["id"] in responding)
-        down, running = ", ".join(missing), ", ".join(reached)
+        down = ", ".join(missing)
+        running = ", ".join(reached)
         remedy = (
             view["status"] or f"start {down}; only if they are permanently lost, run shoal cluster recover"
         )

@@ -170,7 +170,8 @@ class Histogram:
 
     def buckets(self) -> list[tuple[str, float]]:
         """Cumulative counts with their bounds, in Prometheus's format."""
-        total, buckets = 0, []
+        total = 0
+        buckets = []
         for bound, count in zip((*map(str, _BOUNDS_S), "+Inf"), self._counts, strict=True):
             total += count
             buckets.append((bound, float(total)))

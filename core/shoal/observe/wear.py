@@ -52,11 +52,13 @@ class WearMeter:
 
     def end_warm_up(self) -> None:
         """End the warm-up period. Only bytes written from now on count towards `bytes_per_day`."""
-        self._warm_s, self._warm_bytes = self._now_s(), self._written() or 0
+        self._warm_s = self._now_s()
+        self._warm_bytes = self._written() or 0
 
     def read(self, payload_bytes: int) -> Wear:
         """Return the disk writes measured so far. `payload_bytes` is the total size of the events appended."""
-        seconds, total = int(self._now_s() - self._started_s), self._written()
+        seconds = int(self._now_s() - self._started_s)
+        total = self._written()
         if total is None:
             return Wear(seconds, None, payload_bytes, None, None)
         written = total - self._started_bytes

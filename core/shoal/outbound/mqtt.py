@@ -148,7 +148,8 @@ class Connection(Client):
         Raises ExchangeFailed if the connection ends. `hint` is added to the error message if the broker gave no reason.
         A caller that does its own I/O must first set `outgoing`, which collects the bytes that paho wants to send.
         """
-        self._incoming[:], self._replaced_reason = packet, None
+        self._incoming[:] = packet
+        self._replaced_reason = None
         if packet[0] == _PUBACK and (length := variable_integer(packet, 1)) is not None:
             body = packet[length[1] :]
             if body[2:3] == bytes([_TOO_LARGE]):
@@ -207,7 +208,8 @@ def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt, ses
     def on_connect(
         _client: Client, _data: object, flags: ConnectFlags, reason: ReasonCode, limits: Properties | None
     ) -> None:
-        connection.session_present, connection.broker_limits = flags.session_present, limits
+        connection.session_present = flags.session_present
+        connection.broker_limits = limits
         reasons.append(reason)
 
     connection.on_connect = on_connect
@@ -219,7 +221,8 @@ def _connect(server: Server, version: MQTTProtocolVersion, attempt: Attempt, ses
     keepalive_s = ceil(attempt.left_s())
     if session.persistent and version == MQTTProtocolVersion.MQTTv5:
         properties = Properties(PacketTypes.CONNECT)  # type: ignore[no-untyped-call]
-        properties.SessionExpiryInterval, properties.ReceiveMaximum = _NEVER_EXPIRES, RECEIVE_MAXIMUM
+        properties.SessionExpiryInterval = _NEVER_EXPIRES
+        properties.ReceiveMaximum = RECEIVE_MAXIMUM
         connection.connect(server.host, server.port, keepalive_s, clean_start=False, properties=properties)
     else:
         connection.connect(server.host, server.port, keepalive_s)

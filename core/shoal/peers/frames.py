@@ -26,7 +26,9 @@ An example is a large log entry that a node wrote before it joined a cluster.
 DEPTH_MAX: Final = 16
 COMPRESS_BYTES_MIN: Final = 4096
 
-_LZ4, _CONTROL, _CONTINUED = 1, 2, 4
+_LZ4 = 1
+_CONTROL = 2
+_CONTINUED = 4
 _HEAD: Final = Struct(">IB")
 _SIZE: Final = Struct("<I")  # the size prefix that python-lz4 puts before a block
 _LZ4_RATIO_MAX: Final = 255
@@ -67,7 +69,8 @@ def encode(value: Any) -> bytes:
     """Encode a plain value or a `ControlMessage` as one or more frames. Raises FrameError if it is too large."""
     flags = 0
     if isinstance(value, ControlMessage):
-        flags, value = _CONTROL, value.value
+        flags = _CONTROL
+        value = value.value
     body = cbor2.dumps(value)
     if len(body) > VALUE_BYTES_MAX:
         raise FrameError(f"a value of {len(body)} bytes is too large: at most {VALUE_BYTES_MAX} can be sent")
@@ -76,7 +79,8 @@ def encode(value: Any) -> bytes:
     if len(body) > COMPRESS_BYTES_MIN:
         block = lz4.block.compress(body)
         if len(block) < len(body) * _USEFUL_RATIO_MAX:
-            flags, body = flags | _LZ4, block
+            flags = flags | _LZ4
+            body = block
     return _HEAD.pack(1 + len(body), flags) + body
 
 
@@ -118,7 +122,8 @@ class Decoder:
         if self._waiting_bytes < self._wanted_bytes:
             return []  # join the parts only when the frame is complete, to avoid quadratic cost
         whole = b"".join(self._parts) if len(self._parts) > 1 else data
-        values, at = [], 0
+        values = []
+        at = 0
         self._wanted_bytes = _HEAD.size
         while len(whole) - at >= self._wanted_bytes:
             length, flags = _HEAD.unpack_from(whole, at)
@@ -134,7 +139,8 @@ class Decoder:
                 values.append(self._value(self._ended(body), flags))
             at = end
         rest = whole[at:]
-        self._parts, self._waiting_bytes = [rest], len(rest)
+        self._parts = [rest]
+        self._waiting_bytes = len(rest)
         return values
 
     def _check(self, length: int, flags: int) -> None:
@@ -157,7 +163,9 @@ class Decoder:
         """Return the complete value: the pieces buffered from earlier frames, followed by the last `piece`."""
         if not self._begun:
             return piece
-        begun, self._begun, self._begun_bytes = self._begun, [], 0
+        begun = self._begun
+        self._begun = []
+        self._begun_bytes = 0
         return b"".join([*begun, piece])
 
     def _value(self, body: bytes, flags: int) -> Any:

@@ -163,7 +163,9 @@ class Link(asyncio.Protocol):
     def connection_lost(self, exc: Exception | None) -> None:
         """Clean up after either side has closed the connection. It is safe to call this again."""
         del exc
-        self._ending, self.ready, self.switched_protocol = True, False, False
+        self._ending = True
+        self.ready = False
+        self.switched_protocol = False
         self._out.clear()
         if not self.ended.done():
             self.ended.set_result(None)
@@ -220,7 +222,8 @@ class Link(asyncio.Protocol):
         if self._protocol == PEERS:
             self._send_control(refusal)
             self._flush()
-        self._ending, self.ready = True, False
+        self._ending = True
+        self.ready = False
         if self._transport is not None and self._protocol == PEERS:
             self._transport.close()
         else:
@@ -230,7 +233,8 @@ class Link(asyncio.Protocol):
         """Close the connection immediately. `why`, if given, is reported to the local operator."""
         if why and not self._ending:
             self._owner.link_problem(self, f"connection closed: {why}")
-        self._ending, self.ready = True, False
+        self._ending = True
+        self.ready = False
         if self._transport is not None:
             abort(self._transport)
             # uvloop may never report the end of a connection whose attempt was cancelled as its handshake completed.

@@ -51,7 +51,8 @@ class Election:
         self._ask(state.term, pre=False)
 
     def _ask(self, term: int, *, pre: bool) -> None:
-        state, log = self._state, self._state.log
+        state = self._state
+        log = self._state.log
         for member in state.configuration.members:
             if member.voter and member.node_id != state.own.node_id:
                 ask = AskVote(term, log.last_index, log.last_term, member.incarnation, pre, self.transfer)

@@ -251,7 +251,8 @@ class LogView:
         """
         through = min(self.delivered, self.durable, self._to_disk)
         most = CACHE_BYTES // 2 if self._bytes > CACHE_BYTES else self._bytes
-        dropped, index = 0, self.cached_from
+        dropped = 0
+        index = self.cached_from
         while index + dropped <= through and (index + dropped <= replicated or self._bytes > most):
             self._bytes -= len(self._entries[dropped].data)
             dropped += 1

@@ -25,8 +25,11 @@ class Following:
 
     def on_append(self, sender: str, append: Append) -> None:
         """Handle entries or a heartbeat from the leader of the current term."""
-        state, log = self._state, self._state.log
-        prev_index, prev_term, entries = append.prev_index, append.prev_term, append.entries
+        state = self._state
+        log = self._state.log
+        prev_index = append.prev_index
+        prev_term = append.prev_term
+        entries = append.entries
         if entries and prev_index < log.commit:  # If the last of the committed entries matches, all do.
             last = entries[min(log.commit - prev_index, len(entries)) - 1]
             self.require_same_history(last.index, last.term)
@@ -39,14 +42,16 @@ class Following:
         verified = prev_index + len(entries)
         unknown = log.first_index - 1 - prev_index
         if unknown > 0:  # skip the leading entries that this log has already compacted
-            prev_index, prev_term = log.first_index - 1, log.term_at(log.first_index - 1) or 0
+            prev_index = log.first_index - 1
+            prev_term = log.term_at(log.first_index - 1) or 0
             entries = entries[unknown:]
         if log.term_at(prev_index) != prev_term:
             self._reject(sender, prev_index, prev_term)
             return
         log.merge(prev_index, entries)
         if self._verified_term != state.term:
-            self._verified, self._verified_term = 0, state.term
+            self._verified = 0
+            self._verified_term = state.term
         self._verified = max(self._verified, verified)
         log.commit = max(log.commit, min(append.commit, verified))
         self._acknowledgement_due = self._verified > log.durable

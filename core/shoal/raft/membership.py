@@ -34,7 +34,8 @@ def check_change(before: Configuration, after: Configuration) -> None:
         raise ChangeRefused(
             "a node with a new data directory counts as a new member: remove the old one first"
         )
-    voting_before, voting_after = set(voters(before)), set(voters(after))
+    voting_before = set(voters(before))
+    voting_after = set(voters(after))
     if not voting_after:
         raise ChangeRefused("the last voter cannot be removed")
     if len(voting_before ^ voting_after) > 1:

@@ -410,7 +410,8 @@ class RaftNode:
 
     def handle_deadline(self, now_ms: int) -> None:
         """Start an election, send heartbeats or check the quorum, whichever is due."""
-        state, leading = self._state, self._leading
+        state = self._state
+        leading = self._leading
         state.now_ms = now_ms
         if leading is not None:
             self._handle_leader_deadline(leading)
@@ -473,12 +474,16 @@ class RaftNode:
         if self._leading is not None:
             self._leading.send_entries()
             fetch, self._leading.fetching = self._leading.fetching, []
-        hard_state, entries, after = None, [], []
+        hard_state = None
+        entries = []
+        after = []
         if self._unadvanced is None:
-            hard_state, entries = state.take_unsaved(), state.log.take_unsaved()
+            hard_state = state.take_unsaved()
+            entries = state.log.take_unsaved()
             after, state.after = state.after, []
             if hard_state is None and not entries:
-                state.messages, after = state.messages + after, []
+                state.messages = state.messages + after
+                after = []
         messages, state.messages = state.messages, []
         reads, self._reads.states = self._reads.states, []
         behind, self._following.behind = self._following.behind, None

@@ -57,7 +57,8 @@ class Reads:
 
     def _is_quorum(self, sender: str, ask: AskRead) -> bool:
         """Return whether this leader and `sender` form a quorum. A sender whose data was erased does not count."""
-        state, member = self._state, self._state.find(sender)
+        state = self._state
+        member = self._state.find(sender)
         if member is None or member.incarnation != ask.incarnation:
             return False
         return has_quorum(state.configuration, (sender, state.own.node_id))
@@ -109,6 +110,7 @@ class Reads:
         """Fail all pending reads, because leadership has changed."""
         for member, read_id in self._waiting + self._round:
             self._respond(member, read_id, -1)
-        self._waiting, self._round = [], []
+        self._waiting = []
+        self._round = []
         self.states.extend(ReadState(read_id, -1) for _, read_id, _ in self._asked.values())
         self._asked.clear()

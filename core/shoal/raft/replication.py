@@ -148,7 +148,8 @@ class Replication:
     @property
     def replicated(self) -> int:
         """The highest index that every member except the witnesses has stored. A witness may drop entries up to it."""
-        state, progress = self._state, self.progress
+        state = self._state
+        progress = self.progress
         own = state.own.node_id
         held = [
             state.log.durable if node_id == own else progress[node_id].matched
@@ -196,7 +197,8 @@ class Replication:
                 self._send(node_id, progress, [], progress.matched)
 
     def _send_behind(self, node_id: str) -> None:
-        state, first = self._state, self._state.log.first_index
+        state = self._state
+        first = self._state.log.first_index
         before = state.log.term_at(first - 1) or 0
         state.send(node_id, Behind(state.term, first, self.read_round, state.timeout_ms, before))
 
@@ -204,7 +206,8 @@ class Replication:
 
     def on_appended(self, sender: str, response: Appended) -> None:
         """Update a member's progress from its response."""
-        progress, member = self.progress.get(sender), self._state.find(sender)
+        progress = self.progress.get(sender)
+        member = self._state.find(sender)
         if progress is None or member is None or member.incarnation != response.incarnation:
             return  # the member was removed or wiped in the meantime
         progress.last_seen_ms = self._state.now_ms
@@ -323,7 +326,8 @@ class Replication:
         if self.target is None or self._state.now_ms < self._target_until_ms:
             return False
         self._declined[self.target] += 1
-        self.target, self._target_until_ms = None, NEVER_MS
+        self.target = None
+        self._target_until_ms = NEVER_MS
         return True
 
     @property

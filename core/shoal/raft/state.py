@@ -135,7 +135,8 @@ class State:
 
     def saved(self, state: HardState) -> None:
         """Record that the driver has persisted `state`, which contains the term and the vote."""
-        self._saved, self._saving = state, None
+        self._saved = state
+        self._saving = None
 
     def send(self, node_id: str, message: Message) -> None:
         """Queue a message, to be sent once the current term and vote are durable."""
@@ -146,7 +147,8 @@ class State:
     def follow(self, term: int, leader: str | None) -> None:
         """Become a follower in `term`, which is at least the current term."""
         if term > self.term:
-            self.term, self.voted_for = term, ""
+            self.term = term
+            self.voted_for = ""
         self.role = "follower"
         self.leader = leader
         self.wait_for_leader()

@@ -20,7 +20,8 @@ from shoal.types import LOST_MARK
 
 _TIPS: Final = 8
 """How many possible values of the chain are followed at once."""
-_FIRST_US, _LAST_US = -62_135_596_800 * 10**6, 253_402_300_799 * 10**6
+_FIRST_US = -62_135_596_800 * 10**6
+_LAST_US = 253_402_300_799 * 10**6
 """The years 1 to 9999, which a `datetime` can hold."""
 _decode_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
 
@@ -55,10 +56,12 @@ def follow(
     `anchors` has the hashes that digests vouch for, by version.
     """
     tips: Tips = {}
-    expected, certain = 0, False
+    expected = 0
+    certain = False
     for version, group in groupby(rows, key=lambda row: row.version):
         if version != expected:
-            tips, certain = {}, False
+            tips = {}
+            certain = False
         known = [GENESIS] if version == 0 else anchors.get(version - 1, ())
         tips = dict.fromkeys(known) | tips
         copies = [(row, type_name(row.type)) for row in group]
@@ -70,7 +73,8 @@ def follow(
                 for row, event_type in copies
                 if event_type is not None and row.chain is not None and _is_plausible(row)
             )
-        expected, certain = version + 1, found
+        expected = version + 1
+        certain = found
 
 
 def _step(

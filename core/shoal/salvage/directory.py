@@ -113,11 +113,15 @@ class DamagedDirectory:
 
     def replace_by_backup(self, index: int, level: int, stores: dict[str, int]) -> None:
         """Take the state of a backup in place of that of the directory, in which no store can be read."""
-        self.is_replaced, self.identity = True, None
-        self.catalog_index, self._listed = index, stores
+        self.is_replaced = True
+        self.identity = None
+        self.catalog_index = index
+        self._listed = stores
         self.configuration = Configuration(feature_level=level)
         self.journal = JournalRecords([], self.opener)
-        self.journal.first_index, self.journal.last_index, self.journal.problems = index + 1, index, []
+        self.journal.first_index = index + 1
+        self.journal.last_index = index
+        self.journal.problems = []
 
     def _configuration(self) -> Configuration:
         stored = (self.catalog or {}).get("configuration")
@@ -187,7 +191,8 @@ class DamagedDirectory:
         self._levels = (
             {0: self.configuration.feature_level} if self.is_replaced else dict(self._levels_in_headers())
         )
-        self.shared_tokens, self.vanished = decode_shared((self.catalog or {}).get(TOKENS)), []
+        self.shared_tokens = decode_shared((self.catalog or {}).get(TOKENS))
+        self.vanished = []
         dropped = set()
         lost = next((max(gap.start, after + 1) for gap in self.journal.missing if gap.stop > after + 1), None)
         for record in self.journal.entries():

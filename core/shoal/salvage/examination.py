@@ -86,7 +86,8 @@ class Examination:
                     self.evidence.add(table, FoundIn.TREE, (*whole, row_digest(whole)))
             if not self.evidence.add(table, source, row):
                 self.losses.report.dropped.append(f"A row of the table {table} is altered in the backup.")
-        newest, name = chain[0], self._store.name
+        newest = chain[0]
+        name = self._store.name
         if (
             not newest.whole
         ):  # Only a stream that still has its row in this backup is known not to be deleted.
@@ -103,7 +104,8 @@ class Examination:
 
     def of_file(self, backups: Sequence[Backup], level: int, progress: Callable[[int, int], None]) -> None:
         """Take the store from its damaged file, and fill the gaps from `backups`, of which the newest is first."""
-        evidence, store = self.evidence, self._store
+        evidence = self.evidence
+        store = self._store
         with open_database(store.path, STORE_MIGRATIONS, opener=self._directory.opener) as file:
             evidence.read(file, lambda: progress(min(file.pages_read, file.page_count), file.page_count))
             evidence.read_removals(file)
@@ -125,7 +127,8 @@ class Examination:
         earlier = [each for each in backups if each.same_history and salvaged <= each.index <= limit]
         self._add_backups(earlier, [each for each in backups if each not in earlier])
         reached = Matcher(evidence, self.names).match(self._directory, store)
-        newest, meta = next(iter(earlier), None), store.meta
+        newest = next(iter(earlier), None)
+        meta = store.meta
         current = newest is not None and newest.whole and newest.index == file_index
         current &= not self._directory.precedes_journal(file_index)
         if newest is not None and (left_out := add_copied(evidence, newest, store.name, current=current)):
@@ -152,7 +155,9 @@ class Examination:
         ]
 
     def _choose_roll_ups(self, backups: Sequence[Backup], *, current: bool) -> None:
-        evidence, store, applied = self.evidence, self._store, self.start.after
+        evidence = self.evidence
+        store = self._store
+        applied = self.start.after
         if backups:
             add_backed_up(evidence, self.names, backups, store.name, store.meta, current=current)
         dropped = self.losses.report.dropped
@@ -188,14 +193,16 @@ class Examination:
 
     def _add_backups(self, earlier: Sequence[Backup], others: Sequence[Backup] = ()) -> None:
         """Add all of the `earlier` backups, and those events of the `others` that the file once had."""
-        evidence, meta = self.evidence, self._store.meta or {}
+        evidence = self.evidence
+        meta = self._store.meta or {}
         through = dict.fromkeys(earlier, MAX_VERSION)
         for backup in others:
             stated = int(meta.get("position", 0)) if backup.same_history else 0
             if position := max(stated, shared_through(evidence, backup, self._key)):
                 # The backups that a shared increment continues are shared too.
                 for each in chain_of(backup, others) or [backup]:
-                    each.related, through[each] = True, max(position, through.get(each, 0))
+                    each.related = True
+                    through[each] = max(position, through.get(each, 0))
         self._used.update(through)
         for backup in through:
             add_names(evidence, backup, self._store.name, heads=backup in earlier)
@@ -213,7 +220,8 @@ class Examination:
     def _decide(
         self, meta: dict[str, Any] | None, reached: Reached | None, level: int, *, current_backup: bool
     ) -> None:
-        evidence, one = self.evidence, self.evidence.one
+        evidence = self.evidence
+        one = self.evidence.one
         stated = int((meta or {}).get("position", 0))
         streams = Streams(
             evidence,
@@ -282,7 +290,9 @@ class Examination:
         return end
 
     def _find_start(self, meta: dict[str, Any] | None, reached: Reached | None, *, heads_known: bool) -> None:
-        directory, report, end = self._directory, self.losses.report, self.state.position
+        directory = self._directory
+        report = self.losses.report
+        end = self.state.position
         index = int((meta or {}).get("applied_index", self._store.created_index - 1))
         current = meta is not None and meta.get("position") == self.state.position
         self.settings = {key: value for key, value in (meta or {}).items() if key in _SETTINGS}
@@ -299,11 +309,14 @@ class Examination:
         if reached is not None:
             after, exact = self._entry_at_end(reached)
         elif whole("event"):  # so the journal's appends, which left no trace, are all still to come
-            after, exact = max(index, directory.journal.first_index - 1), True
+            after = max(index, directory.journal.first_index - 1)
+            exact = True
         elif heads_known and whole("stream") and end and directory.catalog_index:
-            after, exact = directory.catalog_index, False
+            after = directory.catalog_index
+            exact = False
         else:  # the replay then reports the entries that are not in the journal as lost
-            after, exact = index, False
+            after = index
+            exact = False
         self.start = Start(after, index, directory.catalog_index, heads_known, exact, meta_current=False)
         if not exact:
             self.losses.new_history = True
@@ -311,16 +324,19 @@ class Examination:
 
     def _entry_at_end(self, reached: Reached) -> tuple[int, bool]:
         """Return the entry that appended the store's last position, and whether the numbers of events add up."""
-        after, lacking = reached.entry, self.state.position - reached.position
+        after = reached.entry
+        lacking = self.state.position - reached.position
         for entry, _, command in commands_of(self._directory, self._store):
             if entry > reached.entry and isinstance(command, Append) and (lacking > 0 or entry == after):
-                after, lacking = entry, lacking - sum(len(write.events) for write in command.writes)
+                after = entry
+                lacking = lacking - sum(len(write.events) for write in command.writes)
         if lacking > 0:  # The journal has too few events, so the file is ahead of it or the match was wrong.
             after = max(reached.entry, self._directory.catalog_index or self._directory.journal.last_index)
         return after, lacking == 0
 
     def _describe(self, streams: Streams) -> None:
-        losses, findings = self.losses, streams.findings
+        losses = self.losses
+        findings = streams.findings
         if findings.withheld:
             self.settings[WITHHELD] = 1
         sql = (

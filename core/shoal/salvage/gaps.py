@@ -42,7 +42,8 @@ class Gaps:
 
     def __init__(self, evidence: Evidence, end: int, tick: Callable[[], None]) -> None:
         self._evidence = evidence
-        self._execute, self._one = evidence.execute, evidence.one
+        self._execute = evidence.execute
+        self._one = evidence.one
         self.end = end
         self._tick = tick
 
@@ -84,11 +85,13 @@ class Gaps:
     def _runs(self, stream: int, first: int, last: int) -> Iterator[_Run]:
         """Yield each run of missing versions."""
         sql = "SELECT version, position FROM kept WHERE stream = ? ORDER BY version"
-        expected, after = first, 0
+        expected = first
+        after = 0
         for version, position in self._execute(sql, (stream,)):
             if version > expected:
                 yield _Run(position, stream, version - 1, expected, after)
-            expected, after = max(first, version + 1), position
+            expected = max(first, version + 1)
+            after = position
         if expected <= last:
             yield _Run(self.end + 1, stream, last, expected, after)
 
@@ -103,7 +106,8 @@ class Gaps:
         ):
             if version >= first and after + version - first < position < before - (last - version):
                 self._lose(position, stream, version)
-                first, after = version + 1, position
+                first = version + 1
+                after = position
 
     def _from_ids(self, before: int, stream: int, last: int, first: int, after: int) -> None:
         sql = (

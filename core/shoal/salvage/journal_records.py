@@ -70,7 +70,8 @@ class JournalRecords:
         self.last_index = 0
         self.end_may_be_lost = True
         self.problems: list[str] = [] if paths else ["the journal has no segments"]
-        checksum, sequence = None, None
+        checksum = None
+        sequence = None
         for path in paths:
             if sequence is not None and int(path.stem) != sequence + 1:
                 self.problems.append(f"the segment before {path.name} is missing")
@@ -80,7 +81,8 @@ class JournalRecords:
                 self._begin_segment(segment.head, follows=segment.head.chain == checksum)
             self._add(path, segment.records)
             self.end_may_be_lost = not segment.ends_cleanly
-            checksum, sequence = segment.records[-1].checksum if segment.records else None, int(path.stem)
+            checksum = segment.records[-1].checksum if segment.records else None
+            sequence = int(path.stem)
         self.first_index = self.first_index or 1
         self.missing = self._gaps()
         self.problems += [f"entries {gap.start} to {gap.stop - 1} cannot be read" for gap in self.missing]
@@ -125,18 +127,22 @@ class JournalRecords:
 
         A failing disk may lose more entries between two reads, so the caller must check that the indexes it needs come.
         """
-        path, records = None, list[Record]()
+        path = None
+        records: list[Record] = []
         for run in self._runs:
             if run.indexes.stop > after + 1:
                 if run.path != path:
-                    path, records = run.path, self.records_in(run.path)
+                    path = run.path
+                    records = self.records_in(run.path)
                 yield from (each for each in records if each.index > after and each.index in run.indexes)
 
     def _begin_segment(self, head: SegmentHead, *, follows: bool) -> None:
         if follows and head.first_index != self.last_index + 1:  # the log restarts after a Raft snapshot
-            self._runs, self.first_index = [], 0
+            self._runs = []
+            self.first_index = 0
         self._forget_from(head.first_index)
-        self.head, self.configuration = head, head.configuration
+        self.head = head
+        self.configuration = head.configuration
 
     def _forget_from(self, index: int) -> None:
         """Make `index` the next entry of the log."""
@@ -173,11 +179,13 @@ def _read_segment(path: Path, opener: Opener) -> _Segment:
         head, salts = None, _possible_salts(data)
         problems.append(str(error))
     records = next(filter(None, (list(valid_records(data, HEADER_BYTES, salt)) for salt in salts)), [])
-    end, chain = HEADER_BYTES, 0
+    end = HEADER_BYTES
+    chain = 0
     for record in records:
         if record.offset != end or chain not in (0, RECORD_HEAD.unpack_from(data, end)[5]):
             problems.append(f"the records before byte {record.offset} are damaged")
-        end, chain = record.end, record.checksum
+        end = record.end
+        chain = record.checksum
     last = records[-1] if records else None
     if problems:
         # A block that was written to the wrong place has valid records, which must not seem to replace later entries.

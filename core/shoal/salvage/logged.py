@@ -93,7 +93,8 @@ class Matcher:
             if position is not None and position > (reached.position if reached else 0):
                 self._fill(waiting, reached, position)
                 self._add(logged, position)
-                reached, waiting = Reached(logged.entry, position), []
+                reached = Reached(logged.entry, position)
+                waiting = []
             elif position is None and len(waiting) < _WAITING:
                 waiting.append(logged)
         applied = [each for each in waiting if each.entry <= store.applied_index]
@@ -124,7 +125,9 @@ class Matcher:
                 self._add(logged, position)
 
     def _add(self, logged: Logged, position: int) -> None:
-        evidence, event, stream = self._evidence, logged.event, self._names.id_of(logged.stream_id)
+        evidence = self._evidence
+        event = logged.event
+        stream = self._names.id_of(logged.stream_id)
         if logged.command != self._command:
             sql = "SELECT epoch_us FROM candidate WHERE position = ? ORDER BY source DESC"
             before_us = evidence.one(sql, position - 1) or 0
@@ -136,7 +139,8 @@ class Matcher:
             if (row.stream, row.event_id, row.data) == (stream, event.event_id, event.data) and (
                 (row.metadata, row.tags) == (event.metadata, tags)
             ):
-                self._versions[stream], self._epoch_us = row.version, row.epoch_us
+                self._versions[stream] = row.version
+                self._epoch_us = row.epoch_us
                 return
         self._versions[stream] = version = self._version_of(stream, position)
         leading = (position, stream, version, event.event_type, event.event_id, event.own_id)

@@ -61,7 +61,8 @@ class Rebuilder:
             if len(batch) >= BATCH_ROWS or size >= BATCH_BYTES:
                 self._store.apply(batch, StoreState(change.rows[0][2]))
                 self._commit()
-                batch, size = [], 0
+                batch = []
+                size = 0
             tick()
         self._store.apply(batch, state)
         self._store.flush()
@@ -93,11 +94,13 @@ class Rebuilder:
         ):
             found = Candidate.of(fields)
             row: Row = placeholder(name, version, position, epoch_us or 0)
-            own_id, reading_us = False, row[EPOCH_US]
+            own_id = False
+            reading_us = row[EPOCH_US]
             if fields[0] is not None:
                 stored: Any = (*found.hashed(name, self._type_name(found.type) or ""), 0, found.occurred_us)
                 row = (name, version, *stored[2:])
-                own_id, reading_us = bool(found.own_id), found.reading
+                own_id = bool(found.own_id)
+                reading_us = found.reading
                 epoch_us = found.epoch_us if verified else epoch_us
             if version >= first:
                 yield RowsAppended([row], [own_id], [(name, Head(last, visible_from))], reading_us)
@@ -163,10 +166,8 @@ class Rebuilder:
         )
         size = 0
         for name, life, *fields in self._evidence.execute(sql):
-            row, number = (
-                RollUpRow(*fields),
-                self._execute("SELECT id FROM stream WHERE name = ?", (name,)).get,
-            )
+            row = RollUpRow(*fields)
+            number = self._execute("SELECT id FROM stream WHERE name = ?", (name,)).get
             self._store.db.begin()
             roll_ups_db.save(self._connection, number, RollUpsChanged(name, life, [row]))
             size += len(row.data)

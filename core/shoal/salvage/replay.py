@@ -158,7 +158,8 @@ class Replayer:
         commit: Callable[[int], None],
     ) -> int:
         """Apply the entries, and return the index of the last one. `aside` takes payloads too large for SQLite."""
-        start, size = self._start, 0
+        start = self._start
+        size = 0
         last = start.after
         for record in directory.journal.entries(min(start.after, start.meta_after)):
             if record.index > last + 1:
@@ -216,7 +217,9 @@ class Replayer:
 
     def _remove(self, stream_id: str, head: Head, before: int, recreated_from: int) -> None:
         """Remove the versions below `before`. Those below `recreated_from` were deleted, and the others were cut."""
-        store, version, removed = self._store, head.version, Removed()
+        store = self._store
+        version = head.version
+        removed = Removed()
         if not has_deletions(store.connection):
             store.apply([StreamDeleted(stream_id, Head(version, before))], store.state)
             return
@@ -237,7 +240,8 @@ class Replayer:
 
     def _cut(self, change: StreamCut) -> None:
         """Apply a cut. A store takes the hash that it continues from the last removed row, which may be vacated."""
-        store, head = self._store, change.head
+        store = self._store
+        head = change.head
         store.flush()
         number = store.connection.execute("SELECT id FROM stream WHERE name = ?", (change.stream_id,)).get
         version, last_hash = store.connection.execute(
@@ -261,7 +265,8 @@ class Replayer:
 
     def _lose(self, stream_id: str, count: int) -> None:
         for _ in range(count):
-            state, head = self._store.state, self._view.head(stream_id) or Head(-1)
+            state = self._store.state
+            head = self._view.head(stream_id) or Head(-1)
             state.position += 1
             head = replace(head, version=head.version + 1)
             row = placeholder(stream_id, head.version, state.position, state.epoch_us)
@@ -271,7 +276,8 @@ class Replayer:
 
     def _apply(self, index: int, proposal: Proposal, original: StoreCommand, level: int) -> None:
         view = self._view
-        view.doubted, view.least_revision = False, 0
+        view.doubted = False
+        view.least_revision = 0
         command = self._adapted(original)
         if command is None:
             return

@@ -148,10 +148,12 @@ def _survey(
     directory: DamagedDirectory, paths: Sequence[Path], own_dir: Path | None, progress: Progress
 ) -> tuple[list[DamagedStore], Given, str | None]:
     """Return the stores, the backups and their history, and complete the journal from rounds."""
-    stores, identity = directory.stores(), directory.identity
+    stores = directory.stores()
+    identity = directory.identity
     history = None if identity is None else history_id(directory.configuration, identity.cluster_id, 0)
     found = open_backups(directory, history, paths, own_dir, progress)
-    given, rounds = found.backups, found.rounds
+    given = found.backups
+    rounds = found.rounds
     if not stores and (identity is None or not directory.knows_stores):
         if given:
             newest = stand_in(given)
@@ -183,7 +185,8 @@ def _fill(
     dependencies: Dependencies,
     progress: Progress,
 ) -> Report:
-    layout, before = layout_of(target), _level_of(directory, stores)
+    layout = layout_of(target)
+    before = _level_of(directory, stores)
     backups = given.backups
     with closing(EarlierFolders(given.earlier, layout, dependencies, progress)) as earlier_folders:
         writer = StoreSalvage(directory, backups, earlier_folders, layout, before, dependencies, progress)
@@ -336,7 +339,9 @@ def _seal(
 
 
 def _verify(path: Path, store: StoreReport, dependencies: Dependencies, progress: Progress) -> None:
-    found, step, total = Verification(), f"verifying {store.name}", store.events + store.lost_events
+    found = Verification()
+    step = f"verifying {store.name}"
+    total = store.events + store.lost_events
     progress(step, 0, total)
     verify_file(
         path,

@@ -83,7 +83,8 @@ def read_around_errors(source: RawFile, offset: int, length: int) -> tuple[bytes
     except OSError:
         if offset // BLOCK_BYTES == (end - 1) // BLOCK_BYTES:
             return bytes(end - offset), [offset]
-    parts, failed = [], []
+    parts = []
+    failed = []
     while offset < end:
         step = min(BLOCK_BYTES - offset % BLOCK_BYTES, end - offset)
         part, errors = read_around_errors(source, offset, step)

@@ -10,8 +10,15 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-INDEX_INNER, TABLE_INNER, INDEX_LEAF, TABLE_LEAF = 2, 5, 10, 13
-NULL, INTEGER, REAL, TEXT, BLOB = 1, 2, 4, 8, 16
+INDEX_INNER = 2
+TABLE_INNER = 5
+INDEX_LEAF = 10
+TABLE_LEAF = 13
+NULL = 1
+INTEGER = 2
+REAL = 4
+TEXT = 8
+BLOB = 16
 """SQLite's storage classes, as bits of a mask."""
 
 FILE_HEADER_BYTES: Final = 100
@@ -63,10 +70,15 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
 
 def cell_at(data: bytes, start: int, kind: int) -> Cell | None:
     """Return the cell at offset `start` of a page of type `kind`, or None if it does not end within the page."""
-    at, child, rowid, size, usable = start, 0, 0, 0, len(data)
+    at = start
+    child = 0
+    rowid = 0
+    size = 0
+    usable = len(data)
     try:
         if kind < INDEX_LEAF:
-            child, at = int.from_bytes(data[at : at + 4]), at + 4
+            child = int.from_bytes(data[at : at + 4])
+            at = at + 4
         if kind != TABLE_INNER:
             size, at = _varint(data, at)
         if kind & 1:
@@ -97,7 +109,8 @@ def parse_page(data: bytes, kind: int, header_at: int = 0) -> Page:
         for pointer in struct.unpack_from(f">{count}H", data, pointers_at)
     ]
     extents = sorted([cell[:2] for cell in cells if cell] + list(_freeblocks(data, freeblock)))
-    at, unused = content_start, 0
+    at = content_start
+    unused = 0
     sound = None not in cells and content_start >= pointers_at + 2 * count
     for start, end in [*extents, (len(data), len(data))]:
         sound = sound and start >= at
@@ -185,7 +198,10 @@ class Shape:
         return plan if plan and plan.body.size == cell.size else None
 
     def _make_plan(self, header: bytes) -> _Plan | None:
-        formats, constants, odd_integers, texts = [f"{len(header)}x"], [], [], []
+        formats = [f"{len(header)}x"]
+        constants = []
+        odd_integers = []
+        texts = []
         at = 1
         for column, allowed in enumerate(self._classes):
             if at == len(header) and column >= self._least_columns:

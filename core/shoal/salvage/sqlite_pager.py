@@ -14,7 +14,9 @@ from shoal.salvage.sources import RawFile, read_around_errors
 from shoal.salvage.sqlite_cells import FILE_HEADER_BYTES
 from shoal.salvage.sqlite_wal import PAGE_SIZES, Wal, logged_pages
 
-ROOT_PAGE, FREE_PAGE, CHILD_PAGE = 1, 2, 5
+ROOT_PAGE = 1
+FREE_PAGE = 2
+CHILD_PAGE = 5
 """Types of entries in the pointer map. Types 3 and 4 are overflow pages."""
 
 _MAGIC: Final = b"SQLite format 3\0"
@@ -27,7 +29,9 @@ class Pager:
     """Reads pages by their number, which starts at 1."""
 
     def __init__(self, file: RawFile, log: RawFile, wal: Wal) -> None:
-        self._file, self._log, self._wal = file, log, wal
+        self._file = file
+        self._log = log
+        self._wal = wal
         self._map: tuple[int, bytes] = (0, b"")
         self.pages_read = 0
         self.read_errors = 0

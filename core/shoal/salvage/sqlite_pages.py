@@ -105,7 +105,8 @@ class SqliteFile:
         self._known = trees_of(migrations)
         self._reached = bytearray(pager.page_count + 1)
         self._walked: set[str] = set()
-        self._free, self._knows_free = bytearray(pager.page_count + 1), False
+        self._free = bytearray(pager.page_count + 1)
+        self._knows_free = False
         self._auto_vacuum = False
         self.page_count = pager.page_count
         self.hides_commits = wal.hides_commits
@@ -323,7 +324,9 @@ class SqliteFile:
 
     def _with_overflow(self, walk: _Walk, cell: Cell) -> bytes:
         """Return the whole payload of a cell, or only its local part if the chain of overflow pages is broken."""
-        parts, missing, number = [cell.local], cell.size - len(cell.local), cell.overflow
+        parts = [cell.local]
+        missing = cell.size - len(cell.local)
+        number = cell.overflow
         chain: set[int] = set()
         while missing > 0:
             walk.overflow_budget -= 1
@@ -406,7 +409,8 @@ def _sortable(key: Values) -> tuple[tuple[int, Any], ...]:
 
 def _keys_in_order(shape: Shape, page: Page, bounds: Gap, keys: list[Values | None]) -> list[Values | None]:
     """Keep the longest ascending sequence of the keys that lie within `bounds`, and replace the others by None."""
-    after, before = bounds.after, bounds.before
+    after = bounds.after
+    before = bounds.before
     # An inner cell of a table repeats the last key on its left, whereas that of an index has a key of its own.
     inclusive = not shape.key_columns
     try:
@@ -430,7 +434,8 @@ def _keys_in_order(shape: Shape, page: Page, bounds: Gap, keys: list[Values | No
         if before is not None and rank >= _sortable(before) and not (inclusive and key == before):
             continue
         length = bisect_left(tails, rank)
-        tails[length : length + 1], ends[length : length + 1] = [rank], [place]
+        tails[length : length + 1] = [rank]
+        ends[length : length + 1] = [place]
         previous[place] = ends[length - 1] if length else -1
     kept: list[Values | None] = [None] * len(keys)
     place = ends[-1] if ends else -1

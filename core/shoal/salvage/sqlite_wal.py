@@ -57,7 +57,8 @@ def read_wal(source: RawFile) -> Wal:
     frame_bytes = _FRAME.size + page_bytes
     offsets: dict[int, int] = {}
     pending: dict[int, int] = {}
-    page_count, at = 0, _HEADER.size
+    page_count = 0
+    at = _HEADER.size
     while at + frame_bytes <= source.size:
         frame = read_around_errors(source, at, frame_bytes)[0].ljust(frame_bytes, b"\0")
         page, pages_after, frame_salt, *stored = _FRAME.unpack_from(frame)

@@ -100,7 +100,8 @@ class StoreSalvage:
         return losses
 
     def _export(self, examination: Examination, losses: Losses, store: DamagedStore, new: StoreDb) -> None:
-        key, report = (store.name, store.created_index), losses.report
+        key = (store.name, store.created_index)
+        report = losses.report
         backups = [each for each in self._backups if key in each.stores]
         ahead = any(each.same_history and each.stores[key] > new.state.position for each in backups)
         has_lost = ahead or losses.has_gaps or report.unknown
@@ -119,7 +120,8 @@ class StoreSalvage:
             self._dependencies.files.sync_dir(self._layout.data_dir)
 
     def _open(self, store: DamagedStore) -> closing[StoreDb]:
-        schema, vfs = SCHEMAS[self._level].store, self._dependencies.vfs
+        schema = SCHEMAS[self._level].store
+        vfs = self._dependencies.vfs
         return closing(StoreDb(self.path_of(store), cache_bytes=CACHE_BYTES, schema=schema, vfs=vfs))
 
     def _write(self, examination: Examination, store: DamagedStore) -> Losses:
@@ -146,7 +148,8 @@ class StoreSalvage:
 
     def _examine(self, store: DamagedStore, stack: ExitStack) -> Examination:
         """Take the store from the journal alone if that is possible, because a replay cannot miss any damage."""
-        directory, key = self._directory, (store.name, store.created_index)
+        directory = self._directory
+        key = (store.name, store.created_index)
         reached = max(store.applied_index, directory.catalog_index)
         ends_well = not directory.end_may_be_lost or store.meta is not None
         backups = [each for each in self._backups if key in each.stores]
@@ -254,7 +257,8 @@ class StoreSalvage:
         return lambda done, total: None if next(calls) % _TICK_ROWS else self._progress(step, done, total)
 
     def _step(self, step: str, total: int) -> Callable[[], None]:
-        rows, show = count(), self._throttled(step)
+        rows = count()
+        show = self._throttled(step)
         return lambda: show(min(next(rows), total), total)
 
 

@@ -81,7 +81,8 @@ class Streams:
         last_position: int,
     ) -> None:
         self._evidence = evidence
-        self._execute, self._one = evidence.execute, evidence.one
+        self._execute = evidence.execute
+        self._one = evidence.one
         self._type_name = lru_cache(maxsize=20_000)(partial(names.name_of, "type"))
         self._has_deletions = has_deletions
         self._current_backup = current_backup
@@ -262,7 +263,9 @@ class Streams:
 
     def _first_trace(self, stream: _Stream) -> int:
         """Return the first readable version that the file still has a row or an index entry for."""
-        number, start, end = stream.number, stream.visible_from, stream.version + 1
+        number = stream.number
+        start = stream.visible_from
+        end = stream.version + 1
         row = self._one(
             "SELECT version FROM candidate WHERE stream = ? AND version >= ? AND source <= ? ORDER BY version",
             *(number, start, _IN_USE),
@@ -305,7 +308,8 @@ class Streams:
         A delete removes rows in the order of their versions, and the table `reclaim` lists the stream until all are
         gone. A row that is confirmed therefore proves that it and all later ones are readable, unless it is listed.
         """
-        whole, end = self._evidence.is_whole, stream.version + 1
+        whole = self._evidence.is_whole
+        end = stream.version + 1
         if stream.visible_from >= end:
             return
         first = self._first_trace(stream)
@@ -314,7 +318,8 @@ class Streams:
         pending = not whole("reclaim") or self._one("SELECT 1 FROM reclaim WHERE stream = ?", stream.number)
         if gone:
             self.findings.vanished.append(stream.name)
-            stream.visible_from, stream.certain = first, False
+            stream.visible_from = first
+            stream.certain = False
             # A soft delete would have left a record.
             stream.tombstoned = first == end and whole("deletion")
         seen, confirmed, denials = self._first_confirmed(stream)
@@ -352,7 +357,9 @@ class Streams:
     # -- the result ------------------------------------------------------------------------------
 
     def _store(self, stream: _Stream) -> None:
-        first, chain, deletion = stream.visible_from, GENESIS, None
+        first = stream.visible_from
+        chain = GENESIS
+        deletion = None
         if stream.tombstoned:
             first = stream.visible_from = stream.version + 1
         elif not self._has_deletions:

@@ -40,8 +40,11 @@ class Unplaced:
     """Collects each such event once. Its copies may be in backups, in the damaged file and in the journal."""
 
     def __init__(self, examination: Examination, new: StoreDb, tick: Callable[[], None]) -> None:
-        self._evidence, self._names = examination.evidence, examination.names
-        self._new, self._view, self._tick = new, SqlView(new), tick
+        self._evidence = examination.evidence
+        self._names = examination.names
+        self._new = new
+        self._view = SqlView(new)
+        self._tick = tick
         self._deleted_before = lru_cache(maxsize=20_000)(self._proven_removal)
 
     def add_rows(self, backups: Sequence[Backup], key: tuple[str, int]) -> None:
@@ -72,7 +75,8 @@ class Unplaced:
 
     def add_logged(self, events: Iterator[Logged], losses: Losses) -> None:
         """Add the journal's events of each stream that may lack some. An entry does not say if it was accepted."""
-        report, position = losses.report, self._new.state.position
+        report = losses.report
+        position = self._new.state.position
         lacking = {each.stream for each in report.lost}
         sql = "SELECT 1 FROM unplaced WHERE digest = ? AND coalesce(stream = ?, 1)"
         for _, _, stream, event, epoch_us, reading_us in events:
@@ -98,7 +102,8 @@ class Unplaced:
 
     def _proven_removal(self, stream: str) -> int:
         """Return the version before which a row with a digest, or a replayed command, has removed the events."""
-        one, end = self._evidence.one, f"SELECT max(iif(tombstoned, {MAX_VERSION}, visible_from))"
+        one = self._evidence.one
+        end = f"SELECT max(iif(tombstoned, {MAX_VERSION}, visible_from))"
         assumed, *proven = (
             one(f"{end} FROM {table} WHERE name = ?", stream) or 0 for table in ("stream", "head", "removal")
         )
@@ -143,7 +148,8 @@ def _valid(event: Event) -> Event:
     """Return the event without the fields that damage has made invalid. Invalid data is kept as bytes."""
     if _is_valid(event):
         return event
-    event_id, numbers = row_digest((event.id_raw,)), (max(event.version, 0), max(event.position, 1))
+    event_id = row_digest((event.id_raw,))
+    numbers = (max(event.version, 0), max(event.position, 1))
     valid = Event(
         "unknown-stream", *numbers, event_id, "unknown-type", 0, event.data_raw, "application/octet-stream"
     )

@@ -146,7 +146,8 @@ def issue_node(
     If there is an HTTPS authority, a new node gets a certificate for browsers. An existing node gets its first one only
     with `browsers`, because its clients may not know that authority yet.
     """
-    ca_pem, https = authorities.ca_pem, None
+    ca_pem = authorities.ca_pem
+    https = None
     is_new = not (directory / CERTIFICATE_FILE).exists()
     if https_roots(ca_pem) and (browsers or is_new or (directory / HTTPS_FILE).exists()):
         https = authorities.https

@@ -197,7 +197,8 @@ def check_issued(certificate: bytes, ca_pem: bytes) -> None:
 
 def check_signed_by(certificate: bytes, issuers: Iterable[bytes]) -> None:
     """Raise CertificateError unless one of `issuers` directly signed `certificate`."""
-    found, reason = _certificate(certificate), "there is none"
+    found = _certificate(certificate)
+    reason = "there is none"
     for root in map(_certificate, issuers):
         try:
             found.verify_directly_issued_by(root)

@@ -55,7 +55,8 @@ class Namesakes:
     async def refresh(self, store: LocalStore, seen: Sequence[ShownStream] = ()) -> None:
         """Follow the store's changes. `seen` reveals titles that events have changed. Raises ShoalError."""
         async with self._lock:
-            index, changes = await store.descriptions.index(), store.take_stream_changes()
+            index = await store.descriptions.index()
+            changes = store.take_stream_changes()
             known, is_current, self._index = self.titles, index is self._index, None  # a failure starts over
             if changes is None or not is_current:
                 known, changes = {}, dict.fromkeys(await _listed(store, index), True)

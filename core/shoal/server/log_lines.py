@@ -151,7 +151,8 @@ class PrintingHandler(logging.Handler):
         """
         while True:
             with self._repeats_lock:
-                calm, waits = self._repeats.take_ended(), self._repeats.has_suppressed
+                calm = self._repeats.take_ended()
+                waits = self._repeats.has_suppressed
             for record, suppressed in calm:
                 self._print(_with_count(record, suppressed) if suppressed else record)
             with suppress(queue.Empty):

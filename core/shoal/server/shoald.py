@@ -151,7 +151,8 @@ class Shoald:
             await asyncio.gather(*filter(None, self._after_failure))
 
     async def _start(self) -> None:
-        config, stack = self._config, self._stack
+        config = self._config
+        stack = self._stack
         tokens = TokenFile(config.data_dir)
         await asyncio.to_thread(require_tokens, config, tokens)
         http = config.http
@@ -215,13 +216,16 @@ class Shoald:
 
     async def _open_node(self, clock: Clock) -> _Mode | None:
         """Open the node in the configured mode, and import only the code of that mode."""
-        config, dependencies, enter = self._config, self._dependencies, self._stack.enter_async_context
+        config = self._config
+        dependencies = self._dependencies
+        enter = self._stack.enter_async_context
         if config.mode == "cluster":
             from shoal.cluster.cluster_node import ClusterNode
             from shoal.http.leader_proxy import TlsSessions
 
             lan = await enter(await ClusterNode.open(config, dependencies=dependencies, clock=clock))
-            self._cluster, self._node = lan, lan.node
+            self._cluster = lan
+            self._node = lan.node
             self._diagnostics.certificates["cluster"] = lambda: lan.transport.identity.certificate
             return _Mode(
                 TlsSessions(lan), partial(self._join_cluster, lan, clock), may_lack_token=lan.may_lack_token
@@ -232,7 +236,8 @@ class Shoald:
 
             opening = JetStreamNode.open(config, dependencies=dependencies, clock=clock)
             nats = await enter(await self._unless_stopped(opening))
-            self._cluster, self._node = nats, nats.node
+            self._cluster = nats
+            self._node = nats.node
             return _Mode(
                 TunnelSessions(nats.peers),
                 lambda: nats.start(self.urls[0]),
@@ -264,7 +269,8 @@ class Shoald:
 
     async def _unless_stopped(self, opening: Awaitable[JetStreamNode]) -> JetStreamNode:
         """Await `opening`, which may wait for NATS or a download. On a stop signal, cancel it and raise `_Stopped`."""
-        task, stopping = asyncio.ensure_future(opening), asyncio.ensure_future(self._stop.wait())
+        task = asyncio.ensure_future(opening)
+        stopping = asyncio.ensure_future(self._stop.wait())
         try:
             await asyncio.wait({task, stopping}, return_when=asyncio.FIRST_COMPLETED)
         finally:
@@ -277,7 +283,8 @@ class Shoald:
 
     async def _bind(self, tls: ssl.SSLContext | None) -> list[asyncio.Server]:
         """Bind each address that `listen` names, without accepting connections yet."""
-        loop, timeout_s = asyncio.get_running_loop(), self._config.http.header_timeout_ms / 1000
+        loop = asyncio.get_running_loop()
+        timeout_s = self._config.http.header_timeout_ms / 1000
         try:
             return [
                 await loop.create_server(
@@ -345,7 +352,8 @@ class Shoald:
         from shoal.cluster.discovery.beacon import Beacon
         from shoal.cluster.discovery.discovery import Discovery, read_secret
 
-        config, info = self._config, self._node.info()
+        config = self._config
+        info = self._node.info()
         await cluster.start(self.urls[0])
         self._watches.append(cluster.keys)
         own = Beacon(
@@ -433,7 +441,8 @@ async def serve(
         if config.join_token_file is not None and config.tls_dir is not None:
             from shoal.cluster.enrolment.applicant import enrol_at_first_start
 
-            token_file, seeds = config.join_token_file, config.seeds
+            token_file = config.join_token_file
+            seeds = config.seeds
             await enrol_at_first_start(config.tls_dir, token_file, seeds, config.node_id, stop=daemon.stop)
         with suppress(_Stopped):
             await daemon.run(lambda: Shoald(config, dependencies, log, daemon.stop))

@@ -119,7 +119,8 @@ class Daemon:
         problem = ""
         while True:
             await asyncio.sleep(interval_s)
-            served, before = self._served, problem
+            served = self._served
+            before = problem
             try:
                 if served is not None and not self.stop.is_set():
                     async with asyncio.timeout(interval_s):

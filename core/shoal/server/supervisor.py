@@ -79,7 +79,8 @@ class Supervisor:
         await self.close()
 
     async def _supervise(self, name: str, run: Callable[[], Awaitable[None]]) -> None:
-        attempt, job = 0, f"the task {name!r}"
+        attempt = 0
+        job = f"the task {name!r}"
         while True:
             begin_ms = self._clock.monotonic_ms()
             healthy = asyncio.get_running_loop().call_later(_HEALTHY_MS / 1000, self._failures.clear, job)
@@ -120,7 +121,8 @@ class Supervisor:
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         """Stop shoald if a task's restart loop has crashed, because nothing would restart that task any more."""
-        error, name = None if task.cancelled() else task.exception(), task.get_name()
+        error = None if task.cancelled() else task.exception()
+        name = task.get_name()
         if error is None:
             return
         _log.error("task %r cannot be restarted, so shoald stops: %s", name, error, exc_info=error)

@@ -98,7 +98,8 @@ def _having_tags(driver: str, tags: Sequence[int]) -> tuple[str, str, tuple[int,
 
     SQLite joins at most 64 tables, so only the rarest tags get a join each. A counting subquery checks the rest.
     """
-    joined, counted = tags[:_JOINED_TAGS], tags[_JOINED_TAGS:]
+    joined = tags[:_JOINED_TAGS]
+    counted = tags[_JOINED_TAGS:]
     joins = "".join(
         f" JOIN tagged b{i} ON b{i}.tag = ? AND b{i}.position = {driver}.position" for i in range(len(joined))
     )
@@ -158,7 +159,8 @@ def select(
         sql += f" AND NOT (t.name IN ({_marks(BOARD_READINGS)}) AND s.name GLOB ?)"
         extra += (*BOARD_READINGS, BOARD_STREAMS)
     when, times = happened_in(connection, span_of(selection))
-    sql, extra = sql + when, extra + times
+    sql = sql + when
+    extra = extra + times
     return f"{sql} ORDER BY {driver} {in_order(bounds)} LIMIT ?", (*arguments, *extra, bounds.limit)
 
 

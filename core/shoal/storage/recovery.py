@@ -203,7 +203,8 @@ def _is_cache(config: Config, files: Files) -> bool:
     In JetStream mode, write a marker file into a new directory. Raises ConfigError if the directory belongs to another
     mode or another JetStream cluster.
     """
-    data_dir, marker = config.data_dir, config.data_dir / CACHE
+    data_dir = config.data_dir
+    marker = config.data_dir / CACHE
     if config.mode != "jetstream":
         if marker.exists():
             raise ConfigError(

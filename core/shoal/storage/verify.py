@@ -170,7 +170,8 @@ class GradualCheck:
         self._steps.close()
 
     def _run(self, bookmark: Bookmark, vfs: str | None, *, is_catalogue: bool) -> Generator[bool]:
-        path, found = self._path, self._found
+        path = self._path
+        found = self._found
         try:
             forget_cached(path)
             with closing(
@@ -197,7 +198,8 @@ def _verify_journal(directory: Path, applied: list[int], found: Verification) ->
     paths = SegmentFiles(files, directory).paths() if directory.exists() else []
     known = len(found.problems)
     before: Scan | None = None
-    first_index, last_index = 0, 0
+    first_index = 0
+    last_index = 0
     is_witness = False
     for path in paths:
         found.segments += 1
@@ -250,7 +252,8 @@ def _check_segment_end(path: Path, read: Scan, found: Verification) -> None:
 
 def _compare(directory: Path, journal: tuple[int, int], applied: list[int], found: Verification) -> None:
     first, last = journal
-    newest, oldest = max(applied, default=0), min(applied, default=0)
+    newest = max(applied, default=0)
+    oldest = min(applied, default=0)
     if newest > last:
         found.add(
             str(directory),

@@ -150,7 +150,8 @@ def _missing(
         by_stream[copy.stream_id].append(copy)
     left_out: set[int] = set()
     for stream_id, of_stream in by_stream.items():
-        head, ids = queries.head(connection, stream_id), [copy.event.event_id for copy in of_stream]
+        head = queries.head(connection, stream_id)
+        ids = [copy.event.event_id for copy in of_stream]
         known = queries.stored_ids(connection, stream_id, ids)
         origins = [queries.stored_ids(connection, each, ids) for each in _origins(stream_id, prefixes)]
         for place, _, event in of_stream:

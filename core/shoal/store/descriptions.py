@@ -49,7 +49,8 @@ class LocalDescriptions:
     async def index(self) -> DescriptionIndex:
         """Return everything that this node has stored. The result is cached until something changes."""
         if (revisions := self._documents.saved_revisions(_DOCUMENT_IDS)) != self._indexed:
-            shards, overridden = await self._discovered(), await self._overrides()
+            shards = await self._discovered()
+            overridden = await self._overrides()
             # Another caller may have built the index meanwhile, and its users compare it by identity.
             if revisions != self._indexed:
                 self._index = DescriptionIndex(

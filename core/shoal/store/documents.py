@@ -269,7 +269,8 @@ class RevisedDocuments:
 
     async def load(self, name: str, decode: Decode[T]) -> Revision[T]:
         """Return the latest revision that this node knows, from the cache if possible. Raises Unavailable."""
-        context, document_id = self._context, PRIVATE_PREFIX + name
+        context = self._context
+        document_id = PRIVATE_PREFIX + name
         found = self._loaded.get(document_id)
         if found is None or found.number < context.memory.revisions.get(document_id, 0):
             saved = await context.read_applied(context.queries.snapshots, document_id, None, True)  # noqa: FBT003 - the arguments are passed by position

@@ -80,7 +80,8 @@ class LocalStore:
 
     def node_damage(self) -> dict[str, str]:
         """Map the leader's id to a description of its damaged stores. Empty on other nodes and without damage."""
-        leadership, sentences = self._context.leadership, self._context.damage()
+        leadership = self._context.leadership
+        sentences = self._context.damage()
         leader = leadership.leader if leadership.serves else None
         return {leader: "; ".join(sentences)} if sentences and leader is not None else {}
 

@@ -155,11 +155,14 @@ class _RollUpNotes:
         policies: Sequence[RetentionPolicy],
         tried: dict[str, Finding] | None,
     ) -> None:
-        self._context, self._reports, self._policies = context, reports, policies
+        self._context = context
+        self._reports = reports
+        self._policies = policies
         self._intervals = {**context.memory.state.roll_up_ms, policies[0].name: policies[0].roll_up_ms or 0}
         self._notes: list[Finding] = []
         self._other_interval: Finding | None = None
-        self._trials, self._noted = SAMPLED_MAX if tried is None else 0, 0
+        self._trials = SAMPLED_MAX if tried is None else 0
+        self._noted = 0
         self.tried = tried or {}
 
     async def collect(self) -> list[Finding]:
@@ -289,13 +292,15 @@ class LocalRetention(Retention):
     async def examine(self, name: str) -> builtins.list[Finding]:
         """Return only the findings of `explain`, which costs much less. They repeat the latest trials of roll-ups."""
         check_subscription_name(name, self._context.limits)
-        policy, tried = policy_named(await self.list(), name), self._tried.get(name, {})
+        policy = policy_named(await self.list(), name)
+        tried = self._tried.get(name, {})
         planned = await self._plan(policy, self._context.steady_us(), STATUS, tried)
         return self._note(planned)
 
     def _note(self, planned: _Planned) -> builtins.list[Finding]:
         """Keep and return a plan's findings. A partial plan leaves the holds that the last review has found."""
-        name, found = planned.plan.name, planned.findings
+        name = planned.plan.name
+        found = planned.findings
         if planned.plan.at_least:
             held = {each.subject: each for each in self._noted.get(name, ()) if each.kind == _HELD}
             found = [
@@ -330,7 +335,8 @@ class LocalRetention(Retention):
         tried: dict[str, Finding] | None = None,
     ) -> _Planned:
         """Find out what the policy would remove now. Roll-ups are tried out unless `tried` is given."""
-        clock, before_us = self._context.clock_state(), _expired_before_us(policy, now_us)
+        clock = self._context.clock_state()
+        before_us = _expired_before_us(policy, now_us)
         streams = events = size = 0
         held: dict[str, Finding] = {}
         counts = Counter[str]()
@@ -398,7 +404,8 @@ class LocalRetention(Retention):
 
     async def _archive_problems(self, policies: Sequence[RetentionPolicy]) -> builtins.list[Finding]:
         """Check the archives that get the events which the first of `policies` removes."""
-        context, policy = self._context, policies[0]
+        context = self._context
+        policy = policies[0]
         names = {
             each.archive
             for each in policies
@@ -409,7 +416,8 @@ class LocalRetention(Retention):
     async def _why_kept(self, found: _Found, before_us: int | None) -> builtins.list[Finding]:
         """Return why a stream's events beyond the policy's limits stay. Each subject names a reason, and no stream."""
         stream_id, (first, end, last, _), recent = found
-        store, states = self._context.name, self._context.memory.subscriptions
+        store = self._context.name
+        states = self._context.memory.subscriptions
 
         def kept(subject: str, why: str, remedy: str) -> Finding:
             what = f"old events of {stream_id!r} stay because {why}"
@@ -479,7 +487,9 @@ class LocalRetention(Retention):
 
     async def _surplus(self, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None) -> _Found:
         """Return the events that the policy would remove from a stream. Raises StreamNotFound, StreamTombstoned."""
-        context, stream_id, last = self._context, stream.stream_id, stream.version
+        context = self._context
+        stream_id = stream.stream_id
+        last = stream.version
         end = recent = 0
         if before_us is not None:
             head = await live_head(context, stream_id)
@@ -502,7 +512,10 @@ class LocalRetention(Retention):
         # Every node samples its clock, so that it already knows whether the clock is reliable if it becomes leader.
         context.steady_us()
         if not (context.is_open and context.leadership.serves and context.memory.state.policies):
-            self._noted, self._tried, self._review_at_s, self._trials_at_s = {}, {}, 0.0, 0.0
+            self._noted = {}
+            self._tried = {}
+            self._review_at_s = 0.0
+            self._trials_at_s = 0.0
             context.failures.clear(self._job)
             self._timer = self._loop.call_later(INTERVAL_S, self._poll)
             return
@@ -561,7 +574,8 @@ class LocalRetention(Retention):
 
     async def _remove_surplus(self, *, force: bool) -> int:
         """Remove the events that are beyond a policy's limits, and return how many were removed."""
-        removed, now_s = 0, self._loop.time()
+        removed = 0
+        now_s = self._loop.time()
         self._held = {stream_id: until_s for stream_id, until_s in self._held.items() if until_s > now_s}
         failed: set[str] = set()
         nearly_due: builtins.list[tuple[RetentionPolicy, str, int]] = []
@@ -577,7 +591,8 @@ class LocalRetention(Retention):
                     policy not in self._context.memory.state.policies
                 ):  # A round over many streams takes minutes.
                     break
-                events, least = found.end - found.first, _least_of(found.version + 1 - found.first)
+                events = found.end - found.first
+                least = _least_of(found.version + 1 - found.first)
                 if events >= least:
                     removed += await self._remove(policy, stream_id, found.end, failed, force=force)
                 elif 2 * events >= least and len(nearly_due) < NEARLY_DUE_MAX:
@@ -613,7 +628,8 @@ class LocalRetention(Retention):
         try:
             await context.read_barrier(None)
             head = await live_head(context, stream_id)
-            end, reports = max(end, head.visible_from), self._streams.roll_up_reports
+            end = max(end, head.visible_from)
+            reports = self._streams.roll_up_reports
             # A policy never skips roll-ups, not even on a full disk.
             how = Options(ignore_holds=force, policy=policy)
             done = await remove_before(

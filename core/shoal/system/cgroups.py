@@ -33,10 +33,12 @@ def limit_memory(machine: Memory, root: Path = Path("/")) -> Memory:
 def limit_processors(count: int, root: Path = Path("/")) -> int:
     """Return `count`, capped by this process's CPU quota. The quota is rounded up to whole processors."""
     for group in _groups(root, "cpu"):
-        quota, period = _number(group / "cpu.cfs_quota_us"), _number(group / "cpu.cfs_period_us")
+        quota = _number(group / "cpu.cfs_quota_us")
+        period = _number(group / "cpu.cfs_period_us")
         words = _read(group / "cpu.max").split()
         if len(words) == 2 and all(word.isdecimal() for word in words):
-            quota, period = int(words[0]), int(words[1])
+            quota = int(words[0])
+            period = int(words[1])
         if quota and period:
             count = min(count, -(-quota // period))
     return count

@@ -54,7 +54,8 @@ class LogRateLimiter(Generic[T]):
         Otherwise return how many repeats were suppressed since the message was last logged. A suppressed `record` is
         kept, so that the `take_ended` method can return it later.
         """
-        now_s, kind = self._now_s(), _NUMBERS.sub("0", line)
+        now_s = self._now_s()
+        kind = _NUMBERS.sub("0", line)
         repeats = self._repeats.pop(kind, None)
         if repeats is None or now_s - repeats.last_s > QUIET_S:
             repeats = _Repeats()
@@ -70,7 +71,9 @@ class LogRateLimiter(Generic[T]):
         if repeats.times >= FREE:
             repeats.until_s = now_s + repeats.pause_s
             repeats.pause_s = min(2 * repeats.pause_s, PAUSE_S_MAX)
-        suppressed, repeats.suppressed, repeats.last = repeats.suppressed, 0, None
+        suppressed = repeats.suppressed
+        repeats.suppressed = 0
+        repeats.last = None
         return suppressed
 
     @property
@@ -87,5 +90,6 @@ class LogRateLimiter(Generic[T]):
         for repeats in self._repeats.values():
             if repeats.last is not None and self._now_s() - repeats.last_s >= ENDED_AFTER_S:
                 found.append((repeats.last, repeats.suppressed - 1))
-                repeats.suppressed, repeats.last = 0, None
+                repeats.suppressed = 0
+                repeats.last = None
         return found

@@ -105,7 +105,8 @@ class ClockLoop:
         if self._running:
             return
         self.follow()
-        self._running, now_ms = True, self._clock.monotonic_ms()
+        self._running = True
+        now_ms = self._clock.monotonic_ms()
         try:
             while (callback := self._take(now_ms)) is not None:
                 callback()

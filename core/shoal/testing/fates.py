@@ -79,7 +79,8 @@ def _sectors(op: Write | Resize, rng: random.Random) -> int:
     if isinstance(op, Resize):
         return _WHOLE
     count = len(op.data) // SECTOR
-    some, others = rng.getrandbits(count), rng.getrandbits(count)
+    some = rng.getrandbits(count)
+    others = rng.getrandbits(count)
     return rng.choice((some, some & others, some | others))
 
 

@@ -119,7 +119,8 @@ def check_expected(history: History) -> list[str]:
         first = history.by_id.get(operation.events[0].event_id)
         if first is None or operation is not _only_sender(history, first.event_id):
             continue
-        version, expected = first.version, operation.expected_version
+        version = first.version
+        expected = operation.expected_version
         deleted = first.stream_id in history.deletes
         if expected == STREAM_EXISTS:
             if version == 0:
@@ -253,7 +254,8 @@ def _observations(history: History) -> Iterator[_Point]:
             yield _Point(operation, point, point, operation.invoked_us, done_us, reported)
         elif operation.version is not None and (operation.conflict or (read and operation.kind == "read")):
             stream = history.streams.get(operation.stream_id, {})
-            last, following = stream.get(operation.version), stream.get(operation.version + 1)
+            last = stream.get(operation.version)
+            following = stream.get(operation.version + 1)
             low = 1 if last is None else last.position * 2 + 1
             high = math.inf if following is None else following.position * 2 - 1
             if last is None and operation.version != NO_STREAM:
@@ -272,12 +274,14 @@ def _contradictions(points: Iterable[_Point]) -> Iterator[tuple[_Point, _Point]]
     # A heap of the operations in progress, ordered by completion time. Each entry is (completion time, sequence number,
     # assigned linearization point, the operation that forced that point).
     running: list[tuple[float, int, int, _Point]] = []
-    reached, by = 0, None
+    reached = 0
+    by = None
     for number, point in enumerate(sorted(points, key=lambda point: point.invoked_us)):
         while running and running[0][0] < point.invoked_us:
             _, _, place, done = heapq.heappop(running)
             if place > reached:
-                reached, by = place, done
+                reached = place
+                by = done
         if by is not None and reached > point.high:
             yield by, point
             continue
@@ -316,7 +320,8 @@ def _range(history: History, operation: Operation) -> Iterator[HistoryEvent]:
         stream = history.streams.get(operation.stream_id, {})
         head = -1 if operation.version is None else operation.version
         return (stream[n] for n in range(operation.after, head + 1) if n in stream)
-    store, head = history.by_position, operation.position or 0
+    store = history.by_position
+    head = operation.position or 0
     return (store[n] for n in range(operation.after + 1, head + 1) if n in store)
 
 

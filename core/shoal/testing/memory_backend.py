@@ -59,7 +59,8 @@ class MemoryDatabase:
 
     def apply(self, entries: Sequence[ApplyEntry]) -> None:
         """Write and commit the changes of `entries`, and remove the rows of the events that they delete."""
-        store, last = self._store, entries[-1]
+        store = self._store
+        last = entries[-1]
         for entry in entries:
             for part in entry.stores:
                 store.apply(part.changes, part.state)

@@ -87,7 +87,9 @@ class _Context(StoreContext):
     """Follows its caller to another event loop, and does the work that is due by the clock before each read."""
 
     def __init__(self, name: str, clock: Clock, limits: Limits) -> None:
-        log, database, loop = InstantLog(), MemoryDatabase(), ClockLoop(clock)
+        log = InstantLog()
+        database = MemoryDatabase()
+        loop = ClockLoop(clock)
         self._clock_loop = loop
         # A new board removes nothing by age for a day. This one has been running for that long.
         steady = SteadyTime(Observed(clock.wall().epoch_us, STEADY_MS))

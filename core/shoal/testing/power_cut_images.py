@@ -64,7 +64,8 @@ def images(log: WriteLog, target: Path, count: int, seed: int) -> Iterator[Image
     """
     cuts = log.cuts()
     rng = random.Random(seed)  # noqa: S311 - must be reproducible
-    state, done = DiskState(), 0
+    state = DiskState()
+    done = 0
     for number in range(count):
         cut = cuts[int((number + rng.random()) * len(cuts) / count)]
         for entry in log.entries[done:cut]:
@@ -135,7 +136,8 @@ class _Builder:
             self.directory(place, child)
 
     def _content(self, node: int) -> bytearray:
-        durable, waiting = self._state.contents[node], self._state.unsynced[node]
+        durable = self._state.contents[node]
+        waiting = self._state.unsynced[node]
         if not waiting:
             return durable
         fate = self._rng.choice(FATES)

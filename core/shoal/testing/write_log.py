@@ -156,7 +156,8 @@ class Recorder:
 
     def rename(self, source: Path, target: Path) -> None:
         """Record an atomic rename."""
-        parent, to_parent = self._find(source.parent), self._find(target.parent)
+        parent = self._find(source.parent)
+        to_parent = self._find(target.parent)
         node = parent.children.pop(source.name)
         to_parent.children[target.name] = node
         self.log.entries.append(Rename(parent.id, source.name, to_parent.id, target.name, node.id))

@@ -66,7 +66,8 @@ class ApprovedDisk:
     def status(self) -> UsbDisks:
         """List the disks that are plugged in."""
         with self._locked():
-            approval, disks = self._approval(), tuple(map(describe, attached(self._paths)))
+            approval = self._approval()
+            disks = tuple(map(describe, attached(self._paths)))
             unreadable = "" if self._paths.disk_approval.exists() else None
             return UsbDisks(disks, unreadable if approval is None else approval.id, self.problem)
 
@@ -115,7 +116,8 @@ class ApprovedDisk:
                 return
             if volumes != self._tried or now_s >= self._retry_s:
                 self._release()
-                self._tried, self._retry_s = volumes, now_s + RETRY_S
+                self._tried = volumes
+                self._retry_s = now_s + RETRY_S
                 self.problem = self._mount_one_of(volumes)
 
     def _mount_one_of(self, volumes: list[Volume]) -> str | None:
@@ -202,7 +204,8 @@ class ApprovedDisk:
 
 
 def _has_key(top: Path, approval: _Approval) -> bool:
-    file, key = top / _KEY_FILE, approval.key.encode()
+    file = top / _KEY_FILE
+    key = approval.key.encode()
     return (
         file.is_file() and file.stat().st_size == len(key) and secrets.compare_digest(file.read_bytes(), key)
     )

@@ -13,7 +13,13 @@ from typing import Final
 from shoal.firmware.device import FileSystem
 from shoal_device.paths import STORE_USER
 
-_READ_ONLY, _NO_SUID, _NO_DEVICES, _NO_EXEC, _NO_LINKS, _NO_ATIME, _BIND = 1, 2, 4, 8, 256, 1024, 4096
+_READ_ONLY = 1
+_NO_SUID = 2
+_NO_DEVICES = 4
+_NO_EXEC = 8
+_NO_LINKS = 256
+_NO_ATIME = 1024
+_BIND = 4096
 _ONLY_DATA: Final = _NO_SUID | _NO_DEVICES | _NO_EXEC | _NO_LINKS | _NO_ATIME
 _DETACH: Final = 2
 _log = logging.getLogger(__name__)
@@ -50,9 +56,11 @@ def _repair(device: Path, file_system: FileSystem) -> None:
     with device.open("rb") as volume:
         boot = volume.read(512).ljust(512, b"\0")
     if file_system == "exfat":
-        program, is_dirty = "/usr/sbin/fsck.exfat", boot[106] & 2
+        program = "/usr/sbin/fsck.exfat"
+        is_dirty = boot[106] & 2
     else:
-        program, is_dirty = "/sbin/fsck.fat", boot[65 if boot.startswith(b"FAT32", 82) else 37] & 1
+        program = "/sbin/fsck.fat"
+        is_dirty = boot[65 if boot.startswith(b"FAT32", 82) else 37] & 1
     if is_dirty:
         # A disk that could not be mended may still work. If it does not, the node reports its failed backups.
         done = subprocess.run([program, "-p", device], capture_output=True, check=False)  # noqa: S603 - fixed programs

@@ -109,7 +109,8 @@ class Boot:
         return f"shoal-{number[-6:] or self.release.board}"
 
     def _mount_data(self) -> None:
-        kernel, size = Linux(self.paths.card), self._card.size()
+        kernel = Linux(self.paths.card)
+        size = self._card.size()
         if data_partition.format_once(self._card, size, self._layout, kernel):
             self.log(f"formatted the data partition, {(size - self._layout.data.offset) // MIB} MiB")
         data_partition.mount(self._layout.data, self.paths.data, kernel)
@@ -151,7 +152,8 @@ class Boot:
             record.unlink()
 
     def _provision(self) -> None:
-        trying, found = self.problems.trying, None
+        trying = self.problems.trying
+        found = None
         with trying("read its provisioning block", _PROVISION):
             found = read_record(self._card, self._layout.blocks["provisioning"], Provisioning)
         with trying("keep a copy of its settings"):

@@ -76,7 +76,8 @@ class Broker:
                 self._move_damaged_database()
 
     def _configure(self, password: str) -> Service:
-        passwords, config = self._paths.run / "mosquitto.passwords", self._paths.run / "mosquitto.conf"
+        passwords = self._paths.run / "mosquitto.passwords"
+        config = self._paths.run / "mosquitto.conf"
         salt = os.urandom(12)
         hashed = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, _HASH_ROUNDS)
         passwords.touch(0o600)

@@ -95,7 +95,8 @@ def _first_sector(card: Card, table: int, index: int) -> int:
 
 
 def _set_end(card: Card, table: int, index: int, end: int) -> None:
-    sector, at = bytearray(card.read(table * SECTOR, SECTOR)), _TABLE + index * _ENTRY.size
+    sector = bytearray(card.read(table * SECTOR, SECTOR))
+    at = _TABLE + index * _ENTRY.size
     flags, first, _ = _ENTRY.unpack_from(sector, at)
     _ENTRY.pack_into(sector, at, flags, first, end - table - first)
     card.write(table * SECTOR, bytes(sector))

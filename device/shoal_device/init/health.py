@@ -47,7 +47,8 @@ class Heartbeat:
         """Process a message from the store."""
         for line in message.decode(errors="replace").splitlines():
             if line == "READY=1" and self.ready_since_s is None:
-                self.ready_since_s, self._due_s = now_s, now_s + self._timeout_s
+                self.ready_since_s = now_s
+                self._due_s = now_s + self._timeout_s
             elif line == "WATCHDOG=1":
                 self._due_s = max(self._due_s, now_s + self._timeout_s)
             elif line.startswith("STATUS="):
@@ -61,7 +62,8 @@ class Heartbeat:
         """
         if self.ready_since_s is not None:
             self.expect_start(now_s)
-        self.ready_since_s, self.status = None, ""
+        self.ready_since_s = None
+        self.status = ""
 
     def is_overdue(self, now_s: float) -> bool:
         """Whether the store's heartbeat is overdue, which means that the store hangs or keeps failing to start."""
@@ -91,7 +93,8 @@ class StoreHealth:
 
     def check(self, store: ServiceStatus | None, data: DataState, uptime_s: float, time_s: float) -> Action:
         """Report current problems and return the action to take. `store` is None if the store cannot be started."""
-        heartbeat, notes = self._heartbeat, self._notes
+        heartbeat = self._heartbeat
+        notes = self._notes
         if store is None or store.pid is None:
             heartbeat.ended(uptime_s)
         ready_s = heartbeat.ready_since_s

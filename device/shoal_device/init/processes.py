@@ -109,7 +109,8 @@ class Processes:
 
     def _start(self, name: str, now_s: float) -> None:
         each = self._all[name]
-        service, each.start_s = each.service, now_s
+        service = each.service
+        each.start_s = now_s
         each.starts += 1
         try:
             process = each.process = subprocess.Popen(
@@ -141,7 +142,9 @@ class Processes:
         ran_long = now_s - each.start_s > 2 * LONGEST_DELAY_S
         each.failures = 1 if ran_long else each.failures + 1
         each.start_s = now_s + backoff(each.failures, 1.0, LONGEST_DELAY_S)
-        each.process, each.kill_s, each.last_exit = None, None, how
+        each.process = None
+        each.kill_s = None
+        each.last_exit = how
         append_log(self._paths, name, f"shoal: {name} ended ({how})\n".encode())
 
     def _collect(self, name: str, pipe: IO[bytes]) -> None:

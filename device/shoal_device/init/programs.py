@@ -30,7 +30,8 @@ class Programs:
 
     def services(self) -> dict[str, Service]:
         """The services that should run now. The agent always runs, because it reports the board's problems."""
-        paths, settings = self._paths, self._settings
+        paths = self._paths
+        settings = self._settings
         agent: tuple[str, ...] = (sys.executable, "-m", "shoal_device.board_agent", "--root", str(paths.root))
         agent += ("--node", settings.node_id, "--interval", str(settings.reading_interval_s))
         services = {"agent": Service(agent, oom_score=500)}

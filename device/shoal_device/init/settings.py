@@ -27,7 +27,8 @@ def saved_provisioning(paths: BoardPaths) -> Provisioning | None:
 
 def save_provisioning(paths: BoardPaths, provisioning: Provisioning) -> None:
     """Back up the provisioning record to the data partition, unless the backup is already current."""
-    file, content = paths.system / "provisioning.json", msgspec.json.encode(provisioning)
+    file = paths.system / "provisioning.json"
+    content = msgspec.json.encode(provisioning)
     if not file.exists() or file.read_bytes() != content:
         write_durably(file, content)
 
@@ -38,7 +39,8 @@ def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
     After `--new-credentials`, they replace the former ones. The call is safe to repeat after a power cut.
     """
     pending = read_record(card, layout.blocks["credentials"], Credentials)
-    credentials, tokens = pending or Credentials(), TokenFile(paths.store)
+    credentials = pending or Credentials()
+    tokens = TokenFile(paths.store)
     owner = _new_owner(card, layout, paths)
     replaces = any(token.id == owner for token in credentials.tokens)
     # With a new authority, a board that has got other members since it was flashed would be cut off from them.
@@ -79,7 +81,8 @@ def _new_owner(card: Card, layout: Layout, paths: BoardPaths) -> str:
 
 
 def _revoke_others(paths: BoardPaths, owner: str, credentials: Credentials) -> None:
-    done, tokens = paths.system / "owner", TokenFile(paths.store)
+    done = paths.system / "owner"
+    tokens = TokenFile(paths.store)
     if done.exists() and done.read_bytes() == owner.encode():
         return
     # An earlier release has imported the token without revoking the others.

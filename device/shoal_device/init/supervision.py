@@ -32,7 +32,8 @@ class Supervision:
     """Runs a board's services after `Boot.prepare` has finished."""
 
     def __init__(self, boot: Boot) -> None:
-        paths, now_s = boot.paths, time.monotonic()
+        paths = boot.paths
+        now_s = time.monotonic()
         self._boot = boot
         self._selector = selectors.DefaultSelector()
         self._processes = Processes(paths, self._selector, self._clean_up)
@@ -53,7 +54,8 @@ class Supervision:
 
     def step(self) -> bool:
         """Run one iteration of the loop, which takes a second. Returns False if the board must be reset."""
-        now_s, data = time.monotonic(), state_of(self._boot.paths.data)
+        now_s = time.monotonic()
+        data = state_of(self._boot.paths.data)
         self._processes.reconcile(self._wanted(), now_s)
         self._processes.reap_orphans()
         action = self._health.check(self._processes.status().get("store"), data, now_s, time.time())
@@ -108,7 +110,8 @@ class Supervision:
             self._boot.log(f"READY after {time.monotonic():.1f} s: {self._heartbeat.status}")
 
     def _check_network(self, now_s: float) -> None:
-        paths, problems = self._boot.paths, self._boot.problems
+        paths = self._boot.paths
+        problems = self._boot.problems
         found = addresses(paths)
         if found and found != self._addresses:
             self._boot.log(f"{self._boot.settings.node_id} has the address {', '.join(found)}")

@@ -88,7 +88,8 @@ def _replace_store(paths: BoardPaths, order: AnyOrder, progress: Progress) -> No
 
 
 def _restored(paths: BoardPaths, request: StartRestore, progress: Progress) -> Restored:
-    config, read_bytes = store_config(paths), 0
+    config = store_config(paths)
+    read_bytes = 0
     total_bytes = 2 * sum(request.sizes)  # each file is read for its check, and again for its content
 
     def advance(size: int) -> None:
@@ -181,7 +182,8 @@ def _remove_order(paths: BoardPaths) -> None:
 
 def _publishing(paths: BoardPaths, order_id: str, monotonic: Callable[[], float]) -> Progress:
     """Return a function that logs each step, and publishes the progress for the agent."""
-    last_step, due_s = "", 0.0
+    last_step = ""
+    due_s = 0.0
 
     def publish(step: str, done: int, total: int) -> None:
         nonlocal last_step, due_s
@@ -189,7 +191,8 @@ def _publishing(paths: BoardPaths, order_id: str, monotonic: Callable[[], float]
             print_line(step)
         elif monotonic() < due_s:
             return
-        last_step, due_s = step, monotonic() + _PROGRESS_S
+        last_step = step
+        due_s = monotonic() + _PROGRESS_S
         status = SalvageStatus("running", order_id, step, done, total)
         write_durably(paths.salvage_progress, msgspec.json.encode(status))
 

@@ -26,7 +26,8 @@ class AppCheck:
     def observe(self, service: ServiceStatus | None, now_s: float) -> None:
         """Record the current status of the user's program. `service` is None if init has not started it."""
         if service != self._service:
-            self._service, self._since_s = service, now_s
+            self._service = service
+            self._since_s = now_s
         self._now_s = now_s
 
     def state(self, service: ServiceStatus | None) -> AppState:

@@ -66,7 +66,8 @@ class RaucEngine:
     def write(self, bundle: Path, slot: Slot, progress: Callable[[int], None]) -> None:
         if _MOUNTED_BUNDLE.is_mount():  # left mounted because RAUC was killed during an earlier installation
             subprocess.call(("/bin/umount", _MOUNTED_BUNDLE))
-        total, before = sum(image.size for image in read_bundle(bundle).images), self._written(slot)
+        total = sum(image.size for image in read_bundle(bundle).images)
+        before = self._written(slot)
         completed = MatchRule(type="signal", interface=_INSTALLER.interface, member="Completed")
         with _service() as bus, bus.filter(completed) as signals:
             _call(bus, message_bus.AddMatch(completed))

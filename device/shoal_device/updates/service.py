@@ -75,7 +75,8 @@ class UpdateService:
             await asyncio.to_thread(self._expand, sha256, running)
 
     def _expand(self, sha256: str, running: Slot) -> None:
-        layout, delta = parse_layout(self._paths.layout.read_bytes()), self.bundles.file(sha256)
+        layout = parse_layout(self._paths.layout.read_bytes())
+        delta = self.bundles.file(sha256)
         boot, root = (self._paths.root / of(running).device.lstrip("/") for of in (layout.boot, layout.root))
         work = self._paths.bundles.with_suffix(".work")
         shutil.rmtree(work, ignore_errors=True)  # left over after a power cut

@@ -44,7 +44,8 @@ class UpdateSteps:
 
     def status(self) -> UpdateStatus:
         """The state of updates. This does not block."""
-        record, phase = self.record, self._phase()
+        record = self.record
+        phase = self._phase()
         pending = None if record.pending is None else record.pending.firmware
         return UpdateStatus(phase, self._running(), pending, record.working.get(self._other), record.failures)
 
@@ -109,7 +110,8 @@ class UpdateSteps:
 
         Returns the argument to pass to the `reboot` system call.
         """
-        pending, system = self.record.pending, self._system
+        pending = self.record.pending
+        system = self._system
         if pending is None or self._phase() != "installed":
             return ""
         last_crash = system.crashes[-1] if system.crashes else None
@@ -126,7 +128,8 @@ class UpdateSteps:
 
     def confirm(self) -> None:
         """Make the running firmware permanent. The store's data format (its feature level) is not upgraded."""
-        record, running = self.record, self._running()
+        record = self.record
+        running = self._running()
         self._selector.confirm(self._system.slot)
         banned = tuple(each for each in record.banned if each != running.sha256)
         working = record.working | {self._system.slot: running}
@@ -152,7 +155,9 @@ class UpdateSteps:
         return "installing" if pending.stage == "writing" else "installed"
 
     def _running(self) -> Firmware:
-        record, slot, release = self.record, self._system.slot, self._system.release
+        record = self.record
+        slot = self._system.slot
+        release = self._system.release
         if record.pending is not None and record.pending.slot == slot:
             return record.pending.firmware
         return record.working.get(slot, Firmware(release.version, release.feature_level))
@@ -171,11 +176,10 @@ class UpdateSteps:
         return FailedCheck(_UNEXPLAINED, own_fault=before + 1 >= UNEXPLAINED_TRIES)
 
     def _fail(self, pending: Pending, objection: FailedCheck) -> None:
-        record, firmware = self.record, pending.firmware
-        number, booted = (
-            record.failures[-1].number + 1 if record.failures else 1,
-            pending.stage == "restarting",
-        )
+        record = self.record
+        firmware = pending.firmware
+        number = record.failures[-1].number + 1 if record.failures else 1
+        booted = pending.stage == "restarting"
         failure = UpdateFailure(
             number, firmware, objection.reason, booted, objection.own_fault, objection.log
         )

@@ -161,17 +161,20 @@ class Updater:
             fill = partial(self._engine.write, bundle, progress=progress)
             written = await asyncio.to_thread(self._steps.write, pending, fill)
         finally:
-            self._to_write, self._percent = None, 0
+            self._to_write = None
+            self._percent = 0
         if written and reboot:
             await self._restart(system)
 
     async def _evaluate_trial(self, system: SystemStatus, uptime_s: float) -> None:
-        pending, store = self._steps.record.pending, system.services.get("store")
+        pending = self._steps.record.pending
+        store = system.services.get("store")
         before = Connectivity() if pending is None else pending.contacts
         objection = await self._gate.examine(system, before) or await self._examine_engine()
         culprit = "store"
         if objection is None:
-            objection, culprit = await self._examine_app(system), "app"
+            objection = await self._examine_app(system)
+            culprit = "app"
         if objection is not None or self._steady is None or self._steady[0] != store:
             self._steady = None if objection else (store, uptime_s)
         elif uptime_s - self._steady[1] >= STEADY_S:
@@ -226,7 +229,8 @@ class Updater:
         if reason := await self._why_unreadable(self.status().pending):
             await asyncio.to_thread(self._steps.discard, reason)
             raise InvalidRequest(reason)
-        contacts, app = await self._gate.connectivity(system), self._app.state(system.services.get("app"))
+        contacts = await self._gate.connectivity(system)
+        app = self._app.state(system.services.get("app"))
         await self._request_restart(await asyncio.to_thread(self._steps.prepare_restart, contacts, app))
 
     async def _request_restart(self, argument: str) -> None:

@@ -100,7 +100,8 @@ class ClusterClient:
     @asynccontextmanager
     async def download(self, path: str, params: Mapping[str, str]) -> AsyncIterator[AsyncIterator[bytes]]:
         """Stream the response of the first available node in chunks. Raises the last node's ShoalError."""
-        outgoing, headers = HttpRequest("GET", path, params), {"Accept": "*/*"}
+        outgoing = HttpRequest("GET", path, params)
+        headers = {"Accept": "*/*"}
         async with AsyncExitStack() as stack:
             waiting = [(url, self._first_limits()) for url in await self.own_urls()]
             while True:

@@ -72,7 +72,8 @@ class DeviceClient:
         `progress` is called with the number of bytes that the board has received so far, and the file's size.
         """
         sha256, total = await asyncio.to_thread(_describe, file)
-        path, size = f"{collection}/{sha256}", CHUNK_BYTES
+        path = f"{collection}/{sha256}"
+        size = CHUNK_BYTES
         state = await self.get(path, Upload)
         while not state.complete:
             progress(state.received_bytes, total)

@@ -181,7 +181,8 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
     responding = {each["node_id"]: each for each in reported_views(responses)}
     clusters = {each.url: each.error.facts.get("cluster_id") for each in responses if each.error}
     for member in cluster_findings.unreachable(view):
-        name, url = member["id"], member["url"].rstrip("/")
+        name = member["id"]
+        url = member["url"].rstrip("/")
         if _was_wiped(view, name):
             continue  # It runs, and another finding says how to add it again.
         if name not in responding:

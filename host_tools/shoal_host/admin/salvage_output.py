@@ -67,14 +67,16 @@ def explaining_failure(*, after_ctrl_c: str) -> Iterator[None]:
 @contextmanager
 def showing_progress(*, quiet: bool) -> Iterator[Progress]:
     """Yield a function that shows a step and its progress on stderr. `quiet` applies if that is not a terminal."""
-    shown, due_s = ("", 0), 0.0
+    shown = ("", 0)
+    due_s = 0.0
     with steps(quiet=quiet) as show:
 
         def progress(step: str, done: int, total: int) -> None:
             nonlocal shown, due_s
             percent = 100 * done // total // _LINE_PERCENT * _LINE_PERCENT if total else 0
             if step != shown[0] or (percent != shown[1] and time.monotonic() >= due_s):
-                shown, due_s = (step, percent), time.monotonic() + SHOW_AFTER_S
+                shown = (step, percent)
+                due_s = time.monotonic() + SHOW_AFTER_S
                 show(one_line(f"{step}, {percent}%" if percent else step))
 
         yield progress

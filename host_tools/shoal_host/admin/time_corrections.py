@@ -74,7 +74,8 @@ async def times_in(store: Store, events: EventRange) -> Times:
     found: dict[int, int] = {}
     directions: tuple[tuple[Direction, int], ...] = (("forward", first - 1), ("backward", last + 1))
     for direction, start in directions:
-        after, limit = start, len(found) + COMPARED_EVENTS
+        after = start
+        limit = len(found) + COMPARED_EVENTS
         while len(found) < limit:
             count = min(_PAGE_EVENTS, limit - len(found), last - first + 2)
             page = await store.streams.read_all(after, count, direction, consistency="linearizable")
@@ -148,7 +149,8 @@ async def of_time(store: Store, since_us: int, until_us: int) -> EventRange:
 
 def shown_shift(shift_us: int) -> str:
     """Formats a shift as a user would type it."""
-    left, text = abs(shift_us), ""
+    left = abs(shift_us)
+    text = ""
     for unit in "dhms":
         count, left = divmod(left, DURATIONS_MS[unit] * 1000)
         text += f"{count}{unit}" if count else ""

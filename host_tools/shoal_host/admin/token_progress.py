@@ -71,7 +71,8 @@ def wait_for_all_nodes(
                 "run the command on a node that is running"
             )
         return False
-    until_s, reported = now_s() + patience_s, ""
+    until_s = now_s() + patience_s
+    reported = ""
     while waiting := _pending_nodes(load_record(data_dir) or TokenRecord(), token_id, made=made):
         if waiting != reported:
             note(f"this node {what}; waiting for {waiting}")

@@ -96,7 +96,8 @@ class ClusterKeys:
         """A new key and certificate that identify this node to its peers."""
         if not self._ca_file.exists():
             create_authority(self.directory, self.cluster_id)
-        authorities, key = load_authority(self.directory), make_key()
+        authorities = load_authority(self.directory)
+        key = make_key()
         certificate = sign(authorities.signing, make_request(node_id, key), self.cluster_id, node_id)
         return {
             "ca.pem": b"".join(roots(authorities.ca_pem)).decode(),  # the HTTPS authority has its own file

@@ -23,7 +23,8 @@ def image_pieces(layout: Layout, image: Path) -> Sectors:
 
     Raises Failure, OSError.
     """
-    manifest, card = read_manifest(layout, image), CardFile(image)
+    manifest = read_manifest(layout, image)
+    card = CardFile(image)
     if has_booted(layout, card):
         raise Failure(
             f"{image} is an image of a card that has been booted, and its data would not be "

@@ -45,7 +45,8 @@ def backing_files(root: Path) -> set[str]:
 
 
 def _describe(root: Path, entry: Path) -> Disk:
-    size, doubt = int(_text(entry / "size") or 0) * SECTOR, None
+    size = int(_text(entry / "size") or 0) * SECTOR
+    doubt = None
     if _text(entry / "removable") != "1":
         doubt = "is a fixed disk or a built-in card reader"
     elif size > _LARGE_BYTES:
@@ -74,7 +75,8 @@ def _unsuitable(entry: Path, size: int) -> str | None:
 
 def _in_use(root: Path, entry: Path) -> str | None:
     parts = [entry, *(file.parent for file in entry.glob("*/partition"))]
-    numbers, names = {_text(part / "dev") for part in parts}, {f"/dev/{part.name}" for part in parts}
+    numbers = {_text(part / "dev") for part in parts}
+    names = {f"/dev/{part.name}" for part in parts}
     mounts = [
         line.split(" ")
         for line in os.fsdecode((root / "proc/self/mountinfo").read_bytes()).split("\n")

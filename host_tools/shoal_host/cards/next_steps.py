@@ -59,7 +59,8 @@ def warn_of_remaining_access(release: Release, board: BoardRecords) -> None:
 def print_next_steps(provisioner: Provisioner, boards: Sequence[BoardRecords]) -> None:
     """Print what to do next with the boards on stderr, and a shell `export` line for reaching them on stdout."""
     for board in boards:
-        name, expected = board.provisioning.node_id, board.provisioning.shoald["bootstrap_expect"]
+        name = board.provisioning.node_id
+        expected = board.provisioning.shoald["bootstrap_expect"]
         if board.credentials.files.keys().isdisjoint({"key.pem", "join-token"}):
             note(f"{name} keeps its events, its identity and its tokens.")
         elif board.provisioning.new_owner:

@@ -56,7 +56,8 @@ class Provisioner:
         self._file = file
         self._base = base
         inventory = self.keys.inventory()
-        self._founders, self._made = inventory.founders, inventory.cards
+        self._founders = inventory.founders
+        self._made = inventory.cards
         self._starts_over = False
 
     def select(self, node_ids: Sequence[str], count: int) -> list[BoardTable]:
@@ -93,7 +94,8 @@ class Provisioner:
             self._founders = tuple(
                 each.node_id for each in everybody if not joins and not each.join_token_file
             )
-            self._made, self._starts_over = {}, True
+            self._made = {}
+            self._starts_over = True
         founding = set(self._founders).difference(self._made)
         checked = [
             self._checked(board, len(self._founders) if board.node_id in founding else 0) for board in boards
@@ -107,7 +109,8 @@ class Provisioner:
 
         `pending` contains the credentials that are on the card, but that the board has not imported yet.
         """
-        made, before = self._made.get(board.node_id), previous.shoald if previous else {}
+        made = self._made.get(board.node_id)
+        before = previous.shoald if previous else {}
         if made is None or before.get("cluster_id", self.keys.cluster_id) != self.keys.cluster_id:
             raise ConfigError(
                 "--ca-dir",
@@ -206,7 +209,8 @@ class Provisioner:
 
     def cluster_urls(self) -> list[str]:
         """Return the URLs of all boards that have a card, or that a new cluster waits for."""
-        inventory, listed = self.keys.inventory(), {board.node_id: board for board in self._file.board}
+        inventory = self.keys.inventory()
+        listed = {board.node_id: board for board in self._file.board}
         urls = []
         for name in dict.fromkeys((*inventory.founders, *inventory.cards)):
             card = inventory.cards.get(name, InventoryEntry(self._file.https, ""))

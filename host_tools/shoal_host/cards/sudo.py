@@ -11,7 +11,8 @@ from shoal.system.ownership import if_supported, is_root
 
 def give_to_caller(path: Path) -> None:
     """Under sudo, make the user who ran sudo the owner of `path`. Raises OSError."""
-    user, group = os.environ.get("SUDO_UID", ""), os.environ.get("SUDO_GID", "")
+    user = os.environ.get("SUDO_UID", "")
+    group = os.environ.get("SUDO_GID", "")
     if is_root() and user.isdecimal() and group.isdecimal():
         with if_supported():
             set_owner(path, int(user), int(group))

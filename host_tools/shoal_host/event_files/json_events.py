@@ -81,9 +81,11 @@ def whole_event(raw: bytes, place: str) -> NewEvent:
     except msgspec.ValidationError as error:
         raise InvalidRequest(f"{place} is not an event: {one_line(str(error))}") from error
     if whole.data_base64 is not None:
-        data, content_type = whole.data_base64, whole.data_content_type or BINARY
+        data = whole.data_base64
+        content_type = whole.data_content_type or BINARY
     elif whole.data:
-        data, content_type = bytes(whole.data), JSON
+        data = bytes(whole.data)
+        content_type = JSON
     else:
         raise InvalidRequest(f"{place} is not an event: Object missing required field `data`")
     metadata: Any = None if bytes(whole.metadata) == b"null" else whole.metadata.copy()
@@ -126,7 +128,8 @@ def allowing_nan(make: MakeEvent, no_readings: Counter[str]) -> MakeEvent:
 def read_whole_events(lines: Lines, no_readings: Counter[str], *, of_file: bool) -> Iterator[Record]:
     """Read events with all their fields from JSON input, which may also be the output of `shoal read --json`."""
     if _next_object(lines).strip() == b"{":  # a lone "{" starts an indented document, such as jq's output
-        number, document = lines.number + 1, bytearray()
+        number = lines.number + 1
+        document = bytearray()
         for piece in lines.pieces():
             document += piece
             if len(document) > LINE_BYTES:

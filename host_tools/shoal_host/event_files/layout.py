@@ -142,7 +142,8 @@ def find_layout(lines: Lines, form: TableOptions) -> Layout:
     if declared := _SEPARATOR_LINE.fullmatch(lines.beginning()):
         next(lines)
         form = form._replace(separator=declared[1].decode("latin-1"))
-    header, sample = None, []
+    header = None
+    sample = []
     for ahead in lines.ahead(FIRST_LINES):
         sample = [line.decode(errors="replace") + "\n" for line in ahead]
         header = _best(sample, form)
@@ -237,7 +238,8 @@ def _could_be_data(row: list[str]) -> bool:
 def _headers(sample: list[str], form: TableOptions) -> Iterator[_Header]:
     """Yield each possible header: a row that has all columns named in `form`, and only title lines above it."""
     above: list[list[str]] = []  # earlier rows that look like data rather than titles
-    is_first, first_match = True, None
+    is_first = True
+    first_match = None
     for at, line in enumerate(sample):
         if _is_blank(line):
             continue
@@ -274,7 +276,8 @@ def _follows_titles(header: _Header, above: list[list[str]], *, after_gap: bool)
 
     The check is strict, because mistaking a data row for the header would drop all data above that row.
     """
-    names, values = header.names, header.first_values
+    names = header.names
+    values = header.first_values
     if header.has_values or _may_lack_readings(header, above):
         return False
     if not above:

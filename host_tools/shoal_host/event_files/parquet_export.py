@@ -57,7 +57,8 @@ def write_parquet(
         beside = f"{name}.text"
         while beside in types:
             beside += ".text"
-        types[beside], sources[beside] = pa.string(), name
+        types[beside] = pa.string()
+        sources[beside] = name
         notes.append(
             f"a double cannot hold {count:,} of the values in the column {_shown(name)}: they are rounded or empty "
             f"there, and unchanged in the column {_shown(beside)}"
@@ -86,7 +87,8 @@ def _kind(value: object) -> str:
 
 def _is_printed_double(written: Decimal) -> bool:
     """Whether printing a double with that many digits gives `written`, as `%.17g` gives 0.10000000000000001 for 0.1."""
-    number, digits = float(written), len(written.as_tuple().digits)
+    number = float(written)
+    digits = len(written.as_tuple().digits)
     return isfinite(number) and Decimal(f"{number:.{digits - 1}e}") == written
 
 
@@ -154,13 +156,15 @@ def _misfit(value: object) -> object:
 
 
 def _row_groups(table: EventTable) -> Iterator[list[dict[str, Any]]]:
-    rows, held = [], 0
+    rows = []
+    held = 0
     for row, size in table.rows():
         rows.append(row)
         held += size
         if held >= _GROUP_BYTES or len(rows) * len(table.columns) >= _GROUP_CELLS:
             yield rows
-            rows, held = [], 0
+            rows = []
+            held = 0
     if rows:
         yield rows
 

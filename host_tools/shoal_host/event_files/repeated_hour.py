@@ -58,7 +58,8 @@ def resolved(rows: Iterable[TimedRow], lines: Lines) -> Iterator[TimedRow]:
     held: list[TimedRow] = []
     before: _Before | None = None
     for row in rows:
-        at, shift = row.since_epoch, row.shift
+        at = row.since_epoch
+        shift = row.shift
         if held and (not shift or abs(at - held[0].since_epoch) > shift):
             yield from _disambiguated(held, before, at) or _refuse(held)
             held = []
@@ -140,7 +141,8 @@ def _is_hourly(held: list[TimedRow], before: _Before | None, after: timedelta | 
 
     Two consecutive hourly readings then have the same local time.
     """
-    at, shift = held[0].since_epoch, held[0].shift
+    at = held[0].since_epoch
+    shift = held[0].shift
     neighbours = [each for each in (before and before.since_epoch, after) if each is not None]
     return (
         len(held) == 2 * (before.rows if before else 1)
@@ -150,7 +152,8 @@ def _is_hourly(held: list[TimedRow], before: _Before | None, after: timedelta | 
 
 
 def _refuse(held: list[TimedRow]) -> list[TimedRow]:
-    line, when = held[0].line, held[0].when
+    line = held[0].line
+    when = held[0].when
     raise InvalidRequest(
         f"line {line}: {when:%Y-%m-%d %H:%M:%S} came twice in {when.tzinfo}, where clocks went back, and the order "
         "of the rows does not show which is meant: send the rows of both hours in the order in which they were "

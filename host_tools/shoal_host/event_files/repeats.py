@@ -131,7 +131,8 @@ def _stored_reading(event: Event, *, are_timed: bool) -> _Reading:
 
 
 def _reading(data: bytes, time_us: int | None) -> _Reading:
-    values, times = set(), []
+    values = set()
+    times = []
     for name, text in _cells(data):
         if _PART_OF_TIME.search(text):
             times.append(text)

@@ -43,7 +43,8 @@ def signing_key(path: Path) -> Ed25519PrivateKey:
 
 
 def _create(path: Path) -> None:
-    key, pem = Ed25519PrivateKey.generate(), serialization.Encoding.PEM
+    key = Ed25519PrivateKey.generate()
+    pem = serialization.Encoding.PEM
     public_path = path.with_name(f"{path.name}.pub")
     with new_file(public_path) as public, new_file(path) as private:
         private.write(key.private_bytes(pem, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()))
@@ -70,11 +71,13 @@ def digest_of(file: BinaryIO) -> bytes:
 
 def check_signature(path: Path, public_key: str) -> None:
     """Raise Failure unless the file was signed with the private half of `public_key`, and is unchanged since then."""
-    key, signature = _public_key(public_key), signature_path(path)
+    key = _public_key(public_key)
+    signature = signature_path(path)
     if not signature.exists():
         raise Failure(f"the signature {signature} is missing: ask the sender of the file for it", DAMAGED)
     with path.open("rb") as file:
-        digest, signed = digest_of(file), _start_of(signature)
+        digest = digest_of(file)
+        signed = _start_of(signature)
     if len(signed) != _SIGNATURE_BYTES or not crypto.verify_ed25519(digest, signed, key):
         raise Failure(
             f"{path} does not match its signature: the file or {signature.name} was changed, or another key signed it",

@@ -110,7 +110,8 @@ def _open(
     if (
         tuple(header.cells[: len(OWN_COLUMNS)]) == OWN_COLUMNS
     ):  # the table was written by `shoal read` or `shoal export`
-        header, rows = _unescape_row(header), map(_unescape_row, rows)
+        header = _unescape_row(header)
+        rows = map(_unescape_row, rows)
         if LOST_COLUMN in header.cells:
             lines.warn(f"the column {LOST_COLUMN} marks lost events, whose rows become ordinary events")
     table = _Table(header, layout, form, common, no_readings, warn=lines.warn)
@@ -141,7 +142,8 @@ def _without_totals(rows: Iterator[_Row], lines: Lines, layout: Layout, times: l
             held.append(row)
             continue
         yield from held
-        held, last = [], row
+        held = []
+        last = row
         yield row
     for row in held:
         lines.warn(f"left out line {row.line}, a row of totals: {shown(layout.separator.join(row.cells))}")
@@ -262,7 +264,8 @@ class _Table:
     ) -> None:
         if header.undecodable:
             raise InvalidRequest(header.undecodable)
-        self._line, self.names = header.line, header.cells
+        self._line = header.line
+        self.names = header.cells
         self._common = common
         self._no_readings = no_readings
         self._type = None if form.type_column is None else self._find_columns(form.type_column)[0]
@@ -298,7 +301,8 @@ class _Table:
 
     def event(self, row: _Row) -> tuple[NewEvent, datetime]:
         """Return a row's event and its time (`EPOCH` if there is no time column). Raises InvalidRequest."""
-        line, cells = row.line, fitted(row.cells, self.names)
+        line = row.line
+        cells = fitted(row.cells, self.names)
         if row.undecodable:
             raise _BadCell(
                 row.undecodable, column=next((at for at, cell in enumerate(cells, 1) if "\ufffd" in cell), 0)
@@ -440,13 +444,15 @@ class _Table:
             name = self.names[at]
             is_clock = _CLOCK.fullmatch(cell) and _CLOCK_NAME.search(name)
             if is_date and (is_clock or (cell.isdigit() and _CLOCK_NAME.fullmatch(name))):
-                part, directives = "the time of day", "%H:%M"
+                part = "the time of day"
+                directives = "%H:%M"
             elif (
                 is_ambiguous
                 and _HALF_DAY.fullmatch(cell)
                 and (at - 1 in self.times or _HALF_DAY_NAME.search(name))
             ):
-                part, directives = "AM or PM", "%I:%M %p"
+                part = "AM or PM"
+                directives = "%I:%M %p"
             else:
                 continue
             raise InvalidRequest(

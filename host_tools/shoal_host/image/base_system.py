@@ -40,7 +40,8 @@ _NOT_NEEDED: Final = ("preboot", "boot_targets", "dhcpuboot", "usb_ignorelist", 
 
 def make_base_system(board: BoardModel, debian: Path, wheels: Path, output: Path) -> None:
     """Create `bootloader/`, `boot/`, `root/` and the package list `components.json` in `output`."""
-    tree, root = debian / "tree", output / "root"
+    tree = debian / "tree"
+    root = output / "root"
     used = _bootloader(board, tree, output / "bootloader") + _root(board, tree, root)
     _kernel(board, tree, output / "boot")
     packages = list(debian_components(debian / "packages", {str(path.relative_to(tree)) for path in used}))

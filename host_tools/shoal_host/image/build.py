@@ -124,7 +124,8 @@ def build_image(
 def _base_system(
     board: str, cache: Path, debian: Download, python: Download, step: Callable[[str], None]
 ) -> Path:
-    wanted, requirements = recipe(), SOURCES / "requirements.txt"
+    wanted = recipe()
+    requirements = SOURCES / "requirements.txt"
     step("getting Python's packages")
     wheels = cached(
         cache,

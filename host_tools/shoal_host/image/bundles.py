@@ -106,7 +106,8 @@ def check_signature(bundle: Path, keyring: str) -> None:
 def _pack(content: Path, release: Release | Bundle, keys: Path) -> Path:
     """Pack the images in the directory `content` into a signed bundle next to it, and return the bundle's path."""
     (content / "manifest.raucm").write_text(_manifest(release, _python_in(content / "rootfs.img")))
-    bundle, signing = content.with_suffix(".raucb"), _signing_options(keys, content.parent)
+    bundle = content.with_suffix(".raucb")
+    signing = _signing_options(keys, content.parent)
     # Turn off squashfs compression. It would make unchanged parts of the images look different, and so enlarge delta
     # updates.
     run("rauc", "bundle", *signing, "--mksquashfs-args=-noD -noF", content, bundle)

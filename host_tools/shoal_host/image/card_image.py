@@ -116,7 +116,8 @@ def sha256_of(path: Path) -> str:
 
 
 def _extent(layout: Layout, name: str, content: Path) -> Extent:
-    partition, size = layout.partitions[name], content.stat().st_size
+    partition = layout.partitions[name]
+    size = content.stat().st_size
     if size > partition.size:
         raise Failure(
             f"{name} needs {size / MIB:.0f} MiB, but its partition has {partition.size_mib} MiB: add fewer files"

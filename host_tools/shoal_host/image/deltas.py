@@ -84,7 +84,8 @@ def _find_base(bundle: Bundle, version: str) -> Path | None:
 
 
 def _encode(path: Path, bundle: Bundle, boot: bytes, root: bytes) -> bytes:
-    base, patches = boot + root, []
+    base = boot + root
+    patches = []
     with path.open("rb") as file:
         for done in range(0, bundle.payload_bytes, SEGMENT_BYTES):
             segment = file.read(min(SEGMENT_BYTES, bundle.payload_bytes - done))

@@ -12,7 +12,11 @@ Value = str | int | tuple[int, ...]
 
 _HEADER: Final = struct.Struct(">10I")
 _MAGIC: Final = 0xD00DFEED
-_BEGIN_NODE, _END_NODE, _PROPERTY, _NOP, _END = 1, 2, 3, 4, 9
+_BEGIN_NODE = 1
+_END_NODE = 2
+_PROPERTY = 3
+_NOP = 4
+_END = 9
 
 
 @dataclass

@@ -46,7 +46,8 @@ def rauc_config(layout: Layout, release: Release) -> str:
 
 def boot_script(layout: Layout, board: BoardModel) -> str:
     """Return the source of the U-Boot script that selects a slot. U-Boot reads all numbers as hexadecimal."""
-    first, copy = layout.blocks["environment"], layout.blocks["environment-copy"]
+    first = layout.blocks["environment"]
+    copy = layout.blocks["environment-copy"]
     return _fill(
         "boot.cmd.in",
         SCRATCH=hex(board.scratch_address),

@@ -60,7 +60,8 @@ def development_keys() -> Path:
 def rotate_keys(directory: Path, role: Role) -> None:
     """Replace the key for `role` and all keys below it in the certificate chain. Raises Failure, OSError."""
     with locked(directory):
-        old, keys = read_certificates(directory), _new_keys(role)
+        old = read_certificates(directory)
+        keys = _new_keys(role)
         if role == "release":
             new = rotate_release(old, {"intermediate": _read_key(directory, old, "intermediate"), **keys})
         else:

@@ -34,9 +34,13 @@ _UNUSED: Final = (
 )
 # Constants from Linux's device tree bindings: pin functions (`brcm,function`), pull resistors (`brcm,pull`) and GPIO
 # flags.
-_INPUT, _ALT0, _ALT5 = 0, 4, 2
-_NO_PULL, _PULL_UP = 0, 2
-_ACTIVE_LOW, _OPEN_DRAIN = 1, 6
+_INPUT = 0
+_ALT0 = 4
+_ALT5 = 2
+_NO_PULL = 0
+_PULL_UP = 2
+_ACTIVE_LOW = 1
+_OPEN_DRAIN = 6
 
 
 def number_card_first(tree: DeviceTree) -> None:
@@ -67,7 +71,8 @@ def adapt_for_linux(tree: DeviceTree, interfaces: Collection[str]) -> None:
 def watchdog_address(tree: DeviceTree) -> int:
     """Return the address at which the CPU sees the registers of the watchdog."""
     ranges = tree.root.at("soc").cells("ranges")
-    on_bus, on_cpu = ranges[0], ranges[tree.root.cells("#address-cells")[0]]
+    on_bus = ranges[0]
+    on_cpu = ranges[tree.root.cells("#address-cells")[0]]
     return tree.node("pm").cells("reg")[0] - on_bus + on_cpu
 
 
@@ -82,7 +87,8 @@ def _i2c(tree: DeviceTree) -> None:
 
 
 def _spi(tree: DeviceTree) -> None:
-    gpio, spi = tree.phandle("gpio"), tree.node("spi")
+    gpio = tree.phandle("gpio")
+    spi = tree.node("spi")
     pins = _pins(tree, "spi", dict.fromkeys((9, 10, 11), _ALT0))
     spi.update({"status": "okay", "cs-gpios": (gpio, 8, _ACTIVE_LOW, gpio, 7, _ACTIVE_LOW), **pins})
     for select in (0, 1):

@@ -83,6 +83,7 @@ def next_step(view: View, name: str, key_hash: str, old: str | None, *, added: b
         return Next("wait", f"waiting for {name} to respond at {' or '.join(member['addresses'])}")
     if old != name and member_of(view, old) is not None:
         return Next("remove", f"removing {old} from the cluster")
-    alive, margin = view["quorum"]["alive"], max(0, view["quorum"]["margin"])
+    alive = view["quorum"]["alive"]
+    margin = max(0, view["quorum"]["margin"])
     advice = "" if margin else ". Until one more node runs, appends stop if any node fails"
     return Next("finish", f"{name} has joined and votes: {alive} nodes run, and {margin} may fail{advice}")

@@ -61,7 +61,8 @@ def authority_of(ca_dir: Path, cluster_id: str | None = None) -> Authorities:
 
 def become_cluster(board: Board, ca_dir: Path) -> None:
     """Give a single node keys and settings, and restart it. If it cannot start with them, it stays a single node."""
-    owner, final = owner_of(board.data_dir), board.data_dir / MEMBER_DIR
+    owner = owner_of(board.data_dir)
+    final = board.data_dir / MEMBER_DIR
     draft = final.with_suffix(".new")
     with locked(ca_dir):
         if not can_enrol(ca_dir):

@@ -95,7 +95,8 @@ def invite(request: Request, target: Target, show: Callable[[str], None]) -> Non
         async def serve() -> None:
             exchange = HttpExchange(admin.token, tls)
             try:
-                client, tokens = ClusterClient(admin, exchange), JoinTokens(Path(place))
+                client = ClusterClient(admin, exchange)
+                tokens = JoinTokens(Path(place))
                 view = await _Inviter(request, client, tokens, admin).run(show)
                 if admin.token and admin.token != target.token and request.old == own_id:
                     await _revoke_elsewhere(admin, view, exchange)
@@ -127,7 +128,8 @@ def _access(request: Request, target: Target) -> Iterator[tuple[Target, ssl.SSLC
         yield target, tls
         return
     if not target.urls:
-        config, scheme = board.config(), "http"
+        config = board.config()
+        scheme = "http"
         if served := board.served_certificate():
             # The node's own certificate may come from anywhere and have any name, so trust exactly that one.
             pem = served.read_text("ascii", "ignore")
@@ -135,7 +137,8 @@ def _access(request: Request, target: Target) -> Iterator[tuple[Target, ssl.SSLC
             tls = tls_context_for(request.ca_dir / CA_FILE)
             tls.load_verify_locations(cadata=leaf)
             tls.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN | ssl.VerifyFlags(NO_CHECK_TIME)
-            tls.check_hostname, scheme = False, "https"
+            tls.check_hostname = False
+            scheme = "https"
         host, port = split_address(config.listen)
         host = {"0.0.0.0": "127.0.0.1", "::": "::1"}.get(host, host)  # noqa: S104 - only compared
         target = replace(target, urls=(f"{scheme}://{join_address(host, port)}",))
@@ -232,7 +235,8 @@ class _Inviter:
 
     def _trusted(self) -> str:
         """Add what verifies the first board, which keeps the certificate that it had as a single node. Blocks."""
-        board, others = self._request.board, [self._admin.ca_file] if self._admin.ca_file else []
+        board = self._request.board
+        others = [self._admin.ca_file] if self._admin.ca_file else []
         if board and (served := board.served_certificate()):
             others.append(beside if (beside := served.with_name(CA_FILE)).exists() else served)
         return trusted_by_clients(self._request.ca_dir, others)
@@ -307,7 +311,9 @@ class _Inviter:
             await asyncio.sleep(POLL_S)
 
     async def _step(self) -> None:
-        name, old, client = self._request.name, self._request.old, self._client
+        name = self._request.name
+        old = self._request.old
+        client = self._client
         view = self._view = await self._look()
         action, text = next_step(view, name, self._key_hash, old, added=self._added)
         self._report(text + self._advice if action == "finish" else text, votes=action == "finish")

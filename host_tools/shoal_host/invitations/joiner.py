@@ -65,7 +65,8 @@ class Joiner:
         return report
 
     def _prepare(self, confirm: Callable[[str], None]) -> None:
-        board, data_dir = self._board, self._board.data_dir
+        board = self._board
+        data_dir = self._board.data_dir
         if board.system is None and in_use(data_dir):
             raise Failure(f"a node is running on {data_dir}: stop it, and run this command again", CONFLICT)
         if layout_of(board.config()).other_directories:
@@ -73,7 +74,8 @@ class Joiner:
                 "a store of this node has a directory of its own: remove that setting, and run this again",
                 USAGE,
             )
-        aside, former = data_dir / f"before-join-{self._invitation.id}", ""
+        aside = data_dir / f"before-join-{self._invitation.id}"
+        former = ""
         with suppress(ConfigError):  # the directory is new, or its journal is damaged
             owner = owner_of(data_dir)
             former = f"{owner.node_id}@{owner.cluster_id}"
@@ -102,7 +104,8 @@ class Joiner:
 
     def _follow(self) -> str:
         """Show the inviter's reports until the node votes, and return the last."""
-        shown, failures = "", 0
+        shown = ""
+        failures = 0
         while True:
             try:
                 welcome = self._ask(self._final, "starting")
@@ -115,14 +118,16 @@ class Joiner:
             else:
                 if welcome.votes:
                     return welcome.progress
-                text, failures = welcome.progress, 0
+                text = welcome.progress
+                failures = 0
             if text not in {shown, ""}:
                 note(one_line(shown := text))
             time.sleep(POLL_S)
 
     def _ask(self, directory: Path, stage: Stage, former: str = "") -> Welcome:
         """Raises EnrolmentRefused, Unreachable."""
-        invitation, problems = self._invitation, []
+        invitation = self._invitation
+        problems = []
         token = TokenText(invitation.fingerprint, invitation.secret)
         for address in self._addresses:
             try:

@@ -33,7 +33,8 @@ async def require_own_authority(view: View, authority: Authorities, ca_dir: Path
     addresses = [address for each in view["members"] if each["alive"] for address in each["addresses"]]
     refusals = await asyncio.gather(*(_refusal(address, tls) for address in addresses))
     # Earlier releases list no authorities, and a firewall may keep this machine from the peer ports.
-    listed, is_verified = view.get("authorities"), "" in refusals
+    listed = view.get("authorities")
+    is_verified = "" in refusals
     is_unlisted = listed and fingerprint(authority.signing.certificate).hex() not in listed
     if is_unlisted or (any(refusals) and not is_verified):
         raise ConfigError(
@@ -47,7 +48,8 @@ async def require_own_authority(view: View, authority: Authorities, ca_dir: Path
 
 def trusted_by_clients(ca_dir: Path, others: Sequence[Path]) -> str:
     """Return the certificates of the authority, those collected earlier, and those in `others`. Blocks."""
-    own, file = _certificates(ca_dir / CA_FILE), ca_dir / CLIENTS_FILE
+    own = _certificates(ca_dir / CA_FILE)
+    file = ca_dir / CLIENTS_FILE
     earlier = _certificates(file) if file.exists() else []
     # A file from before a rotation would keep the retired authority trusted.
     kept = earlier if earlier[: len(own)] == own else own

@@ -33,7 +33,8 @@ def name_of(client: str, number: int) -> str:
 
 def placed_event(event: dict[str, Any]) -> HistoryEvent:
     """Convert an event from an HTTP response to a `HistoryEvent`, the form in which the lab records events."""
-    name, data = event["event_id"], event["data"]
+    name = event["event_id"]
+    data = event["data"]
     # The lab identifies an event by an id that starts with "client-". If the store generated the id instead, build the
     # lab's id from the client and sequence number in the event's data.
     if not name.startswith("client-") and "client" in data:

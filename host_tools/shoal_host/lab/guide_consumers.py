@@ -81,7 +81,8 @@ class GuideConsumers:
         progress_s = time.monotonic()
         while left and time.monotonic() - progress_s < PATIENCE_S:
             if handled := left & self._handled[kind]:
-                left, progress_s = left - handled, time.monotonic()
+                left = left - handled
+                progress_s = time.monotonic()
             elif all(task.done() for task in self._tasks[kind]):
                 break
             else:

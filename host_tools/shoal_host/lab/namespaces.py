@@ -94,7 +94,8 @@ class Namespaces:
         await _run("ip", "-n", self._namespace(node), *arguments)
 
     async def _add(self, node: int, bridge: str) -> None:
-        namespace, link = self._namespace(node), f"shl{self._pid}n{node}"
+        namespace = self._namespace(node)
+        link = f"shl{self._pid}n{node}"
         await _run("ip", "netns", "add", namespace)
         await _run("ip", "link", "add", link, "type", "veth", "peer", "name", "eth0", "netns", namespace)
         await _run("ip", "link", "set", link, "master", bridge, "up")
@@ -139,7 +140,8 @@ async def remove_leftovers() -> None:
 async def _remove(pid: int) -> None:
     """Remove the namespaces and links of the lab with this process id."""
     for name in await _names():
-        namespace, link = _NAMESPACE.fullmatch(name), _LINK.fullmatch(name)
+        namespace = _NAMESPACE.fullmatch(name)
+        link = _LINK.fullmatch(name)
         if namespace is not None and int(namespace[1]) == pid:
             await _output("ip", "netns", "del", name)
         elif link is not None and int(link[1]) == pid:

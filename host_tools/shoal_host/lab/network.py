@@ -57,7 +57,8 @@ class Proxies:
         self._directions = {pair: Direction() for pair in pairs}
         for source, target in pairs:
             host, port = split_address(self._peers[target])
-            out, back = self._directions[source, target], self._directions[target, source]
+            out = self._directions[source, target]
+            back = self._directions[target, source]
             self._proxies[source, target] = proxy = Proxy(host, port, out, back)
             await proxy.start()
 

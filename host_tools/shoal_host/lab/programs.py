@@ -51,7 +51,8 @@ async def running_program(
     Its first `LOG_BYTES` of output go into the file `log`. If it ends by itself, `ended` gets its exit code, which is
     negative for a signal, and its last lines. `record` learns after the block how it has ended, in either way.
     """
-    mark, tail = secrets.token_hex(8), bytearray()
+    mark = secrets.token_hex(8)
+    tail = bytearray()
     # Without the trap, the shell itself would die of SIGTERM, and hide the exit code of the program that it waits for.
     script = f"trap 'exit $?' TERM; {command}"
     process = await spawn("/bin/sh", "-c", script, stdout=PIPE, stderr=STDOUT, env={**environ, _MARK: mark})
@@ -98,7 +99,8 @@ async def _read(process: Process, log: Path, tail: bytearray) -> None:
 async def _stop(session: int, mark: str) -> None:
     """Send SIGTERM to all processes of a program, and SIGKILL to those that remain after `STOP_S`."""
     now_s = asyncio.get_running_loop().time
-    kill_s, asked = now_s() + STOP_S, set[psutil.Process]()
+    kill_s = now_s() + STOP_S
+    asked: set[psutil.Process] = set()
     while (found := await asyncio.to_thread(_processes, session, mark, asked)) and now_s() < kill_s + STOP_S:
         is_late = now_s() >= kill_s
         for process in found if is_late else found - asked:

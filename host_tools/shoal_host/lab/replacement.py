@@ -160,7 +160,8 @@ class Replacer:
 
         Raises Unavailable, with `failure` and what the nodes report.
         """
-        roles, refusal = "no node leads", ""
+        roles = "no node leads"
+        refusal = ""
         deadline_s = time.monotonic() + STEP_S
         while time.monotonic() < deadline_s:
             number = await self._cluster.leader()

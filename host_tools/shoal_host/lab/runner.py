@@ -163,7 +163,9 @@ class _Run:
 
     async def inject(self, episodes: Sequence[Episode]) -> None:
         """Inject each episode's faults in turn, while the clients and the user's programs run."""
-        plan, nodes, recorder = self._plan, self._cluster.nodes, self._recorder
+        plan = self._plan
+        nodes = self._cluster.nodes
+        recorder = self._recorder
         workload = Workload(
             plan.clients,
             plan.seed,
@@ -175,7 +177,8 @@ class _Run:
         )
         async with AsyncExitStack() as running:
             for number, command in enumerate(plan.programs, 1):
-                log, ended = plan.data_dir / f"program-{number}.log", partial(self._program_ended, command)
+                log = plan.data_dir / f"program-{number}.log"
+                ended = partial(self._program_ended, command)
                 await running.enter_async_context(
                     running_program(command, environ_for(nodes, os.environ), log, ended, recorder.add)
                 )
@@ -191,8 +194,10 @@ class _Run:
 
     async def _episode(self, episode: Episode) -> None:
         """Inject the faults of an episode and revert them. It lasts its full time even if it starts late."""
-        recorder, injector = self._recorder, self._injector
-        begin_us, begin_s = recorder.now_us(), time.monotonic()
+        recorder = self._recorder
+        injector = self._injector
+        begin_us = recorder.now_us()
+        begin_s = time.monotonic()
         for seconds in episode.short_pauses_s:
             await injector.pause_leader(seconds)
         try:
@@ -219,7 +224,8 @@ class _Run:
 
     async def finish(self) -> None:
         """Restart all nodes, and record their events and what the consumers have missed."""
-        nodes, recorder = self._cluster.nodes, self._recorder
+        nodes = self._cluster.nodes
+        recorder = self._recorder
         self._log("killing and restarting all nodes, then comparing their events")
         self._injector.last = "the final kill of all nodes"
         await _restart_all(self._cluster)

@@ -174,7 +174,9 @@ class ConnectedClient(Client):
 
     async def run(self, stop: asyncio.Event) -> None:
         """Perform operations until `stop` is set."""
-        nodes, store, timeout_ms = self._caller.nodes, self._caller.store, int(TIMEOUT_S * 1_000)
+        nodes = self._caller.nodes
+        store = self._caller.store
+        timeout_ms = int(TIMEOUT_S * 1_000)
         urls = [node.url for node in nodes]
         async with connect(*urls, store=store, token=nodes[0].token, timeout_ms=timeout_ms) as self._store:
             await super().run(stop)

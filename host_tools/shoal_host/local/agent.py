@@ -43,7 +43,8 @@ class LocalAgent:
 
     async def _set_retention(self) -> None:
         """Set the agent's default retention policy, which needs more rights than the agent's token has."""
-        admin, child = self._node.token.for_admin(), None
+        admin = self._node.token.for_admin()
+        child = None
         try:
             await asyncio.to_thread(admin.renew)
             async with asyncio.timeout(_RETENTION_S):

@@ -57,7 +57,8 @@ async def poll(check: Callable[[], Awaitable[T | None]], interval_s: float = _PO
 
 async def unless_exited(process: Process, work: Coroutine[Any, Any, T], timeout_s: float) -> T | None:
     """Return the result of `work`, or None if the process exits or the timeout expires first."""
-    exited, working = asyncio.create_task(process.wait()), asyncio.create_task(work)
+    exited = asyncio.create_task(process.wait())
+    working = asyncio.create_task(work)
     try:
         await asyncio.wait((exited, working), timeout=timeout_s, return_when=asyncio.FIRST_COMPLETED)
         return working.result() if working.done() and not exited.done() else None

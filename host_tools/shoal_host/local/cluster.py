@@ -96,7 +96,8 @@ class LocalCluster:
         await self._start(number, wait_ready=False)
 
     async def _start(self, number: int, *, wait_ready: bool = True) -> None:
-        place, token = self.places[number], self._tokens[number]
+        place = self.places[number]
+        token = self._tokens[number]
         options = self._options(place, self.places)
         node = await start_node(
             place.data_dir,

@@ -59,7 +59,8 @@ def _database_files(data_dir: Path) -> dict[str, Path]:
     found: dict[str, tuple[int, Path]] = {}
     for path in directory.glob("*.db"):
         if named := re.fullmatch(r"(.+)-(\d+)\.db", path.name):
-            store, created = named[1], int(named[2])
+            store = named[1]
+            created = int(named[2])
             found[store] = max(found.get(store, (0, path)), (created, path))
     return {store: path for store, (_, path) in found.items()}
 

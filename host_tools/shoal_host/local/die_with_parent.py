@@ -15,7 +15,8 @@ _PR_SET_PDEATHSIG = 1
 
 def main(arguments: list[str]) -> None:
     """Ask the kernel to send this process SIGTERM when its parent exits, then exec the program."""
-    parent, program = int(arguments[0]), arguments[1:]
+    parent = int(arguments[0])
+    program = arguments[1:]
     if sys.platform == "linux":
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, signal.SIGTERM, 0, 0, 0)
         if os.getppid() != parent:  # the parent exited before the prctl call

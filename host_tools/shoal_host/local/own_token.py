@@ -65,7 +65,8 @@ class OwnToken:
     def for_admin(self) -> OwnToken:
         """Return a new `OwnToken` with the admin role. If the user supplied a token, it uses that token instead."""
         admin = OwnToken(self._data_dir, self.text if self._given else None, self._name)
-        admin._role, admin._streams = "admin", ()
+        admin._role = "admin"
+        admin._streams = ()
         return admin
 
     def revoke(self) -> None:

@@ -229,7 +229,8 @@ def _refuse_foreign_unit(file: Path) -> None:
 
     A unit that this module generated, or a copy of the unit that ships with shoal, is accepted.
     """
-    found, shipped = _read(file), _read(_SHIPPED_UNITS / file.name)
+    found = _read(file)
+    shipped = _read(_SHIPPED_UNITS / file.name)
     directives = re.compile(r"(?m)^\s*([^#;\s].*)")
     current = {*directives.findall(shipped)}
     released = {each for each in current if not each.startswith(_FOR_DATA_DIR)} | _RELEASED_DIRECTIVES
@@ -320,7 +321,8 @@ def _provide_key(system: System, file: Path, key: str | None = None) -> None:
 
 
 def _plan_tokens(system: System, data_dir: Path) -> Plan:
-    tokens, agent_file = TokenFile(data_dir), system.path(_AGENT_SETTINGS)
+    tokens = TokenFile(data_dir)
+    agent_file = system.path(_AGENT_SETTINGS)
     plan = Plan([], [])
     of_users = without_those_of_boards(tokens.tokens())
     if any(token.role == "admin" and not token.streams for token in of_users):
@@ -360,7 +362,8 @@ def _unit(name: str, installation: Installation, config: Config) -> str:
         host = "localhost"  # every certificate from `shoal ca` is valid for localhost
     client = [f"SHOAL_URL={_scheme(config)}://{join_address(host, port)}"]
     client += [f"SHOAL_STORE={store.name}" for store in config.stores[:1]]
-    keys, served = config.tls_dir, config.http.tls_cert
+    keys = config.tls_dir
+    served = config.http.tls_cert
     if served and keys and keys.name == MEMBER_DIR:  # The node may have kept its certificate for HTTPS.
         keys = served.parent if (DATA_DIR / served.with_name("ca.pem")).exists() else None
     if keys:
@@ -464,12 +467,11 @@ def _run(command: list[str]) -> None:
             UNAVAILABLE,
         ) from error
     if done.returncode:
-        reason, log = done.stderr.strip(), ""
+        reason = done.stderr.strip()
+        log = ""
         if {"start", "restart"} & {*command}:
-            reason, log = (
-                _reason_in_log(began_s) or reason,
-                " (see `sudo journalctl -e -u shoald -u shoal-agent`)",
-            )
+            reason = _reason_in_log(began_s) or reason
+            log = " (see `sudo journalctl -e -u shoald -u shoal-agent`)"
         raise Failure(
             f"`{shlex.join(command)}` failed: {reason.rstrip('.')}. "
             f"Correct the cause{log}, and run this command again"

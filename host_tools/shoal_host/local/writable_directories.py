@@ -63,7 +63,8 @@ def directories_of(config: Config, state_dir: Path, root: Path) -> list[Director
             and here.is_symlink()
             and os.path.normpath(here.parent / here.readlink()) == str(resolved)
         ):
-            path, here = real, resolved
+            path = real
+            here = resolved
         if not real.is_relative_to(state_dir):
             found.append(Directory(path, real, here, is_archive, given == config.backup_dir))
     key = Path(os.path.normpath(state_dir / (config.backup_key_file or "")))

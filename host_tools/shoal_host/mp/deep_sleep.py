@@ -42,7 +42,8 @@ def _places(name: str, content: bytes) -> list[str]:
 
 def _lines(tree: ast.Module) -> Iterator[int]:
     """Yield each line that refers to the function, under whatever name it or its module was imported."""
-    modules, functions = set(_MODULES), set[str]()
+    modules = set(_MODULES)
+    functions: set[str] = set()
     for node in ast.walk(tree):
         if isinstance(node, ast.Import):
             modules |= {each.asname for each in node.names if each.asname and each.name in _MODULES}

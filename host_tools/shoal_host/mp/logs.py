@@ -71,7 +71,8 @@ def records(directory: str) -> Iterator[tuple[int, bytes]]:
 
 
 def _copy(files: DeviceFiles, step: Callable[[str], None]) -> dict[str, bytes]:
-    names, contents = files.names(_DIRECTORY), {}
+    names = files.names(_DIRECTORY)
+    contents = {}
     for number, name in enumerate(names, 1):
         step(f"reading file {number} of {len(names)}")
         if (content := files.read(f"{_DIRECTORY}/{name}")) is not None:  # None if deleted since the listing

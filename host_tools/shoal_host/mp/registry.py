@@ -45,7 +45,8 @@ def saved_or_new_settings(target: Target, directory: Path, name: str) -> Setting
 
 def register(target: Target, directory: Path, settings: Settings) -> RegisteredDevice:
     """Register a device's key with the cluster, and save the settings. This is idempotent."""
-    path, host = settings_path(directory, settings.name), settings.host
+    path = settings_path(directory, settings.name)
+    host = settings.host
     body = {"key": settings.key, "target": settings.target, "streams": host.streams}
     # A key rotation may be unfinished, so register the previous key, which the device may still use.
     if host.salt and host.former_keys:

@@ -38,7 +38,8 @@ def families(content: bytes) -> set[int]:
     damaged = Failure("the UF2 file is damaged or incomplete: download it again", USAGE)
     if len(content) % _BLOCK.size:
         raise damaged
-    found, complete = set(), False
+    found = set()
+    complete = False
     for magic, _, _, length, number, total, family, data, end in _BLOCK.iter_unpack(content):
         if (magic, end) != (MAGIC, _END_MAGIC) or length > len(data):
             raise damaged
@@ -51,7 +52,8 @@ def families(content: bytes) -> set[int]:
 
 def copy_to_drive(content: bytes, drive: Path) -> str:
     """Validate the UF2 file `content`, copy it to `drive`, and return the Board-ID. Raises Failure, OSError."""
-    found, board = families(content), _board_id(drive)
+    found = families(content)
+    board = _board_id(drive)
     if board in _FAMILIES and not found & _FAMILIES[board]:
         raise Failure(
             f"the file is for another chip, not for this {board}: download the file for your board", USAGE

@@ -37,7 +37,8 @@ def check_packages(changes: Iterable[tuple[DeviceStatus, Firmware, str | None]],
         python = named or (_UNNAMED_PYTHON if is_unnamed else None)
         if status.app is None or python in {None, status.python} or update_of(status).phase == "trying":
             continue
-        name, change = status.system.name, f"Python changes from {status.python} to {python}"
+        name = status.system.name
+        change = f"Python changes from {status.python} to {python}"
         if status.compiled_packages is None:
             remedy = "run `shoal app push` again after the update" if ignore_app else _REMEDY
             ProgressLog(name).report(
@@ -78,7 +79,8 @@ def check_interfaces(changes: Iterable[tuple[DeviceStatus, BundleFile]], disable
     Interfaces listed in `disable` may be turned off. The check is needed because a program usually keeps running
     without its sensor, so the health checks would still pass.
     """
-    refused, all_lost = [], set[str]()
+    refused = []
+    all_lost: set[str] = set()
     for status, bundle in changes:
         if lost := set(status.system.release.interfaces).difference(bundle.interfaces, disable):
             refused.append(f"{bundle.path} would turn off {', '.join(sorted(lost))} on {status.system.name}.")

@@ -31,7 +31,9 @@ class PlugTest:
     def __init__(
         self, stream: str, urls: Mapping[str, str], now_s: Callable[[], float], say: Callable[[str], None]
     ) -> None:
-        self._stream, self._now_s, self._say = stream, now_s, say
+        self._stream = stream
+        self._now_s = now_s
+        self._say = say
         self._copies = [Copy(name, url) for name, url in urls.items()]
         self._lost: dict[str, set[str]] = {name: set() for name in urls}
         self._urls = deque(urls.values())
@@ -80,7 +82,8 @@ class PlugTest:
             msgspec.structs.replace(copy, lost=len(overwritten | self._lost[copy.node_id]))
             for copy in self._copies
         ]
-        lost, acknowledged = len(overwritten.union(*self._lost.values())), len(self._latencies_s)
+        lost = len(overwritten.union(*self._lost.values()))
+        acknowledged = len(self._latencies_s)
         verdict = judge(lost, self._outages, copies)
         return Report(
             *verdict, self._stream, acknowledged, lost, self._outages, summarise(self._latencies_s), copies
@@ -112,7 +115,8 @@ class PlugTest:
         before_s, self._acknowledged_s = self._acknowledged_s, self._now_s()
         self._latencies_s.append(self._acknowledged_s - asked_s)
         if (outage := self._outage) is not None:
-            self._outage, outage.duration_s = None, round(self._acknowledged_s - before_s, 1)
+            self._outage = None
+            outage.duration_s = round(self._acknowledged_s - before_s, 1)
             down = await asyncio.gather(*(self._was_down(nodes, copy.url, before_s) for copy in self._copies))
             outage.down = tuple(copy.node_id for copy, was in zip(self._copies, down, strict=True) if was)
             self._say(f"Appends work again, after {outage.duration_s} s.")
@@ -133,7 +137,8 @@ class PlugTest:
 
     async def _compare(self, nodes: HttpNodes, copy: Copy) -> bool:
         """Compare one node's copy with the ledger, and return whether it reaches the last acknowledged version."""
-        version, removed = -1, 0
+        version = -1
+        removed = 0
         start: int | None = 0
         try:
             process = await nodes.process(copy.url)

@@ -138,7 +138,8 @@ def report_error(error: errors.ShoalError, *, as_json: bool) -> int:
     if as_json:
         _print_document(error.code, error.detail, {"outcome": error.outcome} | error.facts)
     else:
-        sentence, hint = one_line(str(error)), one_line(advice(error))
+        sentence = one_line(str(error))
+        hint = one_line(advice(error))
         between = " " if sentence.endswith(("?", ".", "!")) else "; "
         click.echo(f"shoal: {sentence}{between + hint if hint else ''}", err=True)
     return exit_code(error)

@@ -19,7 +19,8 @@ class _Forwarder(logging.Handler):
 @contextmanager
 def logged_to(name: str, report: Callable[[str], None]) -> Iterator[None]:
     """Pass the messages of the logger `name` to `report` during the block."""
-    log, handler = logging.getLogger(name), _Forwarder(report)
+    log = logging.getLogger(name)
+    handler = _Forwarder(report)
     log.addHandler(handler)
     try:
         yield

@@ -30,7 +30,8 @@ def asking(work: Callable[..., T], paths: Sequence[Path]) -> T:
     try:
         return work(*paths)
     except InvalidRequest as error:
-        directory, choices = error.facts.get("directory"), error.facts.get("choices", {})
+        directory = error.facts.get("directory")
+        choices = error.facts.get("choices", {})
         for number, description in enumerate(choices.values(), 1):
             click.echo(one_line(f"{number}. {description}"), err=True)
         if directory is None or not sys.stdin.isatty():

@@ -80,7 +80,8 @@ def _location(env: Environment) -> tuple[Hashable, Callable[[], sync.Store]]:
     if "SHOAL_DATA_DIR" in place:
         directory = Path(place["SHOAL_DATA_DIR"]).expanduser().resolve()
         return (directory, name), partial(sync.open, name, directory)
-    urls, ca_file = urls_of(place), env.get("SHOAL_CA_FILE") or None
+    urls = urls_of(place)
+    ca_file = env.get("SHOAL_CA_FILE") or None
     token = token_of(_alternatives(env, "SHOAL_TOKEN", "SHOAL_TOKEN_FILE"))
     connect = partial(sync.connect, *urls, store=name, token=token, ca_file=ca_file)
     return (urls, name, token, ca_file), connect
@@ -155,7 +156,8 @@ class Datastore:
             stop = page.head if stop is None else min(stop, page.head)
             events = [event for event in page.events if event.position <= stop and selects(event)]
             yield from events
-            after, limit = min(page.next, stop), None if limit is None else limit - len(events)
+            after = min(page.next, stop)
+            limit = None if limit is None else limit - len(events)
 
     def subscribe(self, selection: EventFilter, after: int | None) -> sync.Tail:
         """Start to follow the selected events after position `after`. Pass the result to `receive`."""

@@ -298,7 +298,8 @@ def _read(
 
     Raises BeginningRemoved.
     """
-    low, start = 0, None
+    low = 0
+    start = None
     if gt is not None or lte is not None:
         last = _last_event(store, stream)
         if last is None:

@@ -67,9 +67,11 @@ class ConsumerRequests:
 
     async def pull(self, name: str, fields: dict[str, Any]) -> list[Delivered]:
         """Make one pull with the body `fields`. Raises AlreadyExists only if another consumer has the same name."""
-        body, wait_ms = wire.plain_body(fields), max(0, fields["wait_ms"])
+        body = wire.plain_body(fields)
+        wait_ms = max(0, fields["wait_ms"])
         # With the key, a repeat gets the events of the lost response, which `ack_through` would otherwise cover unseen.
-        key, path = f"{self._id}-{uuid4().hex}", f"/subscriptions/{path_segment(name)}/pull"
+        key = f"{self._id}-{uuid4().hex}"
+        path = f"/subscriptions/{path_segment(name)}/pull"
         known = self._running.get((name, str(fields["consumer"]))) or _Known()
         headers = ChainMap({PULL_ID: key}, known.headers)
         while True:
@@ -88,7 +90,8 @@ class ConsumerRequests:
 
     async def _send(self, request: Request) -> list[Delivered]:
         """Send a pull, and note whether a copy of it may have been left open."""
-        options, key = self._transport.options, request.headers[PULL_ID]
+        options = self._transport.options
+        key = request.headers[PULL_ID]
         repeated_ms = options.clock.monotonic_ms() + request.wait_ms + options.attempt_ms
         is_answered = False
         self._in_flight.add(key)
@@ -118,7 +121,8 @@ class ConsumerRequests:
         The polls overlap, so that one is always open. Their responses name the active consumer. The first poll does not
         wait, so that a standby knows that name from its start. The second is short, and shows whether it has to wait.
         """
-        transport, path = self._transport, f"/subscriptions/{path_segment(name)}/attend"
+        transport = self._transport
+        path = f"/subscriptions/{path_segment(name)}/attend"
         known = self._running[name, consumer] = _Known(is_unique)
         logged = consumer
 

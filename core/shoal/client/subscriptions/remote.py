@@ -146,7 +146,8 @@ class RemoteSubscriptions(Subscriptions):
                 found = await self.get(name)
             except NotFound:
                 raise error from None
-        wanted, stored = _definition(kind, selector), _definition(found.type, found.selector)
+        wanted = _definition(kind, selector)
+        stored = _definition(found.type, found.selector)
         given = make_options(options, found.options)
         differs = [each for each in ("type", "selector") if getattr(wanted, each) != getattr(stored, each)]
         differs += [each for each in options if getattr(given, each) != getattr(found.options, each)]
@@ -322,7 +323,8 @@ class RemoteSubscriptions(Subscriptions):
         check_range("timeout_ms", timeout_ms, 0, MAX_VERSION)
         options = self._transport.options
         span = Span(self._transport.latest_history if position in self._transport.appended else "")
-        left_ms, deadline_ms = timeout_ms, options.clock.monotonic_ms() + timeout_ms
+        left_ms = timeout_ms
+        deadline_ms = options.clock.monotonic_ms() + timeout_ms
         while True:
             slice_ms = min(left_ms, PULL_SLICE_MS if self._transport.has_several_nodes else WAIT_SLICE_MS)
             try:

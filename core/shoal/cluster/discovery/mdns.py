@@ -80,7 +80,8 @@ class Mdns:
             task.cancel()
         self._queries.clear()
         self._found.clear()
-        browser, zeroconf = self._browser, self._zeroconf
+        browser = self._browser
+        zeroconf = self._zeroconf
         self._browser = self._zeroconf = self._info = self._announced = None
         self._opened = []
         if browser is not None:
@@ -97,7 +98,8 @@ class Mdns:
         self._browser = AsyncServiceBrowser(self._zeroconf.zeroconf, SERVICE, handlers=[self._changed])
 
     async def _announce(self, hosts: list[str]) -> None:
-        own, zeroconf = self._own(), self._zeroconf
+        own = self._own()
+        zeroconf = self._zeroconf
         if (
             own is None
             or zeroconf is None
@@ -109,7 +111,8 @@ class Mdns:
             await zeroconf.async_register_service(info)
         else:
             await zeroconf.async_update_service(info)
-        self._info, self._announced = info, own
+        self._info = info
+        self._announced = own
 
     def _changed(self, zeroconf: Zeroconf, service_type: str, name: str, state_change: Any) -> None:
         from zeroconf import ServiceStateChange

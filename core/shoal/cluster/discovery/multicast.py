@@ -83,7 +83,9 @@ class Multicast:
     def _send(self, opened: socket.socket, datagram: bytes | None) -> str:
         """Join the group and send `datagram` (if any) on each interface. Return an error if all fail, else ""."""
         group = (self._config.multicast_addr, self._config.port)
-        errors, sent, not_joined = [], False, []
+        errors = []
+        sent = False
+        not_joined = []
         interfaces = list(self.interfaces())
         self._leave(self._joined.keys() - {index for index, _ in interfaces})
         for index, name in interfaces:
@@ -158,7 +160,8 @@ class Multicast:
     async def close(self) -> None:
         if self._transport is not None:
             self._transport.close()
-        self._socket, self._transport = None, None
+        self._socket = None
+        self._transport = None
         for joining in self._joining[1:]:  # closing the transport has already closed the first socket
             joining.close()
         self._joining.clear()

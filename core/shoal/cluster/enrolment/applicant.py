@@ -215,7 +215,8 @@ def _request(directory: Path, node_id: str | None, *, renew: bool) -> _Request:
 
 def _certified(directory: Path, node_id: str) -> tuple[tuple[str, ...], bytes]:
     """Return the names in the present certificate of `node_id`, and its certificate for browsers or b""."""
-    certificate, https = directory / CERTIFICATE_FILE, b""
+    certificate = directory / CERTIFICATE_FILE
+    https = b""
     if not certificate.exists() or _named(certificate) != node_id:
         return (), b""
     with suppress(FileNotFoundError, ValueError):  # a renewal also replaces a damaged file

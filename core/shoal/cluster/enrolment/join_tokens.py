@@ -90,7 +90,8 @@ def read_token(text: str) -> TokenText:
         raise ConfigError(
             "token", "it is not a join token; use what `shoal ca join-tokens create` printed"
         ) from None
-    content, check = raw[:-_CHECK_BYTES], raw[-_CHECK_BYTES:]
+    content = raw[:-_CHECK_BYTES]
+    check = raw[-_CHECK_BYTES:]
     if len(content) != _FINGERPRINT_BYTES + SECRET_BYTES or check != _check(content):
         raise ConfigError(
             "token", "it is truncated or mistyped; use what `shoal ca join-tokens create` printed"
@@ -162,7 +163,8 @@ class JoinTokens:
 
     def find(self, secret: bytes, wall_us: int | None) -> JoinToken:
         """Return the unexpired token with this secret, comparing in constant time. Raises EnrolmentRefused."""
-        digest, found = _digest(secret), None
+        digest = _digest(secret)
+        found = None
         for token in self.tokens():
             if hmac.compare_digest(token.sha256, digest) and token.is_valid(wall_us):
                 found = token

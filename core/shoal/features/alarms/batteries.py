@@ -36,7 +36,8 @@ class Batteries:
 
     def __init__(self, store: str, namesakes: Namesakes, low: dict[str, LowBattery]) -> None:
         self.low = low
-        self._store, self._namesakes = store, namesakes
+        self._store = store
+        self._namesakes = namesakes
         self._index = DescriptionIndex((), {})
         self._titles: Mapping[str, str] = {}
         self._of_devices: dict[str, list[str]] = {}
@@ -45,7 +46,8 @@ class Batteries:
         """Find the batteries that have streams of their own, and return whether those have changed."""
         if index is self._index and self._titles is self._namesakes.titles:
             return False
-        self._index, self._titles = index, self._namesakes.titles
+        self._index = index
+        self._titles = self._namesakes.titles
         before, self._of_devices = self._of_devices, {}
         for name, title in self._titles.items():
             if "/" in name and (_BATTERY.search(name) or _BATTERY.search(title)):

@@ -81,7 +81,8 @@ def options_for(
 def _patterns(wanted: list[str], streams: Collection[str]) -> list[str]:
     if len(wanted) == 1:
         return wanted
-    first, start = wanted[0], shared_length(wanted)
+    first = wanted[0]
+    start = shared_length(wanted)
     end = shared_length(each[start:][::-1] for each in wanted)
     pattern = f"{first[:start]}*{first[len(first) - end :]}"
     # A wider pattern could take a motion sensor's `detected` for smoke.

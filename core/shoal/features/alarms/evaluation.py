@@ -111,8 +111,11 @@ class Overflow:
             self._notices = 0
         if now_ms - self._notified_ms < OVERFLOW_PAUSES_MS[: self._notices + 1][-1]:
             return None
-        subjects, self._new = self.subjects | self._new, {}
-        self.announced, self._notices, self._notified_ms = len(subjects), self._notices + 1, now_ms
+        subjects = self.subjects | self._new
+        self._new = {}
+        self.announced = len(subjects)
+        self._notices = self._notices + 1
+        self._notified_ms = now_ms
         return and_more([*subjects]) if subjects else "all that fire are reported one by one again"
 
 
@@ -138,7 +141,8 @@ class Evaluator:
         *,
         of_state: bool = False,
     ) -> None:
-        self._for_ms, self._of_state = for_ms, of_state
+        self._for_ms = for_ms
+        self._of_state = of_state
         self._firing = set(firing)
         self._subjects = {
             name: _Subject(Observation(name, holds=True, message="", at_ms=0), 0, 1) for name in self._firing
@@ -241,7 +245,8 @@ class Evaluator:
             if now_ms - since < self._for_ms + FIRINGS_RESET_MS
         }
         for name, subject in list(self._subjects.items()):
-            latest, lasted_ms = subject.latest, now_ms - subject.since_ms
+            latest = subject.latest
+            lasted_ms = now_ms - subject.since_ms
             if latest.holds:
                 if (unchanged_ms := now_ms - latest.at_ms) >= SETTLE_MS:
                     lasted_ms = max(lasted_ms, (latest.held_ms or 0) + latest.age_ms + unchanged_ms)

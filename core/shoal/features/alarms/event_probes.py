@@ -44,7 +44,8 @@ class EventProbe(Probe[C]):
         self._cost = 0
 
     async def _list_page(self, after: str | None) -> StreamsPage:
-        pattern, system = self._selection.stream_pattern, self._selection.system
+        pattern = self._selection.stream_pattern
+        system = self._selection.system
         return await self._store.streams.list_page(
             "", pattern, after, self._page, system=system, consistency="local"
         )
@@ -72,8 +73,11 @@ class EventProbe(Probe[C]):
         The read starts at version `start`, or at the newest if that is None. It covers only versions above `known`.
         `take` returns a timestamp that says how far back to read, or None to stop.
         """
-        types, since, position = self._selection.types, None, None
-        count, read = min(FIRST_PAGE, self._page), 0
+        types = self._selection.types
+        since = None
+        position = None
+        count = min(FIRST_PAGE, self._page)
+        read = 0
         while read < REPLAYED_EVENTS:
             async with self._fields.reading:
                 if types and read >= PAGE:
@@ -84,7 +88,8 @@ class EventProbe(Probe[C]):
                     done = position is None
                 else:
                     events, start = await self._read_stream(stream_id, start, count, since)
-                    done, position = start is None, events[-1].position if events else position
+                    done = start is None
+                    position = events[-1].position if events else position
                 self._cost += READ_COST + len(events)
                 for event in events:
                     # The stream id is used as a pattern, so a `*` or `?` in it can match other streams.
@@ -100,7 +105,9 @@ class EventProbe(Probe[C]):
                         return
                     if since_us > EARLIEST_US + UNDELAYED_US:
                         since = timestamp(since_us - UNDELAYED_US)
-                count, read, events = min(4 * count, self._page), read + len(events), []
+                count = min(4 * count, self._page)
+                read = read + len(events)
+                events = []
             if done:
                 return
             # Yield to other tasks, because a read that is served from memory never yields.

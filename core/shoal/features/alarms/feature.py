@@ -24,7 +24,8 @@ class Alarms(Feature):
         host.start_task("outage reports", runner.report_outages)
 
     async def node_failed(self, error: BaseException) -> Awaitable[None] | None:
-        node, runner = self.context.node, self.context.parts.get(AlarmRunner)
+        node = self.context.node
+        runner = self.context.parts.get(AlarmRunner)
         # A process that has never written only finds what the one before it has reported.
         if runner is None or not node.stats()["journal_syncs_total"]:
             return None

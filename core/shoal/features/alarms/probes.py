@@ -118,8 +118,11 @@ class Probe(ABC, Generic[C]):
 
     def __init__(self, condition: C, state: AlarmState, sources: Sources) -> None:
         self._condition = condition
-        self._store, self._members, self._clock = sources.store, sources.members, sources.clock
-        self._fields, self._outages = sources.fields, sources.outages
+        self._store = sources.store
+        self._members = sources.members
+        self._clock = sources.clock
+        self._fields = sources.fields
+        self._outages = sources.outages
         self._now_ms = self._clock.monotonic_ms
         self._began_ms = self._now_ms()
         self.position = state.position
@@ -149,7 +152,8 @@ class Probe(ABC, Generic[C]):
             self.evaluator.backdate(name, since_ms, first_check_ms)
 
     def _stored_waits(self) -> dict[str, int]:
-        now_ms, now_us = self._now_ms(), self._clock.wall().epoch_us
+        now_ms = self._now_ms()
+        now_us = self._clock.wall().epoch_us
         return {
             name: now_ms - max(0, now_us - at_us) // 1_000 for name, at_us in self._stored_since_us.items()
         }
@@ -232,14 +236,16 @@ class ProblemProbe(Probe[ProblemCondition]):
 
     def __init__(self, condition: ProblemCondition, state: AlarmState, sources: Sources) -> None:
         super().__init__(condition, state, sources)
-        self._firing, self._is_reporting = state.firing, sources.is_reporting
+        self._firing = state.firing
+        self._is_reporting = sources.is_reporting
         self._inherited = set(state.firing)
 
     def is_in_doubt(self, subject: str) -> bool:
         return subject in self._inherited and self._is_starting()
 
     async def poll(self) -> None:
-        members, was_cut_off = self._members.responding(), self.is_cut_off()
+        members = self._members.responding()
+        was_cut_off = self.is_cut_off()
         reports = await asyncio.gather(*map(self._members.findings, members))
         missing = [node_id for node_id, found in zip(members, reports, strict=True) if found is None]
         self.warning = f"could not check {', '.join(missing)}" if missing else None
@@ -323,7 +329,8 @@ class LagProbe(Probe[LagCondition]):
             self._observe_now(name, "does not exist as a subscription", holds=True)
         else:
             self.warning = None
-            counted, above = stats.lag - stats.uncounted, self._condition.above
+            counted = stats.lag - stats.uncounted
+            above = self._condition.above
             # The exact lag is unknown, but lies between `counted` and `stats.lag`. Report only if both bounds are on
             # the same side of the threshold.
             if counted > above or stats.lag <= above:

@@ -105,7 +105,8 @@ class RunningAlarm:
         self.state = state
         self.schedule = schedule
         sources, self._changed, self._save, self._stores_waits, self._queues, self._rules = context
-        self._store, self._clock = sources.store, sources.clock
+        self._store = sources.store
+        self._clock = sources.clock
         self._probe = _PROBES[type(state.rule.condition)](state.rule.condition, state, sources)
         self._sensors = self._probe.sensors if isinstance(self._probe, ValueProbe) else None
         self._error: str | None = None
@@ -215,10 +216,8 @@ class RunningAlarm:
         is_checked = self._first_check_ms is not None
         warning = None if is_explained and is_checked and not misses_values else self._warning()
         error = self._delivery_error(self._heartbeat.lasting_error if self._heartbeat else None)
-        store, view = (
-            self._store.name,
-            msgspec.to_builtins(self.view()) | {"warning": warning, "delivery_error": error},
-        )
+        store = self._store.name
+        view = msgspec.to_builtins(self.view()) | {"warning": warning, "delivery_error": error}
         found = [*of_alarm(store, view, misses_values=misses_values)]
         for stream_id, (title, what, remedy) in sorted(losses.items()):
             data = {"title": title, "stream": stream_id}
@@ -263,7 +262,8 @@ class RunningAlarm:
         """Return this alarm's state, adapted to the new `rule`. A changed condition ends all current incidents."""
         state = self.state.with_rule(rule, defaults)
         if rule.condition != self.state.rule.condition:
-            state.position, state.pending = self._store.head, {}
+            state.position = self._store.head
+            state.pending = {}
             message = "the condition of the alarm was changed"
             for subject in self.state.firing:
                 state.record(self._notice("over", subject, message))
@@ -322,7 +322,8 @@ class RunningAlarm:
 
     async def _survey_repeatedly(self, sensors: WatchedSensors, surveyed: asyncio.Event) -> None:
         while True:
-            began_ms, was_scanned = self._clock.monotonic_ms(), self._scanned.is_set()
+            began_ms = self._clock.monotonic_ms()
+            was_scanned = self._scanned.is_set()
             try:
                 await sensors.survey()
             except (ShoalError, OSError) as error:
@@ -367,7 +368,8 @@ class RunningAlarm:
         self._repeat_due()
 
     async def _check_condition(self) -> None:
-        probe, state = self._probe, self.state
+        probe = self._probe
+        state = self.state
         deletes = self._store.deletes
         await probe.poll()
         if isinstance(state.rule.condition, ValueCondition) and (now := self._store.deletes) != self._deletes:
@@ -409,7 +411,8 @@ class RunningAlarm:
             self._quoted.discard(subject)
 
     def _store_waits(self, now_ms: int) -> None:
-        now_us, stored = self._clock.wall().epoch_us, self.state.pending
+        now_us = self._clock.wall().epoch_us
+        stored = self.state.pending
         minimum_ms = min(UNSTORED_WAIT_MS, self.state.rule.for_ms // 10)
         pending: dict[str, int] = {}
         for subject, since_ms in self._probe.waiting_since_ms.items():
@@ -442,7 +445,8 @@ class RunningAlarm:
                 what, remedy = self._current(subject, incident)
                 what += firing_since(incident.since)
             elif beyond := self._probe.evaluator.overflow.subjects:
-                what, remedy = and_more([*beyond]), ""
+                what = and_more([*beyond])
+                remedy = ""
             else:
                 continue
             self._announce(notice := self._notice("firing", subject, what + remedy))

@@ -46,7 +46,8 @@ class Schedule:
 
     def lasting_mutes(self, state: AlarmState) -> dict[str, StoredMute]:
         """Return the mutes that are known not to be over. They get a new date if the clock has been set."""
-        now, now_ms = self._clock.wall(), self._clock.monotonic_ms()
+        now = self._clock.wall()
+        now_ms = self._clock.monotonic_ms()
         known, self._muted_ms = self._muted_ms, {}
         lasting = {}
         for subject, mute in state.mutes.items():

@@ -32,7 +32,8 @@ def alternating(ids: Iterable[str]) -> tuple[str, ...]:
 
 async def alternating_ids(stream_id: str, condition: ValueCondition, sources: Sources) -> tuple[str, ...]:
     """Return some ids that take turns in the newest readings that an alarm checks. Raises ShoalError."""
-    fields, types = sources.fields, condition.types
+    fields = sources.fields
+    types = condition.types
     async with fields.reading:
         try:
             page = await sources.store.streams.read_page(

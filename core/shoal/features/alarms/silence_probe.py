@@ -78,7 +78,8 @@ class SilenceProbe(EventProbe[SilentCondition]):
         return {} if self._unmatched_since_ms is None else {self._condition.stream: self._unmatched_since_ms}
 
     def backdate(self, first_check_ms: int) -> None:
-        now_ms, now_us = self._now_ms(), self._clock.wall().epoch_us
+        now_ms = self._now_ms()
+        now_us = self._clock.wall().epoch_us
         for silence in self._silences.values():
             if silence.seen_ms <= first_check_ms and silence.began_us is not None:
                 since_ms = now_ms - (now_us - silence.began_us) // 1_000
@@ -87,10 +88,12 @@ class SilenceProbe(EventProbe[SilentCondition]):
             self._unmatched_since_ms = min([self._unmatched_since_ms, *self._stored_waits().values()])
 
     async def poll(self) -> None:
-        pattern, began_ms = self._condition.stream, self._now_ms()
+        pattern = self._condition.stream
+        began_ms = self._now_ms()
         # Listing the streams wakes another thread, so an unchanged store is not asked again.
         if (changes := (self._store.head, self._store.deletes)) != self._listed_at:
-            self._versions, self._listed_at = await self._list(), changes
+            self._versions = await self._list()
+            self._listed_at = changes
         if (versions := self._versions) is None:
             self._observe_now(pattern, f"matches more than {MAX_SUBJECTS:,} streams: narrow it", holds=True)
             return
@@ -113,7 +116,8 @@ class SilenceProbe(EventProbe[SilentCondition]):
             self._unmatched_since_ms = None
             if pattern not in versions:
                 self._observe_now(pattern, "matches streams now", holds=False)
-        since_ms, is_reported = self._unmatched_since_ms, versions and self.evaluator.holding
+        since_ms = self._unmatched_since_ms
+        is_reported = versions and self.evaluator.holding
         if since_ms is not None and not is_reported and self._is_overdue(began_ms - since_ms):
             for subject, version in (versions or {pattern: NO_STREAM}).items():
                 if subject not in self._retired:
@@ -202,7 +206,8 @@ class SilenceProbe(EventProbe[SilentCondition]):
 
     async def _check(self, stream_id: str, version: int) -> None:
         """Restart a stream's silence timer if a new event has a later timestamp than all earlier events."""
-        silence, now = self._silences.get(stream_id) or _Silence(self._now_ms()), await self._now()
+        silence = self._silences.get(stream_id) or _Silence(self._now_ms())
+        now = await self._now()
         newest: Event | None = None
         newest_us = EARLIEST_US
 
@@ -210,7 +215,8 @@ class SilenceProbe(EventProbe[SilentCondition]):
             nonlocal newest, newest_us
             counts = self._condition.types or event.event_type not in DEVICE_REPORTS
             if counts and (newest is None or time_of(event, now) > newest_us):
-                newest, newest_us = event, time_of(event, now)
+                newest = event
+                newest_us = time_of(event, now)
             return newest_us
 
         await self._read_backward(stream_id, version, take, silence.version)
@@ -222,7 +228,8 @@ class SilenceProbe(EventProbe[SilentCondition]):
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
                 # The event has come during the last pause, even if the clock has jumped since.
                 unnoticed_ms = min(self._quiet_pause_ms, max(0, now.epoch_us - newest.epoch_us) // 1_000)
-                silence.seen_ms, silence.began_us = self._now_ms() - unnoticed_ms, newest.epoch_us
+                silence.seen_ms = self._now_ms() - unnoticed_ms
+                silence.began_us = newest.epoch_us
                 silence.age_ms = age_ms(newest, now, just_arrived=self._started)
                 silence.awaited_ms = None
                 # `fired_at` is the stream's version if the alarm was firing before a restart. Only a later event may

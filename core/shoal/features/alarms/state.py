@@ -219,8 +219,10 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     def retarget(self, rule: AlarmRule, defaults: Mapping[int, str]) -> None:
         """Change the rule and the defaults. A URL that remains a target keeps its queued notifications."""
         former = self.targets
-        self.rule, self.defaults = rule, {} if rule.notify else {**defaults}
-        before, targets = [*zip(former, self.waiting, strict=True)], self.targets
+        self.rule = rule
+        self.defaults = {} if rule.notify else {**defaults}
+        before = [*zip(former, self.waiting, strict=True)]
+        targets = self.targets
         # A new target takes over from a removed one, which may have been replaced because it did not work.
         orphaned = max((waiting for url, waiting in before if url not in targets), default=0)
         self.waiting = [dict(before).get(url, orphaned) for url in targets]
@@ -300,7 +302,8 @@ def encode_defaults(defaults: Mapping[int, str]) -> Item:
 
 def with_ids(urls: tuple[str, ...], former: Mapping[int, str]) -> dict[int, str]:
     """Return new default targets by their ids. Only an unchanged URL gets one of the `former` ids."""
-    known, unused = {url: number for number, url in former.items()}, count(max(former, default=0) + 1)
+    known = {url: number for number, url in former.items()}
+    unused = count(max(former, default=0) + 1)
     return {known.get(url) or next(unused): url for url in urls}
 
 

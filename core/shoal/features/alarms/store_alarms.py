@@ -178,7 +178,8 @@ class StoreAlarms:
         check_mute_level(self._store.feature_level)
         await self._writer.save_changes()
         async with self._writer.lock:
-            alarm, subject = self.get(name), rule.subject or WHOLE_ALARM
+            alarm = self.get(name)
+            subject = rule.subject or WHOLE_ALARM
             mutes = alarm.state.mutes | {subject: alarm.schedule.new_mute(rule.for_ms)}
             if len(mutes.keys() - {WHOLE_ALARM}) > MAX_MUTED_SUBJECTS:
                 raise InvalidRequest(

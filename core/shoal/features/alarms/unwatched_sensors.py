@@ -49,8 +49,10 @@ class UnwatchedSensors:
 
     def __init__(self, condition: ValueCondition, sources: Sources) -> None:
         self._condition = condition
-        self._store, self._clock = sources.store, sources.clock
-        self._matches, self._names = compile_wildcard(condition.stream or "*"), names_of(condition)
+        self._store = sources.store
+        self._clock = sources.clock
+        self._matches = compile_wildcard(condition.stream or "*")
+        self._names = names_of(condition)
         self._hazards = {hazard} if (hazard := hazard_of(condition)) else set()
         self._namesakes = namesakes_of(self._store)
         self._titles: Mapping[str, str] = {}
@@ -115,7 +117,8 @@ class UnwatchedSensors:
             self._detectors.pop(name, None)
         self._streams |= {name: _Stream() for name in changed}
         self._due_ms |= changed
-        self._titles, self._index = titles, index
+        self._titles = titles
+        self._index = index
 
     def _changed(self, titles: Mapping[str, str], index: DescriptionIndex) -> dict[str, int]:
         """Return when to read each stream that is new or has another description. Likely detectors come first."""

@@ -153,7 +153,8 @@ class ValueProbe(EventProbe[ValueCondition]):
 
         The events of one append stay in the same batch, unless the append is very large.
         """
-        head, after = self._store.head, self.position
+        head = self._store.head
+        after = self.position
         batch: list[tuple[Event, Value]] = []
         while after < head:
             events, after = await self._read_values(after)
@@ -197,7 +198,8 @@ class ValueProbe(EventProbe[ValueCondition]):
                 (event, value) for event in page.events if (value := self._value(event)) is not None
             ]
             for event, _ in found:
-                event.data_raw, event.metadata_raw = b"", None
+                event.data_raw = b""
+                event.metadata_raw = None
             return found, page.next
 
     def _value(self, event: Event) -> Value:
@@ -215,7 +217,8 @@ class ValueProbe(EventProbe[ValueCondition]):
 
         Events after `self.position` are ignored. Only the latest reading is passed on for evaluation.
         """
-        timeline, now = Timeline(), await self._now()
+        timeline = Timeline()
+        now = await self._now()
         latest: Event | None = None
         remaining = REPLAYED_EVENTS if stream_id in self._searched_deeply else SEARCHED_EVENTS
 
@@ -249,7 +252,8 @@ class ValueProbe(EventProbe[ValueCondition]):
 
     async def _evaluate_event(self, event: Event, value: Value) -> None:
         """Add a new event to its timeline. It is observed if it is the newest, and else can only move a wait."""
-        stream_id, now = event.stream_id, self._clock.wall()
+        stream_id = event.stream_id
+        now = self._clock.wall()
         time_us = time_of(event, now)
         live = time_us >= event.epoch_us
         if stream_id not in self._timelines:
@@ -265,7 +269,8 @@ class ValueProbe(EventProbe[ValueCondition]):
             self._doubts.unreadable.pop(stream_id, None)
         if (reading := self._reading(event, value, time_us, timeline)) is None:
             return
-        held_ms, since_us = timeline.held_ms(time_us), timeline.since_us
+        held_ms = timeline.held_ms(time_us)
+        since_us = timeline.since_us
         if timeline.add(reading):
             self._doubts.late.pop(stream_id, None)
             self._observe(stream_id, reading, held_ms, age_ms(event, now, just_arrived=self._started))
@@ -306,7 +311,8 @@ class ValueProbe(EventProbe[ValueCondition]):
             problem = unannounced(self._condition, value, wording)
             # An unusable value can begin an incident, but not end one.
             if not is_usable:
-                compared, problem = None, f"is {short(str(value))}, which is not usable: check the sensor"
+                compared = None
+                problem = f"is {short(str(value))}, which is not usable: check the sensor"
         order = (time_us, event.position)
         is_latest = timeline.latest is None or timeline.latest[:2] < order
         self._doubts.note_value(stream_id, order, problem if is_latest else None)

@@ -191,7 +191,8 @@ def one_line(text: str) -> str:
 
 def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> Iterator[Finding]:
     """Rate an alarm as the API lists it. Most warnings say that it has seen no value yet, which is no fault."""
-    name, details = alarm["name"], command(store, "alarm", "list")
+    name = alarm["name"]
+    details = command(store, "alarm", "list")
 
     def finding(kind: str, level: Level, what: str, remedy: str, subject: str = name) -> Finding:
         return Finding(kind, level, f"{label(store, 'alarm', name)} {what}", remedy, subject).in_store(store)

@@ -109,13 +109,17 @@ class WatchedSensors:
     """The streams in which an alarm has seen its field."""
 
     def __init__(self, condition: ValueCondition, state: AlarmState, sources: Sources) -> None:
-        self._condition, self._store, self._clock = condition, sources.store, sources.clock
+        self._condition = condition
+        self._store = sources.store
+        self._clock = sources.clock
         self._matches = compile_wildcard(condition.stream or "*")
-        self._members, self._path = sources.members, field_path(condition.field, "field")
+        self._members = sources.members
+        self._path = field_path(condition.field, "field")
         self._names = names_of(condition)
         self._sources = sources
         self._index = DescriptionIndex((), {})
-        self._namesakes, self._qualifiers = namesakes_of(self._store), dict[str, str]()
+        self._namesakes = namesakes_of(self._store)
+        self._qualifiers = dict[str, str]()
         self._successors: dict[str, list[str]] = {}
         self._wordings: dict[tuple[object, ...], Wording] = {}
         self._announced = set(state.announced)
@@ -132,7 +136,8 @@ class WatchedSensors:
         self.unwatched = UnwatchedSensors(condition, sources)
         self._deletes = self._store.deletes
         self._reworded: set[str] = set()
-        self._outages, self._began_ms = sources.outages, self._clock.monotonic_ms()
+        self._outages = sources.outages
+        self._began_ms = self._clock.monotonic_ms()
 
     @property
     def announced(self) -> tuple[str, ...]:
@@ -217,22 +222,26 @@ class WatchedSensors:
         """Watch the stream of an event that has the alarm's field."""
         self.consider(event.stream_id)
         if sensor := self._sensors.get(event.stream_id):
-            sensor.has_field, sensor.version = True, max(sensor.version, event.version)
+            sensor.has_field = True
+            sensor.version = max(sensor.version, event.version)
             if event.event_type not in sensor.types:
                 sensor.types = (*sensor.types, event.event_type)[:_NAMED_TYPES]
             if (
                 self._condition.field != ID
                 and (own_id := self._sources.fields.value(event, ID)) != sensor.last_id
             ):
-                sensor.last_id, sensor.has_new_id = own_id, True
+                sensor.last_id = own_id
+                sensor.has_new_id = True
                 sensor.due_ms = min(sensor.due_ms, sensor.read_ms + min(sensor.pause_ms, BATCH_MS))
             if (said := described_by(event)) != sensor.said:
-                sensor.said, sensor.field = said, None
+                sensor.said = said
+                sensor.field = None
                 self._wordings.clear()
 
     def accept(self, stream_id: str, value: object, time_us: int, wording: Wording) -> bool:
         """Note a reading. Return False if it is blank, a word in place of a number, invalid, or a probe's failure."""
-        sensor, number = self._sensors.get(stream_id) or _Sensor(), number_in(value)
+        sensor = self._sensors.get(stream_id) or _Sensor()
+        number = number_in(value)
         if (
             is_unusable(sensor.field.kind if sensor.field else "text", value)
             or self._sieve(stream_id).is_invalid(number)
@@ -325,10 +334,13 @@ class WatchedSensors:
         for name, sensor in self._sensors.items():
             if index.layers(name) != self._index.layers(name):
                 self._reworded.add(name)
-                sensor.field, sensor.due_ms = None, 0
+                sensor.field = None
+                sensor.due_ms = 0
             if following.get(name) != self._successors.get(name):
-                sensor.replaced_us, sensor.due_ms = None, 0
-        self._index, self._successors = index, following
+                sensor.replaced_us = None
+                sensor.due_ms = 0
+        self._index = index
+        self._successors = following
         self._wordings.clear()
 
     async def survey(self) -> None:
@@ -352,7 +364,8 @@ class WatchedSensors:
         )
         due = {name: self._sensors[name] for _, name in nsmallest(SURVEYED_STREAMS, soon)}
         for sensor in due.values():  # before the read, so that what happens during it makes them due again
-            sensor.read_ms, sensor.due_ms = now_ms, now_ms + REREAD_MS
+            sensor.read_ms = now_ms
+            sensor.due_ms = now_ms + REREAD_MS
             sensor.pause_ms = min(2 * sensor.pause_ms, REREAD_MS)
         following = (self._successors[name][0] for name in due if name in self._successors)
         names = sorted(
@@ -375,13 +388,15 @@ class WatchedSensors:
 
     async def _judge_ids(self, sensor: _Sensor, stream: ShownStream | None) -> None:
         if stream is None or (stream.hidden and stream.stream_id != self._condition.stream):
-            sensor.last_id, sensor.alternating_ids = None, ()
+            sensor.last_id = None
+            sensor.alternating_ids = ()
         elif (sensor.has_new_id or sensor.alternating_ids) and stream.version + 1 >= FEWEST_TURNS:
             sensor.has_new_id = False
             sensor.alternating_ids = await alternating_ids(stream.stream_id, self._condition, self._sources)
 
     def _judge_battery(self, name: str, sensor: _Sensor, streams: dict[str, ShownStream]) -> None:
-        stream, field = streams.get(name), sensor.field
+        stream = streams.get(name)
+        field = sensor.field
         if stream and stream.incomplete == "indexing" and not field:
             return
         is_retired = stream and (
@@ -403,13 +418,15 @@ class WatchedSensors:
             return await self._without_events(name, sensor)
         types = self._condition.types
         fields = [f for f in stream.fields if f.field in self._names and (not types or f.type in types)]
-        known, read = sensor.field, max(fields, key=lambda each: each.epoch_us, default=None)
+        known = sensor.field
+        read = max(fields, key=lambda each: each.epoch_us, default=None)
         if read and self._is_probe_failure(name, read, read.value):
             sensor.usable_us = sensor.usable_us or sensor.silent_us or read.epoch_us
             read = _unusable_since(read, sensor.usable_us)
         if (known and (known.label, known.unit)) != (read and (read.label, read.unit)):
             self._wordings.clear()
-        sensor.field, sensor.title = read, stream.title
+        sensor.field = read
+        sensor.title = stream.title
         in_use = {each.type for each in fields if read and read.epoch_us - each.epoch_us < _FORMER_TYPE_US}
         sensor.types = tuple(nsmallest(_NAMED_TYPES, in_use))
         sensor.has_field |= read is not None
@@ -426,19 +443,20 @@ class WatchedSensors:
         self, stream: ShownStream, sensor: _Sensor, streams: dict[str, ShownStream]
     ) -> Loss | None:
         """Find out the `fate` of a sensor that has had the alarm's field, and return what its owner must know."""
-        is_chosen, field = stream.stream_id == self._condition.stream, sensor.field
+        is_chosen = stream.stream_id == self._condition.stream
+        field = sensor.field
         remedy = "check the sensor" + ("" if is_chosen else ", or hide its tile if it is retired")
-        following, loss, fate = self._successors.get(stream.stream_id, []), None, None
+        following = self._successors.get(stream.stream_id, [])
+        loss = None
+        fate = None
         pause_us = field.silent_after_us if field else None
         is_overdue = pause_us is not None and self._clock.wall().epoch_us >= stream.epoch_us + pause_us
         is_overdue |= stream.incomplete == "indexing"  # its pace is not known yet
         if not self._is_replaced(stream, sensor, streams.get(following[0]) if following else None):
             sensor.silent_us = await self._silent_since_us(stream, sensor)
             if sensor.silent_us is not None:
-                loss, fate = (
-                    Loss(stream.title, _silence(stream, field), remedy),
-                    "silent" if is_overdue else None,
-                )
+                loss = Loss(stream.title, _silence(stream, field), remedy)
+                fate = "silent" if is_overdue else None
         elif not following:
             fate = "was removed from the announced sensors"
             loss = Loss(stream.title, fate, remedy)
@@ -446,16 +464,15 @@ class WatchedSensors:
             fate = "was renamed or replaced"
             if not any(map(self._matches, following)):
                 loss = Loss(stream.title, fate, f"set the alarm's stream to {short(following[-1])}")
-        sensor.read_version, sensor.fate, sensor.is_overdue = (
-            stream.version,
-            None if is_chosen else fate,
-            is_overdue,
-        )
+        sensor.read_version = stream.version
+        sensor.fate = None if is_chosen else fate
+        sensor.is_overdue = is_overdue
         return loss
 
     async def _silent_since_us(self, stream: ShownStream, sensor: _Sensor) -> int | None:
         """Return the time of the last reading if the sensor is silent. Otherwise plan a read for when it would be."""
-        field, now_us = sensor.field, self._clock.wall().epoch_us
+        field = sensor.field
+        now_us = self._clock.wall().epoch_us
         if field is None or self._stays_silent(field, sensor.silent_us):
             return sensor.silent_us
         if field.silent_at_us is None or field.silent_after_us is None:
@@ -551,7 +568,9 @@ def _unusable_since(field: ShownField, usable_us: int) -> ShownField:
 def _silence(stream: ShownStream, field: ShownField | None) -> str:
     if field is None:
         return "has no usable reading"
-    what, since_us = "has been silent", stream.epoch_us
+    what = "has been silent"
+    since_us = stream.epoch_us
     if field.epoch_us < since_us and (field.regular or field.unusable_since_us):
-        what, since_us = f"has had no usable reading of {short(field.label)}", field.epoch_us
+        what = f"has had no usable reading of {short(field.label)}"
+        since_us = field.epoch_us
     return f"{what} since {timestamp(since_us)[:16].replace('T', ' ')} UTC"

@@ -30,7 +30,8 @@ def judge(condition: ValueCondition, value: object, wording: Wording) -> tuple[b
         return None
     holds, text = compared
     if condition.equals is not None:
-        state, meant = text.removesuffix(".0"), _states_called(condition.equals, field)
+        state = text.removesuffix(".0")
+        meant = _states_called(condition.equals, field)
         # A sensor may send the word itself, although it has announced another text for that state.
         holds = holds or bool(meant and field.words and _is_called(state, field.words, condition.equals))
         if field.words and (is_named or meant):
@@ -42,7 +43,8 @@ def judge(condition: ValueCondition, value: object, wording: Wording) -> tuple[b
 
 def unannounced(condition: ValueCondition, value: object, wording: Wording) -> str | None:
     """Say what is wrong if the condition is the word for one of two states, and `value` is neither of them."""
-    field, words = wording.field, wording.field.words or {}
+    field = wording.field
+    words = wording.field.words or {}
     if condition.equals is None or len(words) != 2 or not _states_called(condition.equals, field):
         return None
     if not isinstance(value, str | int | float):
@@ -56,7 +58,8 @@ def unannounced(condition: ValueCondition, value: object, wording: Wording) -> s
 def mismatch(condition: ValueCondition, value: object, wording: Wording) -> str | None:
     """Return a warning if a field with this `value`, which does not meet the condition, may never meet it."""
     name, field, _ = wording
-    wanted, words = condition.equals, field.words or {}
+    wanted = condition.equals
+    words = field.words or {}
     if wanted is not None and _states_called(wanted, field):
         return None
     fits = condition.can_match_type_of(value)

@@ -54,7 +54,8 @@ async def request_agent(
     socket: Path, method: str, target: str, headers: Mapping[str, str], body: bytes, timeout_ms: int
 ) -> web.Response:
     """Send a request to the agent, and return a copy of its response. Raises Unavailable."""
-    connector, timeout = aiohttp.UnixConnector(str(socket)), aiohttp.ClientTimeout(timeout_ms / 1000)
+    connector = aiohttp.UnixConnector(str(socket))
+    timeout = aiohttp.ClientTimeout(timeout_ms / 1000)
     try:
         async with (
             aiohttp.ClientSession(connector=connector, timeout=timeout) as session,

@@ -24,7 +24,8 @@ _REMEMBERED_S: Final = 2
 
 async def forward_to_agent(call: Call, _query: object) -> web.StreamResponse:
     """Forward the request to the board agent over its socket, and return the agent's response."""
-    socket, method = call.context.config.agent_socket, call.route.method
+    socket = call.context.config.agent_socket
+    method = call.route.method
     if socket is None:
         raise NotFound(
             f"this node has no agent: {PREFIX} exists only on boards that run shoal's firmware image"
@@ -50,7 +51,8 @@ class BoardAgent(Feature):
         self._ask_at_s = 0.0
 
     async def findings(self, _access: Access) -> list[Finding]:
-        socket, now_s = self.context.config.agent_socket, asyncio.get_running_loop().time
+        socket = self.context.config.agent_socket
+        now_s = asyncio.get_running_loop().time
         if socket is None:
             return []
         if self._asking is None or (self._asking.done() and now_s() >= self._ask_at_s):

@@ -73,7 +73,8 @@ class Activity:
             _log.info("%s works again", self.label)
         if self.state != "running":
             self._connected_at_ms = self._clock.monotonic_ms()
-        self.state, self._success_us = "running", self._clock.wall().epoch_us
+        self.state = "running"
+        self._success_us = self._clock.wall().epoch_us
         self._transferred += count
         second = self._clock.monotonic_ms() // 1_000
         if not self._per_second or self._per_second[-1][0] != second:
@@ -86,7 +87,9 @@ class Activity:
         if self.state != "failing" or reason != self.error:
             _log.warning("%s is failing and will be retried: %s", self.label, reason)
         self._earlier_uptime_ms = self.uptime_ms()
-        self.state, self.error, self._error_us = "failing", reason, self._clock.wall().epoch_us
+        self.state = "failing"
+        self.error = reason
+        self._error_us = self._clock.wall().epoch_us
 
     def uptime(self, heard_us: int) -> Uptime:
         """Return the uptime. The connector's start counts as an interruption for a sensor last heard before it."""

@@ -198,7 +198,8 @@ def with_secrets(definition: Definition, former: Definition | None, kind: Kind) 
 
 def destination(definition: Definition, kind: Kind) -> tuple[object, ...]:
     """Return the values that identify a connector's source or target, without credentials and TLS options."""
-    server, parts = server_of(definition.url, kind), urlsplit(definition.url)
+    server = server_of(definition.url, kind)
+    parts = urlsplit(definition.url)
     query = {key: value for key, value in parse_qs(parts.query).items() if not key.startswith(("ssl", "ca"))}
     place = (definition.table, definition.prefix) if isinstance(definition, OutputDefinition) else ()
     return server.host, server.port, parts.path.strip("/"), query, *place

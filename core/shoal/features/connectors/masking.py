@@ -51,7 +51,8 @@ class Mask:
         spans = sorted(
             (places[start], places[end]) for layer, places in _layers(raw) for start, end in self._find(layer)
         )
-        shown, done = bytearray(), -1
+        shown = bytearray()
+        done = -1
         for start, end in spans:
             if start > done:
                 shown += raw[max(done, 0) : start] + HIDDEN.encode()
@@ -108,7 +109,9 @@ def _layers(text: bytes) -> Iterator[tuple[bytes, Sequence[int]]]:
     places: Sequence[int] = range(len(text) + 1)
     yield text, places
     for _ in range(_LAYERS):
-        plain, moved, done = bytearray(), list[int](), 0
+        plain = bytearray()
+        moved: list[int] = []
+        done = 0
         for escape in _ESCAPE.finditer(text):
             meant = _unescaped(escape[0])
             plain += text[done : escape.start()] + meant
@@ -116,7 +119,8 @@ def _layers(text: bytes) -> Iterator[tuple[bytes, Sequence[int]]]:
             done = escape.end()
         if not done:
             return
-        text, places = bytes(plain + text[done:]), [*moved, *places[done:]]
+        text = bytes(plain + text[done:])
+        places = [*moved, *places[done:]]
         yield text, places
 
 

@@ -78,7 +78,8 @@ ROUTES: Final = RouteTable(
 
 
 def _add_routes(kind: Kind, body: type, view: type, views: type) -> None:
-    one, shown = f"/{kind}s/{{name}}", Response(f"The {kind}", view)
+    one = f"/{kind}s/{{name}}"
+    shown = Response(f"The {kind}", view)
 
     @ROUTES.add("GET", f"/{kind}s", "read", f"List {kind}s", Response(f"The {kind}s", views))
     async def listing(call: Call, query: NoQuery) -> web.StreamResponse:

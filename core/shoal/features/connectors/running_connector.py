@@ -132,7 +132,8 @@ class RunningConnector:
 
     def uptime(self, event: Event) -> Uptime:
         """Return the uptime for an event that this input `stores`."""
-        own, topic = self.activity.uptime(event.epoch_us), str(value_at(event.metadata, ("topic",)))
+        own = self.activity.uptime(event.epoch_us)
+        topic = str(value_at(event.metadata, ("topic",)))
         return created.bridges.uptime(topic, own) if (created := self._input) else own
 
     async def test(self) -> str | None:

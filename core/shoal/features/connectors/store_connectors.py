@@ -172,7 +172,8 @@ class StoreConnectors:
 
         If the change cannot be saved, restart the old connector.
         """
-        former, said = self._connectors.get(key), None
+        former = self._connectors.get(key)
+        said = None
         try:
             if former is not None:
                 await former[1].stop()
@@ -182,7 +183,8 @@ class StoreConnectors:
                     await former[1].remove()
                 else:
                     saved, said = await former[1].carry_over(bytes(former[0].saved), new[1])
-                    new[0].id, new[0].saved = former[0].id, msgspec.Raw(saved)
+                    new[0].id = former[0].id
+                    new[0].saved = msgspec.Raw(saved)
             async with self._writer.lock:
                 await self._writer.write({key: None if new is None else _encode(*new)})
                 self._connectors.pop(key, None)
@@ -205,7 +207,8 @@ class StoreConnectors:
         # Imported late, so that a node without connectors never loads this module.
         from shoal.features.connectors.running_connector import RunningConnector
 
-        server, store = server_of(definition.url, stored.kind), self._store
+        server = server_of(definition.url, stored.kind)
+        store = self._store
         # Without a password, the user is a token. Only in PostgreSQL is it the name of a role, which errors must show.
         token = "" if definition.url.startswith("postgres") else server.user
         activity = Activity(

@@ -114,7 +114,8 @@ def of_connector(store: str, noun: str, name: str, url: str, status: Mapping[str
 
     reasons = f"see the reasons with {command(store, noun, 'list')}"
     if status["state"] == "failing":
-        what, test = f"is failing: {status['last_error']}".rstrip("."), command(store, noun, "test", name)
+        what = f"is failing: {status['last_error']}".rstrip(".")
+        test = command(store, noun, "test", name)
         yield about_url(finding("connector-failing", "warning", what, f"Check it with {test}"), url)
     # This total never falls, so as a warning it would hide every later one from a script.
     if lost := status.get("lost"):

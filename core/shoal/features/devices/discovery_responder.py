@@ -123,7 +123,8 @@ class Responder:
         for opened in self._sockets:
             asyncio.get_running_loop().remove_reader(opened)
             opened.close()
-        self._sockets, self._join_at = [], 0.0
+        self._sockets = []
+        self._join_at = 0.0
 
     def _respond(self, readable: socket.socket) -> None:
         # Ignore errors: anybody can send garbage to this port, and a device repeats an unanswered probe.

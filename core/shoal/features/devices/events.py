@@ -149,7 +149,8 @@ def recorded_quality(sent: wire.Payload) -> str:
 
 def _time_of(sent: wire.Payload, source: Uploader) -> tuple[int | None, str]:
     """Return the event's time in microseconds (None if unknown or implausible) and its `time_quality`."""
-    time_ms, quality = sent.time_ms, recorded_quality(sent)
+    time_ms = sent.time_ms
+    quality = recorded_quality(sent)
     if quality in {"unknown", "estimated"} and sent.clock == source.request.clock and source.node_ms:
         time_ms, quality = _converted(time_ms, source.node_ms - source.request.now_ms, source.report)
     if quality == "unknown":

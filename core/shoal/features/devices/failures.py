@@ -63,7 +63,8 @@ def failure_of(event: Event) -> Failure:
 
 def warning(device: str, kinds: Sequence[Sequence[Failure]], now_us: int) -> Finding | None:
     """Return a device's warning, if it has one. `kinds` has its last reports of each type, newest first."""
-    recent, is_failing = [], False
+    recent = []
+    is_failing = False
     for last, *earlier in kinds:
         if abs(now_us - last.time_us(now_us)) < DAY_US:
             recent.append(last)

@@ -111,7 +111,9 @@ class Fleet:
         contact = self._contacts[name]
         if contact.in_flight:
             raise TooBusy("another request of this device is in progress: try again")
-        contact.in_flight, contact.seen_us, contact.address = True, self._clock.wall().epoch_us, address
+        contact.in_flight = True
+        contact.seen_us = self._clock.wall().epoch_us
+        contact.address = address
         try:
             request = wire.decode_request(body)
             contact.version = request.version
@@ -135,11 +137,13 @@ class Fleet:
 
         The device repeats an error in every report, so the error is logged only when it first appears.
         """
-        contact, report = self._contacts[name], wire.decode_report(hello.rest)
+        contact = self._contacts[name]
+        report = wire.decode_report(hello.rest)
         before = contact.report
         if (report.flash_error and not before.flash_error) or (report.error and not before.error):
             _log.warning("microcontroller %s: %s", name, _problem_in(report))
-        contact.report, contact.clock = report, hello.clock
+        contact.report = report
+        contact.clock = hello.clock
 
     async def _authenticate(
         self, name: str, signed: wire.Signed, address: str | None
@@ -218,7 +222,8 @@ class Fleet:
 
     async def findings(self, may_see: Callable[[str], bool]) -> list[Finding]:
         """Return a warning for each failing device, from the streams that pass `may_see`. Raises NotFound."""
-        failures, now_us = await self.failures(), self._now_us()
+        failures = await self.failures()
+        now_us = self._now_us()
         found = (
             warning(name, [kind for kind in failures.of(name) if may_see(kind[0].stream_id)], now_us)
             for name in sorted(failures.devices)
@@ -227,7 +232,8 @@ class Fleet:
 
     async def view(self, name: str, device: Device, failures: StoredFailures) -> RegisteredDevice:
         """Return the description of a device that is shown to administrators. Raises Unavailable."""
-        marks, contact = await load_marks(self._store(), name), self._contacts[name]
+        marks = await load_marks(self._store(), name)
+        contact = self._contacts[name]
         registered = await self.registry.load()
         now_us = self._now_us()
         stored = [f"{timestamp(last.time_us(now_us))[:19]}Z: {last.text}" for last, *_ in failures.of(name)]

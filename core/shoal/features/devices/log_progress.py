@@ -81,7 +81,9 @@ def advance(
     records = [record for record in batch.records if record.seq > mark.hwm]
     if not records or contradicts(batch, mark):
         return None
-    notices, covered, conflict_ms = [], mark.hwm, marks.conflict_ms
+    notices = []
+    covered = mark.hwm
+    conflict_ms = marks.conflict_ms
     if parent is not None and not mark.hwm:
         covered = marks.of(parent).hwm or _continued(marks, batch)
         facts = {"log": log, "parent": parent, "parent_hwm": covered, "first": batch.first}

@@ -47,7 +47,8 @@ async def receive(
 
     Returns the mark that identifies the last stored record of that log.
     """
-    before, parent = await load_marks(store, source.device), source.request.parent
+    before = await load_marks(store, source.device)
+    parent = source.request.parent
     progress = advance(before.value, source.log, parent, batch, now_ms)
     if progress is None:
         return before.value.of(source.log)

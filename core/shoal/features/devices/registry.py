@@ -213,7 +213,8 @@ def _decode(public: bytes | None, secret: bytes | None) -> Registered:
     found: dict[str, Device] = {}
     damaged: set[str] = set()
     for name in devices | keys:
-        device, key = devices.get(name, UNSET), keys.get(name, None if keys_whole else UNSET)
+        device = devices.get(name, UNSET)
+        key = keys.get(name, None if keys_whole else UNSET)
         if device is UNSET or key is UNSET:
             damaged.add(name)
         # If a device's permissions are unreadable, drop its key so that it cannot write anything.
@@ -231,15 +232,14 @@ def _entries(content: bytes | None, decode: Callable[[bytes], T]) -> tuple[dict[
     """
     try:
         parts = msgspec.json.decode(content or b"{}", type=dict[str, msgspec.Raw])
-        raw, whole = {name: bytes(part) for name, part in parts.items()}, True
+        raw = {name: bytes(part) for name, part in parts.items()}
+        whole = True
     except (ValueError, RecursionError):
         # The JSON is damaged, so split the raw text at the entry names. Then strip the last byte of each piece, which
         # is the comma or closing brace after the value.
         _, *pieces = _ENTRY.split(content or b"")
-        raw, whole = (
-            {name.decode(): part[:-1] for name, part in zip(pieces[::2], pieces[1::2], strict=True)},
-            False,
-        )
+        raw = {name.decode(): part[:-1] for name, part in zip(pieces[::2], pieces[1::2], strict=True)}
+        whole = False
     entries: dict[str, T | UnsetType] = {}
     for name, part in raw.items():
         if not re.fullmatch(wire.NAME_PATTERN, name):

@@ -43,7 +43,8 @@ ROUTES: Final = RouteTable(
 
 async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResponse:
     """Handle a signed request from a device."""
-    name, log = _name(call, "device"), call.ids["log"]
+    name = _name(call, "device")
+    log = call.ids["log"]
     if not re.fullmatch(wire.LOG_PATTERN, log):
         raise InvalidRequest("a log id must be 16 lower-case hex digits", pointer="log")
     signed, contradicted = await _fleet(call).respond(
@@ -63,7 +64,8 @@ async def exchange(action: Action, call: Call, query: NoQuery) -> web.StreamResp
 )
 async def register(call: Call, query: NoQuery) -> web.StreamResponse:
     """Register a microcontroller, or change its streams and its target (which selects the release that it gets)."""
-    name, wanted = _name(call, "device"), await call.decoded(DeviceRegistration)
+    name = _name(call, "device")
+    wanted = await call.decoded(DeviceRegistration)
     # The schema already checks the target's name, but its regex accepts a trailing newline.
     _check_name(wanted.target, "/target")
     fleet = await _current_fleet(call)
@@ -74,7 +76,8 @@ async def register(call: Call, query: NoQuery) -> web.StreamResponse:
 @ROUTES.add("GET", _DEVICE, "admin", "Get a microcontroller", _ONE)
 async def show(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with a device."""
-    name, fleet = _name(call, "device"), await _current_fleet(call)
+    name = _name(call, "device")
+    fleet = await _current_fleet(call)
     return call.respond(await fleet.view(name, await fleet.registry.get(name), await fleet.failures()))
 
 
@@ -82,7 +85,8 @@ async def show(call: Call, query: NoQuery) -> web.StreamResponse:
 async def listing(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with all devices."""
     fleet = await _current_fleet(call)
-    registered, failures = await fleet.registry.load(), await fleet.failures()
+    registered = await fleet.registry.load()
+    failures = await fleet.failures()
     views = [await fleet.view(name, device, failures) for name, device in sorted(registered.devices.items())]
     return call.respond(RegisteredDevices(views, registered.problem))
 
@@ -115,7 +119,8 @@ async def rotate(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def publish(call: Call, query: NoQuery) -> web.StreamResponse:
     """Offer an application release to all microcontrollers that are registered with this `target`."""
-    target, release = _name(call, "target"), await call.decoded(SignedRelease)
+    target = _name(call, "target")
+    release = await call.decoded(SignedRelease)
     fleet = await _current_fleet(call)
     return call.respond(OfferedRelease(target, await fleet.releases.publish(target, release)))
 
@@ -123,7 +128,8 @@ async def publish(call: Call, query: NoQuery) -> web.StreamResponse:
 @ROUTES.add("GET", _RELEASE, "admin", "Get the offered release", _OFFERED)
 async def show_release(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with the application version that is offered to the microcontrollers with this `target`."""
-    target, fleet = _name(call, "target"), await _current_fleet(call)
+    target = _name(call, "target")
+    fleet = await _current_fleet(call)
     return call.respond(OfferedRelease(target, await fleet.releases.require_version(target)))
 
 

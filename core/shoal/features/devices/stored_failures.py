@@ -37,7 +37,8 @@ class StoredFailures:
         async with self._lock:
             head = self.store.head
             if any(name not in self.devices for name in devices):
-                self._after, self._before = head, head + 1
+                self._after = head
+                self._before = head + 1
             self.devices = {name: self.devices.get(name, {}) for name in devices}
             if (deletes := self.store.deletes) != self._deletes:
                 await self._forget_removed()
@@ -48,7 +49,8 @@ class StoredFailures:
                 self._before = following(await self._read(self._before, "backward"), "backward")
 
     async def _read(self, start: int, direction: Direction) -> EventsPage:
-        selection, count = EventFilter(types=(*WORDS,), system=True), min(PAGE, self.store.limits.page_events)
+        selection = EventFilter(types=(*WORDS,), system=True)
+        count = min(PAGE, self.store.limits.page_events)
         page = await self.store.streams.read_events(selection, start, count, direction, consistency="local")
         for event in page.events:
             prefix, _, name = event.stream_id.removeprefix(SYSTEM_PREFIX).partition("-")

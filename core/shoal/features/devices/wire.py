@@ -143,7 +143,9 @@ def decode_batch(rest: bytes) -> Batch:
     first, count, previous_crc = _unpack(_BATCH, rest, "the batch")
     if first < 1 or first + count - 1 > LAST_SEQ:
         raise InvalidRequest(f"record numbers must be from 1 to {LAST_SEQ}")
-    records, offset, chain = [], _BATCH.size, previous_crc
+    records = []
+    offset = _BATCH.size
+    chain = previous_crc
     for seq in range(first, first + count):
         length, crc = _unpack(_RECORD, rest, "the batch", offset)
         if not 1 <= length <= PAYLOAD_BYTES:

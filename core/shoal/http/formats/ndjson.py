@@ -64,10 +64,13 @@ async def read(
     if call.head_only:
         return response
     await response.prepare(call.request)
-    version, call.reads.patient = page.version, True
+    version = page.version
+    call.reads.patient = True
     while True:
         await write_parts(call.request, response, page.lines, call.share)
-        limit, following, begins_at = limit - page.size, page.next, page.begins_at
+        limit = limit - page.size
+        following = page.next
+        begins_at = page.begins_at
         del page
         call.share.keep(0)
         if following is None or limit <= 0:

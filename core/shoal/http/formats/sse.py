@@ -109,7 +109,8 @@ async def _serve(
     call: Call, send: Callable[[LiveWriter], Awaitable[None]], *, sends_end: bool = False
 ) -> web.StreamResponse:
     """Run `send` until the client disconnects, its token is revoked, the store is replaced, or the server stops."""
-    context, store = call.context, call.store
+    context = call.context
+    store = call.store
     headers = context.response_headers(store)
     unbuffered = {"Cache-Control": "no-store", "X-Accel-Buffering": "no"}  # otherwise nginx buffers events
     response = call.streaming_response(_MEDIA, headers=unbuffered | headers)

@@ -244,7 +244,8 @@ class Authenticator:
             self._refusal = error
         finally:
             self._loading = None
-        self._loaded, self._loaded_at = True, began_at
+        self._loaded = True
+        self._loaded_at = began_at
 
     def _read(self) -> tuple[Sequence[Token], bool]:
         """Return the access tokens, and whether authentication is required.

@@ -91,10 +91,8 @@ class BodyReader:
 
         Raises BodyTooLarge, SlowBody, TooBusy, UnsupportedMediaType, InvalidRequest.
         """
-        encoding, limit = (
-            request.headers.get("Content-Encoding", "identity").lower(),
-            max_bytes or self._limit,
-        )
+        encoding = request.headers.get("Content-Encoding", "identity").lower()
+        limit = max_bytes or self._limit
         if encoding != "identity" and not inflate:
             raise UnsupportedMediaType("send the body without Content-Encoding", pointer="Content-Encoding")
         if encoding not in {"", "identity", "gzip"}:

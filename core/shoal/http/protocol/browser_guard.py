@@ -49,7 +49,8 @@ class BrowserGuard:
         """Raise Forbidden if the request may come from a web page of another site. For nodes without access tokens."""
         self.check_host(request)
         headers = request.headers
-        origin, site = headers.get("Origin"), headers.get("Sec-Fetch-Site")
+        origin = headers.get("Origin")
+        site = headers.get("Sec-Fetch-Site")
         if origin in self._origins:
             return
         if site is None and origin is not None:

@@ -132,7 +132,9 @@ class MemoryBudget:
             share.arrival = next(self._arrivals)
         if size > share.size and self.used > self.capacity // 2 and self.bytes_since_trim >= _TRIM_BYTES:
             self._trim_now()
-        share.size, share.admitted, share.incoming = size, not in_reserve, incoming
+        share.size = size
+        share.admitted = not in_reserve
+        share.incoming = incoming
 
     def _trim_now(self) -> None:
         self.bytes_since_trim = 0
@@ -154,7 +156,9 @@ class MemoryBudget:
     def _grant(self) -> None:
         blocked = False
         for waiter in tuple(self._line):
-            share, size, incoming = waiter.share, waiter.size, waiter.incoming
+            share = waiter.share
+            size = waiter.size
+            incoming = waiter.incoming
             if self._fits_reserve(share, size) or (
                 not blocked and self._fits(share, size, incoming=incoming)
             ):
@@ -216,7 +220,8 @@ class Share:
     @contextmanager
     def paced_by_client(self, cut_off: Callable[[], None]) -> Iterator[None]:
         """Mark a transfer. `cut_off` is called once if the client is too slow while other requests are waiting."""
-        self._cut_off, self._grace_s = cut_off, GRACE_S
+        self._cut_off = cut_off
+        self._grace_s = GRACE_S
         try:
             yield
         finally:

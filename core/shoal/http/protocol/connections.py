@@ -310,7 +310,8 @@ class Connection(RequestLoop):
 
         Gives up if the client pauses, or has sent more than `max_bytes`.
         """
-        self._skipped, received = body, -1
+        self._skipped = body
+        received = -1
         self._server.skipping += 1
         try:
             while (
@@ -412,7 +413,8 @@ class Connection(RequestLoop):
         self._stall_timer = self.loop.call_later(self._server.stall_s, self._check_stall, self._unsent())
 
     def _check_stall(self, before: int) -> None:
-        transport, unsent = self._plain or self.transport, self._unsent()
+        transport = self._plain or self.transport
+        unsent = self._unsent()
         if transport is not None and unsent >= before:
             abort(transport)
         else:
@@ -438,7 +440,8 @@ class _Refusal(asyncio.Protocol):
 
     def __init__(self, server: Connections, transport: asyncio.BaseTransport) -> None:
         # uvloop's transport implements WriteTransport without subclassing it.
-        self._server, self._transport = server, cast("asyncio.WriteTransport", transport)
+        self._server = server
+        self._transport = cast("asyncio.WriteTransport", transport)
         self._timer = asyncio.get_running_loop().call_later(_LINGER_S, self.respond)
         transport.set_protocol(self)
         server.refusals.add(self)

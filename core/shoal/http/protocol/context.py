@@ -454,7 +454,8 @@ class Call:
         A handler that is run again gets the same value.
         """
         if self._decoded is None:
-            raw, content_type = await self.body(), self.request.headers.get("Content-Type")
+            raw = await self.body()
+            content_type = self.request.headers.get("Content-Type")
             self._decoded = await self.context.bodies.parse(
                 decode, raw, content_type, shape, self.context.limits
             )
@@ -495,7 +496,8 @@ class Call:
         """
         if response.prepared:
             return
-        headers, route = response.headers, self.route
+        headers = response.headers
+        route = self.route
         headers.update(echoed(self.request.headers))
         if route.names_store and HISTORY not in headers and self.store_name in self.context.node.stores:
             headers[HISTORY] = self.store.history

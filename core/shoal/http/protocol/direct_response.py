@@ -30,7 +30,8 @@ class Reply(web.StreamResponse):
         return self._bypassed or super().keep_alive
 
     async def prepare(self, request: web.BaseRequest) -> AbstractStreamWriter | None:
-        body, connection = self._content, request.protocol
+        body = self._content
+        connection = request.protocol
         if self.keep_alive is False or not request.keep_alive or request.version != HttpVersion11:
             self.content_length = len(body)
             writer = await super().prepare(request)

@@ -52,8 +52,11 @@ class LiveWriter:
         if self._checksum is not None and not (blocks and zlib.crc32(blocks[0]) == self._checksum):
             self.abort_if_partial()
         self._checksum = None
-        size, sent, time = sum(map(len, blocks)), 0, asyncio.get_running_loop().time
-        held, began = size <= _JOINED_BYTES or self._reads.hold(size), time()
+        size = sum(map(len, blocks))
+        sent = 0
+        time = asyncio.get_running_loop().time
+        held = size <= _JOINED_BYTES or self._reads.hold(size)
+        began = time()
         try:
             while sent < len(blocks):
                 if self._connection.writing_paused:

@@ -134,7 +134,8 @@ class RouteTable(list[Route[Any]]):
             responses = {204 if responses.body is None else 200: responses}
 
         def decorate(handler: H) -> H:
-            query, settings = get_type_hints(handler)["query"], self._defaults | options
+            query = get_type_hints(handler)["query"]
+            settings = self._defaults | options
             self.append(Route(method, path, handler, query, role, summary, responses, body, **settings))
             return handler
 

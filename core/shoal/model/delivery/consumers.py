@@ -108,14 +108,16 @@ class Consumers:
         new, and waits for no one. Raises TooBusy.
         """
         if (caller := self._known.get(name)) is not None and caller.is_awaited:
-            caller.is_awaited, caller.seen_ms = False, now_ms
+            caller.is_awaited = False
+            caller.seen_ms = now_ms
         if not (self.may_be_claimed and former):
             return False
         self.may_be_claimed = is_standby = former != name
         if self._active is not None and (is_standby or self.leased(self._active)):
             return False
         consumer = self._register(former)
-        consumer.is_awaited, consumer.seen_ms = is_standby and former not in connected, now_ms
+        consumer.is_awaited = is_standby and former not in connected
+        consumer.seen_ms = now_ms
         self._active = self._former = former
         return True
 
@@ -214,7 +216,8 @@ class Consumers:
 
         Return None if `name` has already been told about that same active consumer.
         """
-        consumer, active = self._known.get(name), self.active()
+        consumer = self._known.get(name)
+        active = self.active()
         if consumer is None or active is None or consumer.waited_for == active:
             return None
         consumer.waited_for = active
@@ -251,9 +254,12 @@ class Consumers:
         new._active = self._active
         for name, consumer in self._known.items():
             again = new._known[name] = _Consumer()
-            again.busy, again.seen_ms = consumer.busy, consumer.seen_ms
-            again.is_awaited, again.grant = consumer.is_awaited, Grant(name, pushed=consumer.grant.pushed)
-            again.grant.key, again.pulls = consumer.grant.key, consumer.pulls
+            again.busy = consumer.busy
+            again.seen_ms = consumer.seen_ms
+            again.is_awaited = consumer.is_awaited
+            again.grant = Grant(name, pushed=consumer.grant.pushed)
+            again.grant.key = consumer.grant.key
+            again.pulls = consumer.pulls
         return new
 
     # -- time ------------------------------------------------------------------------------------

@@ -212,7 +212,9 @@ def _check_pattern(selector: Any, limits: Limits) -> Any:
 
 
 def _check_tags(selector: Any, limits: Limits) -> Any:
-    match, tags, pointer = "any", selector, _SELECTOR
+    match = "any"
+    tags = selector
+    pointer = _SELECTOR
     if isinstance(selector, Mapping):
         if set(selector) not in ({"any"}, {"all"}):
             raise InvalidRequest('selector must be a list of tags or {"all": [...]}', pointer=_SELECTOR)

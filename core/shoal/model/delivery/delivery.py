@@ -90,7 +90,8 @@ class Delivery:
     def next_generation(self, state: SubscriptionState) -> Delivery:
         """Return a new `Delivery` for use after the subscription is reset, with the same consumers and no leases."""
         new = Delivery(state, self._term, consumers=self.consumers.without_leases())
-        new.delivered, new.redeliveries = self.delivered, self.redeliveries
+        new.delivered = self.delivered
+        new.redeliveries = self.redeliveries
         self.is_replaced = True
         return new
 
@@ -290,7 +291,8 @@ class Delivery:
         if self.options.strategy != "single" and self.consumers.count > 1:
             count = min(count, self._events.ready_queues.share(consumer, self.consumers.count))
         taken: list[Item] = []
-        rescanned, ordered = self._rescan_through, self.options.ordered
+        rescanned = self._rescan_through
+        ordered = self.options.ordered
         self._events.ready_queues.begin_call()
         while len(taken) < count:
             item = self._events.ready_queues.first(consumer)
@@ -330,9 +332,12 @@ class Delivery:
         ):
             return []
         tokens = first_tokens(self._term, self.generation, rows)
-        grant, due_ms = self.consumers.grant(consumer), now_ms + options.ack_timeout_ms
+        grant = self.consumers.grant(consumer)
+        due_ms = now_ms + options.ack_timeout_ms
         self.consumers.add_leases(consumer, self._ranges.lease(rows, tokens, grant, due_ms))
-        self._events.now_ms, self._highest, self.blocked_by_isolation = now_ms, rows[-1][POSITION], False
+        self._events.now_ms = now_ms
+        self._highest = rows[-1][POSITION]
+        self.blocked_by_isolation = False
         self._events.in_flight += len(rows)
         self.delivered += len(rows)
         return tokens
@@ -349,7 +354,8 @@ class Delivery:
             self._events.ready_queues.hold(item)
         if leased:
             first = leased[0]
-            first.grant.current, first.reached = first, True
+            first.grant.current = first
+            first.reached = True
             first.grant.ahead.extend(leased[1:])
             self._window.set_deadline(first, LEASED, first.due_ms)
 
@@ -606,5 +612,6 @@ class Delivery:
 
     def _end_settlement(self, *, decided: bool) -> Settlement:
         if self._missed_replays:
-            self._missed_replays, self.replays_wanted = False, True
+            self._missed_replays = False
+            self.replays_wanted = True
         return self._changes.end(decided=decided)

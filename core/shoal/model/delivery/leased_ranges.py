@@ -34,7 +34,10 @@ class _Range(NamedTuple):
         """Create an `Item` with the given `state` for each event in the range, marked as delivered once."""
         items = list(map(Item, self.positions, self.stream_ids, self.versions))
         for item in items:
-            item.state, item.grant, item.due_ms, item.attempt = state, self.grant, self.due_ms, 1
+            item.state = state
+            item.grant = self.grant
+            item.due_ms = self.due_ms
+            item.attempt = 1
             item.taken = item.sent = True
         return items
 
@@ -89,9 +92,11 @@ class LeasedRanges:
         The caller must first check with `is_open_to` that the consumer may lease a range.
         """
         positions = [row[POSITION] for row in rows]
-        stream_ids, versions = [row[STREAM_ID] for row in rows], [row[VERSION] for row in rows]
+        stream_ids = [row[STREAM_ID] for row in rows]
+        versions = [row[VERSION] for row in rows]
         self._leased = _Range(positions, stream_ids, versions, grant, due_ms)
-        self._tokens, self._consumer = tokens.copy(), grant.consumer
+        self._tokens = tokens.copy()
+        self._consumer = grant.consumer
         self.size += len(rows)
         return positions
 
@@ -101,7 +106,8 @@ class LeasedRanges:
         The lease of the next event then expires at `due_ms`. If `tokens` are not exactly the lease tokens of the oldest
         events, return None and change nothing.
         """
-        leased, count = self._leased, len(tokens)
+        leased = self._leased
+        count = len(tokens)
         if leased is None or not count or self._tokens[:count] != list(tokens):
             return None
         del self._tokens[:count]
@@ -120,7 +126,9 @@ class LeasedRanges:
 
         Call this when building the `Settle` command that replicates them.
         """
-        self._proposed, self._acked, self.unreplicated = self._acked, [], 0
+        self._proposed = self._acked
+        self._acked = []
+        self.unreplicated = 0
 
     def confirm(self) -> None:
         """Forget the ranges that the proposed `Settle` command covers. Call this once the command has been applied."""
@@ -138,6 +146,9 @@ class LeasedRanges:
             for ranges in (self._proposed, self._acked)
         )
         leased = [] if self._leased is None else self._leased.items(LEASED)
-        self._proposed, self._acked, self._leased, self._tokens = [], [], None, []
+        self._proposed = []
+        self._acked = []
+        self._leased = None
+        self._tokens = []
         self.size = self.unreplicated = 0
         return proposed, acked, leased

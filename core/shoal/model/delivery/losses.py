@@ -63,4 +63,5 @@ class Loss(msgspec.Struct, omit_defaults=True):
     def _widen(self, first: int, last: int) -> None:
         if self.first_version <= self.last_version:
             first, last = min(first, self.first_version), max(last, self.last_version)
-        self.first_version, self.last_version = first, last
+        self.first_version = first
+        self.last_version = last

@@ -45,7 +45,8 @@ class _Lane:
 
     def first(self, *, in_order: bool = False) -> Item | None:
         """Return the first ready item. Redeliveries come first, unless `in_order` asks for strict position order."""
-        again, fresh = self._first_redelivery(), None
+        again = self._first_redelivery()
+        fresh = None
         if again is None or in_order:
             fresh = self._first_new()
         if again is None or fresh is None:
@@ -102,7 +103,8 @@ class ReadyQueues:
         """
         queues = cls(options)
         for item in window:
-            again, item.queued = item.queued or item.replay, False
+            again = item.queued or item.replay
+            item.queued = False
             # `call` numbers the batch in which the item was leased. Reset it, because the new queues restart the
             # numbering.
             item.call = 0
@@ -155,7 +157,8 @@ class ReadyQueues:
     def first(self, consumer: str) -> Item | None:
         """The item that the consumer gets next."""
         while (item := self._first(consumer)) is not None and item.stream_id in self.busy_streams:
-            item.state, item.due_ms = WAITING, PASSED_OVER_MS
+            item.state = WAITING
+            item.due_ms = PASSED_OVER_MS
             self.drop(item, ready=True)
             self._passed_over.setdefault(item.stream_id, []).append(item)
         return item

@@ -133,7 +133,10 @@ class UnreplicatedChanges:
             sorted(self.attempts.items()),
             self._pending,
         )
-        self._pending, self._unpark, self.park, self.attempts = {}, set(), {}, {}
+        self._pending = {}
+        self._unpark = set()
+        self.park = {}
+        self.attempts = {}
         return self._in_flight
 
     def end(self, *, decided: bool) -> Settlement:

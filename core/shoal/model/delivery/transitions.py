@@ -25,7 +25,10 @@ class Transitions:
     def __init__(
         self, options: SubscriptionOptions, window: Window, changes: UnreplicatedChanges, consumers: Consumers
     ) -> None:
-        self._options, self._window, self._changes, self._consumers = options, window, changes, consumers
+        self._options = options
+        self._window = window
+        self._changes = changes
+        self._consumers = consumers
         self.ready_queues = ReadyQueues(options)
         self.parked = ParkedStreams({})
         self.now_ms = self.in_flight = 0
@@ -54,7 +57,8 @@ class Transitions:
 
     def lease(self, item: Item, grant: Grant) -> None:
         """Lease a ready event to the consumer of `grant`, and append it to the events sent to that consumer."""
-        item.grant, item.state = grant, LEASED
+        item.grant = grant
+        item.state = LEASED
         item.reached = item.nacked = item.held = False
         self.ready_queues.lease(item)
         self._consumers.add_leases(grant.consumer, (item.position,))
@@ -84,7 +88,8 @@ class Transitions:
                 if each.state == READY and each.grant is grant and self.ready_queues.may_lease_again(each):
                     each.pending_failure = ""
                     self.lease(each, grant)
-        grant.late, grant.lapsed = False, []
+        grant.late = False
+        grant.lapsed = []
         while item.state == LEASED and not item.reached:
             self._start_next(grant)
 
@@ -97,7 +102,9 @@ class Transitions:
 
     def _withdraw(self, item: Item) -> None:
         """End the event's lease, or remove the event from the ready queues. The caller sets its next state."""
-        state, item.state, item.row = item.state, WAITING, None
+        state = item.state
+        item.state = WAITING
+        item.row = None
         if state == LEASED:
             self._unlease(item)
             self.ready_queues.free(item)
@@ -126,7 +133,9 @@ class Transitions:
         - Otherwise this event's lease ends, and so do the leases of the events that were sent after it.
         - As an exception, an event on its last retry stays leased until its consumer leaves or starts a new request.
         """
-        grant, ended, timeout_ms = item.grant, [item], self._options.ack_timeout_ms
+        grant = item.grant
+        ended = [item]
+        timeout_ms = self._options.ack_timeout_ms
         if item is grant.current:
             extended_ms = self._consumers.last_seen_ms(grant) + timeout_ms
             if extended_ms > self.now_ms:
@@ -155,7 +164,8 @@ class Transitions:
         state = item.state
         if state == SETTLING:
             return
-        item.state, item.row = SETTLING, None
+        item.state = SETTLING
+        item.row = None
         if state == LEASED:
             self._unlease(item)
             self._changes.settle(item, LEASED, item.due_ms)

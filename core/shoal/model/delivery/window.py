@@ -163,7 +163,8 @@ class Item:
 
     def mark_nacked(self, reason: str) -> None:
         """Note that a consumer has asked for a retry."""
-        self.nacked, self.reason = True, reason[:NACK_REASON_CHARS]
+        self.nacked = True
+        self.reason = reason[:NACK_REASON_CHARS]
         for behind in self.later():
             behind.held = True
 
@@ -300,7 +301,8 @@ class Window:
         before = self._last.get(item.stream_id)
         while before is not None and before.position > item.position:
             before, after = before.before, before
-        item.before, item.after = before, after
+        item.before = before
+        item.after = after
         if before is not None:
             before.after = item
         if after is not None:

@@ -132,7 +132,8 @@ def _usage(entries: Iterable[Entry]) -> Counter[tuple[str, object]]:
     """Return how much of each limit the entries take."""
     used: Counter[tuple[str, object]] = Counter()
     for entry in entries:
-        size, stream = len(msgspec.json.encode(entry)), entry.description.stream
+        size = len(msgspec.json.encode(entry))
+        stream = entry.description.stream
         used["count", None] += 1
         used["patterns", None] += entry.description.is_pattern
         used["stream", stream] += size

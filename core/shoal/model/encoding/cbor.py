@@ -29,14 +29,22 @@ MAX_DIGITS: Final = 4300
 LEAST_INTEGER: Final = 1 - 10 ** (MAX_DIGITS - 1)
 GREATEST_INTEGER: Final = 10**MAX_DIGITS - 1
 
-_BYTES, _TEXT, _ARRAY, _MAP, _TAG, _OTHER = 2, 3, 4, 5, 6, 7
+_BYTES = 2
+_TEXT = 3
+_ARRAY = 4
+_MAP = 5
+_TAG = 6
+_OTHER = 7
 _INDEFINITE = 31
-_POSITIVE, _NEGATIVE, _DECIMAL = 2, 3, 4
+_POSITIVE = 2
+_NEGATIVE = 3
+_DECIMAL = 4
 _PAIR = 0x82
 """The first byte of an array with two items."""
 _GREATEST_EXPONENT = 1_000_000_000
 _SMALL = bytes(range(24))
-_MANY, _MOST = 16, 64 * 1024
+_MANY = 16
+_MOST = 64 * 1024
 """A bulk read starts after `_MANY` consecutive small integers, and reads at most `_MOST` bytes at a time."""
 _LITERALS = {20: False, 21: True, 22: None}
 _FLOATS = {25: (">e", 2), 26: (">f", 4), 27: (">d", 8)}
@@ -77,7 +85,8 @@ class _Reader:
         """Read the next item, allowing at most `depth` levels of nested containers."""
         initial = self.raw[self.at]
         self.at += 1
-        major, info = initial >> 5, initial & 31
+        major = initial >> 5
+        info = initial & 31
         if major == _OTHER:
             return self._other(info)
         argument = info if info < 24 else self._argument(info)
@@ -130,7 +139,8 @@ class _Reader:
         if self.raw[self.at] != _PAIR:
             raise _Refused("a decimal must be a pair of integers")
         self.at += 1
-        exponent, digits = self.item(0), self.item(0)
+        exponent = self.item(0)
+        digits = self.item(0)
         if type(exponent) is not int or type(digits) is not int:
             raise _Refused("a decimal must be a pair of integers")
         if abs(exponent) > _GREATEST_EXPONENT:
@@ -152,7 +162,8 @@ class _Reader:
         return self._array(size, depth - 1) if major == _ARRAY else self._map(size, depth - 1)
 
     def _array(self, size: int, depth: int) -> list[Any]:
-        raw, item = self.raw, self.item
+        raw = self.raw
+        item = self.item
         items: list[Any] = []
         small = 0
         while len(items) < size:

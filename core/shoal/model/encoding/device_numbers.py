@@ -24,7 +24,8 @@ def plain_numbers(data: bytes, *, cbor: bool) -> bytes:
 
 
 def _plain_cbor(data: bytes) -> bytes:
-    parts, start = [], 0
+    parts = []
+    start = 0
     while start < len(data):
         major, info = divmod(data[start], 32)
         end = start + 1 + (1 << (info - 24) if 24 <= info <= 27 else 0)

@@ -52,9 +52,12 @@ def _difference(value: Any, back: Any, place: str, *, exact: bool) -> str | None
     """Describe the first field that comes back changed. Without `exact`, only a change of class counts."""
     if _is_typed(value) and type(back) is type(value):
         if is_record(value):
-            value, back = members_of(value), members_of(back)
+            value = members_of(value)
+            back = members_of(back)
         else:  # a model's serializers and excluded fields change values on purpose
-            value, back, exact = vars(value), vars(back), False
+            value = vars(value)
+            back = vars(back)
+            exact = False
         if isinstance(value, list):
             return _difference(value, back, place, exact=exact)
         parts = [(member, back.get(name), f".{name}") for name, member in value.items()]

@@ -42,7 +42,8 @@ def members_of(record: Any) -> dict[str, Any] | list[Any]:
     if not isinstance(record, msgspec.Struct):
         members = {field.name: getattr(record, field.name, UNSET) for field in dataclasses.fields(record)}
     else:
-        config, values = record.__struct_config__, msgspec.structs.astuple(record)
+        config = record.__struct_config__
+        values = msgspec.structs.astuple(record)
         if config.array_like:
             return [*values] if config.tag is None else [config.tag, *values]
         kind: Any = type(record)

@@ -103,9 +103,11 @@ def encode_flat(values: list[Any], max_bytes: int) -> list[bytes] | None:
     keys: Iterable[Any]
     members: Iterable[Any]
     if len(values) == 1 and type(values[0]) is dict:
-        keys, members = values[0], values[0].values()
+        keys = values[0]
+        members = values[0].values()
     elif _DICT.issuperset(map(type, values)):
-        keys, members = flatten(values), [*flatten(map(_members, values))]
+        keys = flatten(values)
+        members = [*flatten(map(_members, values))]
     else:
         return None
     if not (_FLAT.issuperset(map(type, members)) and _TEXT.issuperset(map(type, keys))):

@@ -53,7 +53,8 @@ def prepare(
         data, content_type = encode_value(event.data, limits, "/data", on_typed)
     else:
         data, content_type = _encode_declared(event.data, declared, limits)
-    metadata, metadata_type = None, None
+    metadata = None
+    metadata_type = None
     if event.metadata is not None:
         metadata, metadata_type = encode_metadata(event.metadata, limits, "/metadata", on_typed)
     return propose(
@@ -185,7 +186,8 @@ def propose(
         event_id: bytes | str = new_id
     else:
         check_event_id(own_id, limits, "/event_id")
-        event_id, is_own = pack(own_id), True
+        event_id = pack(own_id)
+        is_own = True
     fields = (event_id, is_own, event_type, data, content_type, metadata, metadata_type, tags)
     return (
         ProposedEvent(*fields)

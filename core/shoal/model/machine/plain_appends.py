@@ -30,9 +30,11 @@ def decide_plain(
     A plain append writes new events to one stream and has no append condition. Return their combined storage change,
     and a result for each append. The caller must apply that change before it executes the next command.
     """
-    commands, reading_us = proposal.commands, proposal.reading_us
+    commands = proposal.commands
+    reading_us = proposal.reading_us
     store = commands[start].store
-    position, epoch_us = state.position, next_epoch_us(state, proposal.clock_us)
+    position = state.position
+    epoch_us = next_epoch_us(state, proposal.clock_us)
     rows: list[Row] = []
     own: list[bool] = []
     heads: dict[str, Head] = {}
@@ -45,7 +47,8 @@ def decide_plain(
         if command.condition is not None or len(command.writes) != 1:
             break
         write = command.writes[0]
-        stream_id, expected = write.stream_id, write.expected_version
+        stream_id = write.stream_id
+        expected = write.expected_version
         head = heads.get(stream_id) or view.head(stream_id) or _NEW
         version = head.version
         actual = version if head.visible_from <= version else NO_STREAM
@@ -78,7 +81,8 @@ def decide_plain(
         placed.append((stream_id, head.version + 1, version, position))
         epoch_us += 1
     if placed:
-        state.position, state.epoch_us = position, epoch_us - 1
+        state.position = position
+        state.epoch_us = epoch_us - 1
     return RowsAppended(rows, own, [*heads.items()], reading_us), placed
 
 

@@ -48,7 +48,9 @@ def merge_removed(parts: Iterable[Removed]) -> Removed:
     """Merge several `Removed` records, keeping the highest position overall and for each event type and tag."""
     # The first part may hold thousands of tags from earlier merges, and copying them is much faster than a loop.
     first, *others = [*parts] or [NOTHING_REMOVED]
-    position, types, tags = first.position, first.types.copy(), first.tags.copy()
+    position = first.position
+    types = first.types.copy()
+    tags = first.tags.copy()
     for part in others:
         position = max(position, part.position)
         for known, more in ((types, part.types), (tags, part.tags)):

@@ -240,7 +240,8 @@ def _create(
 
 
 def _check_same(known: SubscriptionState, command: CreateSubscription) -> None:
-    stored, requested = known.definition, command.definition
+    stored = known.definition
+    requested = command.definition
     differs = [name for name in ("type", "selector") if getattr(stored, name) != getattr(requested, name)]
     if "start_from" in command.given and stored.start_from != requested.start_from:
         differs.append("start_from")

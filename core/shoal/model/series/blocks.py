@@ -48,7 +48,8 @@ class Values(NamedTuple):
 
     def sifted(self, sieve: Sieve) -> Values:
         """Turn the numbers that `sieve` takes out into blanks, and drop such states. Extremes count as well."""
-        lows, highs = self.minima or self.values, self.maxima or self.values
+        lows = self.minima or self.values
+        highs = self.maxima or self.values
         kept = [not each for each in map(sieve.touches, self.times_us, self.times_us, lows, highs)]
         if not sieve.leaves_gaps or (self.values and isinstance(self.values[0], str)):
             return self._only(kept)
@@ -78,7 +79,8 @@ class Values(NamedTuple):
     def summaries(self, intervals: Intervals) -> Iterator[Summary]:
         """Yield one summary for each interval that has readings."""
         readings = self.readings()
-        times_us, (since_us, until_us) = readings.times_us, intervals.span
+        times_us = readings.times_us
+        since_us, until_us = intervals.span
         start = bisect_left(times_us, since_us)
         while start < len(times_us) and times_us[start] <= until_us:
             stop = bisect_right(times_us, intervals.around(times_us[start]).until_us, start)

@@ -44,7 +44,8 @@ class Every(NamedTuple):
 
     def around(self, time_us: int) -> Span:
         """Return the interval that contains `time_us`."""
-        offset_us, length_us = self._offset_us(time_us), self.length_us
+        offset_us = self._offset_us(time_us)
+        length_us = self.length_us
         if length_us <= _HOUR_US:
             start_us = time_us - (time_us + offset_us) % length_us
             end_us = start_us + length_us
@@ -57,7 +58,8 @@ class Every(NamedTuple):
             start_us = self._start_us(index)
             # After the clock was put back, the following interval may already have begun.
             while (end_us := self._start_us(index + 1)) <= time_us:
-                start_us, index = end_us, index + 1
+                start_us = end_us
+                index = index + 1
         return Span(max(start_us, EARLIEST_US), end_us - 1)
 
     def check(self, span: Span) -> None:

@@ -105,7 +105,8 @@ class FieldIndex(msgspec.Struct, array_like=True):
 
     def settled_until_us(self, event_type: str, data: Any) -> float:
         """Return the time up to which an event below `low` with the shape of `data` would not change the index."""
-        found, until_us = leaves(data), inf
+        found = leaves(data)
+        until_us = inf
         for steps, value in islice(found, LEAVES):
             if (kind := _kind(value)) is None or not _is_storable(steps):
                 continue
@@ -124,7 +125,8 @@ class FieldIndex(msgspec.Struct, array_like=True):
             return True
         if not self.first < first <= self.high:
             return False
-        self.first, self.low = first, max(first, self.low)
+        self.first = first
+        self.low = max(first, self.low)
         for key, field in [*self.fields.items()]:
             remaining = [each for each in field.samples if each.version >= first]
             if len(remaining) < len(field.samples) and field.dropped >= first:

@@ -112,7 +112,9 @@ def latest_fields(
     newest events, as many as `packets_to_judge` asks for.
     """
     values: dict[FieldKey, dict[int, Sample]] = defaultdict(dict)
-    oldest, times_us, has_reports = (0, 0), [], False
+    oldest = (0, 0)
+    times_us = []
+    has_reports = False
     for event_type, (time_us, position, version, own_us, data) in recent:
         if event_type in DEVICE_REPORTS:
             has_reports = True
@@ -142,7 +144,9 @@ def rolled_up_fields(
     rows: Iterable[RollUp], known: Iterable[LatestField], needed: Container[str]
 ) -> list[LatestField]:
     """Return the latest values of the fields that only a stream's roll-ups still have. `rows` begin with the newest."""
-    seen, found, with_numbers = {each.field for each in known}, [], 0
+    seen = {each.field for each in known}
+    found = []
+    with_numbers = 0
     for reader in map(Reader, islice(rows, SEARCHED_ROWS)):
         keys = [key for key in reader.column_keys() if key.name.startswith("/") and not key.opening]
         # A boolean is kept both as a state and as a number, and only the state shows its kind.
@@ -188,7 +192,8 @@ def _described(
     if kind == "number" and name not in needed and _is_own_time(latest.own_us, values[0]):
         return None
     times_us = (*[each.time_us for each in usable],)
-    radio, heard_us = sender.radio, sender.heard_us
+    radio = sender.radio
+    heard_us = sender.heard_us
     if radio and radio.sends_copies:
         usable, values = zip(*_readings(kind, _each_once(usable)), strict=True)
     if kind == "number":
@@ -243,7 +248,8 @@ def _repeats(samples: Sequence[Sample]) -> bool:
 
 def _rests(values: Sequence[float], times_us: Times, heard_us: Times, mean_us: float) -> bool:
     """Whether numbers, newest first, may have ended because nothing changes any more."""
-    interval_us, is_in_all = median_pace(times_us)[0] or 0, times_us == heard_us
+    interval_us = median_pace(times_us)[0] or 0
+    is_in_all = times_us == heard_us
     if not is_in_all and (later_us := [each for each in heard_us if each > times_us[0]]):
         values = values[:KEPT_VALUES]  # the verdict must not change when the others are forgotten
         was_burst = interval_us < min(BURST_US, (median_pace((*later_us, times_us[0]))[0] or 0) / 2)

@@ -86,7 +86,9 @@ def with_time_means(series: Series, intervals: Intervals, earlier: Run, later: R
     blanks_us = sorted(
         mark.time_us for mark in chain(earlier, later, *series.runs.values()) if math.isnan(mark.value)
     )
-    means, earlier, readings = {}, without_blanks(earlier), series.readings()
+    means = {}
+    earlier = without_blanks(earlier)
+    readings = series.readings()
     ends = {bisect_left(blanks_us, run[-1].time_us) for _, run in [(0, earlier), *readings] if run}
     for start_us, run in readings:
         since_us, end_us = _window(series, intervals, start_us, run[0].time_us)
@@ -107,7 +109,8 @@ def _time_mean(earlier: Run, run: Run, window: Span, blanks_us: list[int]) -> fl
         end_us = min(until_us, mark.time_us + HOLD_US, *blanks_us[blank : blank + 1])
         hold_us = end_us - max(mark.time_us, window.since_us)
         if hold_us > 0:
-            area, held_us = area + mark.value * hold_us, held_us + hold_us
+            area = area + mark.value * hold_us
+            held_us = held_us + hold_us
     if not math.isfinite(area + first.area):
         return math.nan
     mean = area / held_us if held_us else last.value
@@ -149,7 +152,8 @@ class Total:
 
     def series(self) -> Series:
         """Return the merged series."""
-        merged, ends_us = self._merged, self._ends_us
+        merged = self._merged
+        ends_us = self._ends_us
         found = self._like._replace(points=dict(sorted(merged.points.items())), ignored=merged.ignored)
         if found.sampled or merged.sampled:
             return found._replace(sampled=True)

@@ -230,7 +230,8 @@ def _planes(code: str, *arrays: Sequence[float]) -> bytes:
 
 
 def _unpacked(code: str, planes: bytes) -> tuple[Any, ...]:
-    count, plain = len(planes) // 8, bytearray(len(planes))
+    count = len(planes) // 8
+    plain = bytearray(len(planes))
     for byte in range(8):
         plain[byte::8] = planes[byte * count : (byte + 1) * count]
     return struct.unpack(f"<{count}{code}", plain)
@@ -238,7 +239,8 @@ def _unpacked(code: str, planes: bytes) -> tuple[Any, ...]:
 
 def _deflated(plain: bytes) -> bytes:
     """Compress a part. The last quarter of an array has the exponents, which often gain from a block of their own."""
-    deflater, cut = zlib.compressobj(wbits=_RAW_DEFLATE), len(plain) * 3 // 4
+    deflater = zlib.compressobj(wbits=_RAW_DEFLATE)
+    cut = len(plain) * 3 // 4
     head = deflater.compress(plain[:cut]) + deflater.flush(zlib.Z_BLOCK)
     in_two = head + deflater.compress(plain[cut:]) + deflater.flush()
     return min(zlib.compress(plain, wbits=_RAW_DEFLATE), in_two, key=len)
@@ -320,7 +322,8 @@ class Reader:
 
     def values(self, key: Key, starts_us: Sequence[int]) -> list[Sequence[Any]]:
         """Return the minima, maxima, sums and last values of the column's intervals, and for numbers the first."""
-        part, count = self._part(self._parts[key][1]), len(starts_us)
+        part = self._part(self._parts[key][1])
+        count = len(starts_us)
         if key.states:
             minima, maxima, lasts = self._decoded(_STATES, part)
             arrays = [minima, maxima, [0.0] * count, lasts]
@@ -337,22 +340,27 @@ class Reader:
 
     def runs(self, key: Key, timing: Timing) -> list[Run]:
         """Return the run of each interval of a column of numbers."""
-        part, count = self._part(self._parts[key][1]), len(timing.counts)
+        part = self._part(self._parts[key][1])
+        count = len(timing.counts)
         if not part:
             area = math.nan if self.version == FIRST_VERSION else 0.0
             values = zip(timing.starts_us, self.values(key, timing.starts_us)[0], strict=True)
             return [(RunMark(*each, None, area),) for each in values]
-        numbers, heads, tails = self._numbers(part, count), part[:count], part[count : 2 * count]
+        numbers = self._numbers(part, count)
+        heads = part[:count]
+        tails = part[count : 2 * count]
         firsts = map(RunMark, timing.first_times_us, numbers[4 * count :])
         lasts = map(RunMark, timing.last_times_us, numbers[3 * count :])
-        extras, rest = numbers[5 * count :], iter(numbers[6 * count :])
+        extras = numbers[5 * count :]
+        rest = iter(numbers[6 * count :])
         if self.version == FIRST_VERSION:
             edges = [[next(rest)] if each else [] for each in heads + tails]
             stored = map(
                 Stored, heads, tails, extras, repeat(math.nan), map(add, edges, edges[count:]), repeat(())
             )
             return [*map(from_untimed, firsts, lasts, timing.counts, stored)]
-        areas, lengths = [*islice(rest, count)], _inner_lengths(part, count)
+        areas = [*islice(rest, count)]
+        lengths = _inner_lengths(part, count)
         inner, offsets_us = ([[*islice(rest, length)] for length in lengths] for _ in range(2))
         blanks_us = [*rest] or [0] * count
         inside = all(0 <= each < self.row.interval_us for each in chain(blanks_us, *offsets_us))
@@ -400,7 +408,8 @@ class Reader:
 
     def _shaped(self, values: Sequence[Any], numbers: Sequence[int]) -> Extremes:
         if self._shapes is None:
-            listed, columns = self._decoded(_SHAPES, self._part(0)), self._index.columns
+            listed = self._decoded(_SHAPES, self._part(0))
+            columns = self._index.columns
             self._require(max(chain(*listed), default=-1) < len(columns), "a shape has an unknown field")
             self._shapes = [frozenset(columns[number][2] for number in shape) for shape in listed]
         self._require(len(values) == len(numbers) and max(numbers) < len(self._shapes), "a shape is missing")

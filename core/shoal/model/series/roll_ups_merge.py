@@ -95,7 +95,8 @@ def drop_before(row: RollUp, before_us: int) -> RollUp | None:
     if row.end_us <= before_us:
         return None
     reader = Reader(row)
-    content, first_us = reader.content(), before_us - before_us % row.interval_us
+    content = reader.content()
+    first_us = before_us - before_us % row.interval_us
     columns = {
         key: kept
         for key, cells in content.columns.items()
@@ -145,7 +146,8 @@ def _add(
             known = blanks.get(key, [])
             within = known[bisect_left(known, (start_us,)) : bisect_left(known, (start_us + interval_us,))]
             # Most fields come in one event type, whose cell equals that of all types.
-            field, inputs = key._replace(event_type=None), (cells.get(start_us), samples, within)
+            field = key._replace(event_type=None)
+            inputs = (cells.get(start_us), samples, within)
             if field not in made or made[field][0] != inputs:
                 made[field] = inputs, _cell(*inputs, states=key.states)
             cell = made[field][1]
@@ -268,7 +270,9 @@ def _cell(old: Cell | None, samples: Sequence[_Sample], blanks: _Blanks, *, stat
     lows = [(min(values), shape) for shape, values in by_shape.items()]
     highs = [(max(values), shape) for shape, values in by_shape.items()]
     values = [sample[2] for sample in samples]
-    events, first_us, last = len(samples), samples[0][0], Value(*samples[-1][:3])
+    events = len(samples)
+    first_us = samples[0][0]
+    last = Value(*samples[-1][:3])
     total = 0.0 if states else sum(values)
     if blanks:
         samples = sorted([*samples, *((*each, math.nan, _NO_SHAPE) for each in blanks)])
@@ -277,7 +281,9 @@ def _cell(old: Cell | None, samples: Sequence[_Sample], blanks: _Blanks, *, stat
         run = None if states else run_of([sample[0] for sample in samples], values)
     else:
         run = None if old.run is None else _extended(old, old.run, samples)
-        events, first_us, last = events + old.events, min(first_us, old.first_us), max(last, old.last)
+        events = events + old.events
+        first_us = min(first_us, old.first_us)
+        last = max(last, old.last)
         total += old.total
         lows += old.lows
         highs += old.highs
@@ -300,7 +306,8 @@ def _needed(ranked: Sequence[tuple[Any, Shape]]) -> Extremes:
     for value, shape in ranked[1:]:
         if not in_all <= shape <= in_any:
             kept.append((value, shape))
-            in_any, in_all = in_any | shape, in_all & shape
+            in_any = in_any | shape
+            in_all = in_all & shape
     return tuple(kept)
 
 

@@ -59,7 +59,8 @@ def compacted(runs: Sequence[Run]) -> list[Run]:
 def timed(run: Run) -> Stored:
     """Convert a run to the second or third format."""
     head = next((index for index, mark in enumerate(run) if mark.extra is not None), len(run))
-    extra, area = sum(mark.extra or 0.0 for mark in run), sum(mark.area for mark in run)
+    extra = sum(mark.extra or 0.0 for mark in run)
+    area = sum(mark.area for mark in run)
     # Each time counts from the nearer end, which gives small numbers that compress well.
     offsets_us = [abs(run[at].time_us - run[0 if at < head else -1].time_us) for at in range(1, len(run) - 1)]
     blank_us = max(0, run[-1].time_us - run[0].time_us - integral(run)[1])

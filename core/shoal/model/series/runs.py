@@ -116,11 +116,13 @@ def _with_blanks(run: Run, times_us: Sequence[int], values: Sequence[float]) -> 
     if not run:
         return (RunMark(times_us[0], math.nan),)
     readings = [*compress(range(len(values)), map(math.isfinite, values))]
-    area, held_us = run[-1].area, run[-1].held_us
+    area = run[-1].area
+    held_us = run[-1].held_us
     for before, after in pairwise(readings):
         if after > before + 1:
             blank_us = max(0, min(times_us[after], times_us[before] + HOLD_US) - times_us[before + 1])
-            area, held_us = area - values[before] * blank_us, held_us - blank_us
+            area = area - values[before] * blank_us
+            held_us = held_us - blank_us
     head = [RunMark(times_us[0], math.nan)] if times_us[0] < run[0].time_us else []
     tail = [RunMark(times_us[readings[-1] + 1], math.nan)] if math.isnan(values[-1]) else []
     return (*head, *run[:-1], run[-1]._replace(area=area, held_us=held_us), *tail)
@@ -131,7 +133,8 @@ def settled(runs: Sequence[Run]) -> Iterator[Run]:
     # A long silence may be filled by late readings, or by roll-ups of another length.
     cuts = [at for at in range(1, len(runs)) if runs[at][0].time_us - runs[at - 1][-1].time_us > SHORT_US]
     for low, high in pairwise([0, *cuts, len(runs)]):
-        marks, start = (*chain.from_iterable(runs[low:high]),), 0
+        marks = (*chain.from_iterable(runs[low:high]),)
+        start = 0
         for run in runs[low:high]:
             yield _reduced(marks, start, start := start + len(run))
 
@@ -149,7 +152,8 @@ def summed_up(marks: Run) -> RunMark:
 
 def integral(marks: Run) -> tuple[float, int]:
     """Return the integral of the values from the first mark to the last, and for how long a value held."""
-    area, held_us = 0.0, 0
+    area = 0.0
+    held_us = 0
     for before, mark in pairwise(marks):
         step_us = mark.time_us - before.time_us if mark.extra is None else 0
         if not 0 <= step_us <= HOLD_US:
@@ -198,7 +202,9 @@ def _is_reset(before: float, value: float) -> bool:
 
 def _excursion(marks: Sequence[RunMark], index: int) -> int:
     """Return how many readings after `index` are false, if that one is true. The last return wins."""
-    before, length, nearest = marks[index].value, 0, math.inf
+    before = marks[index].value
+    length = 0
+    nearest = math.inf
     for count, after in enumerate(marks[index + 1 : index + SHORT_READINGS + 2]):
         if after.extra is not None or after.is_first:
             break
@@ -261,6 +267,7 @@ def _through_zeros(marks: Run) -> Run:
     """Return the marks after the first, with just enough zeros before the last that they are no short excursion."""
     if len(marks) <= SHORT_READINGS + 2 and all(mark.extra is None for mark in marks[1:]):
         return marks[1:]
-    zeros, last = (RunMark(marks[1].time_us, 0.0),) * SHORT_READINGS, RunMark(*marks[-1][:2])
+    zeros = (RunMark(marks[1].time_us, 0.0),) * SHORT_READINGS
+    last = RunMark(*marks[-1][:2])
     area, held_us = map(sub, integral(marks), integral((marks[0], *zeros, last)))
     return (*zeros, last._replace(area=area, held_us=held_us))

@@ -129,7 +129,8 @@ class Summary(NamedTuple):
             return None
         # If all values are equal, return that value, to avoid the rounding error of the sum. Equal extremes alone do
         # not show that, because they may come from other fields.
-        mean, last = self.total / self.events, self.last.number
+        mean = self.total / self.events
+        last = self.last.number
         return last if self.minimum == self.maximum and math.isclose(mean, last) else mean
 
     def merged(self, other: Summary) -> Summary:
@@ -186,7 +187,8 @@ class Series(NamedTuple):
 
     def then(self, later: Series) -> Series:
         """Return this step of a series together with the following one."""
-        points, runs = {**self.points, **later.points}, {**self.runs, **later.runs}
+        points = {**self.points, **later.points}
+        runs = {**self.runs, **later.runs}
         for start_us in self.points.keys() & later.points.keys():
             points[start_us] = self.points[start_us].merged(later.points[start_us])
         for start_us in self.runs.keys() & later.runs.keys():
@@ -377,7 +379,8 @@ def spread_over_time(known: Sequence[tuple[int, int]], span: Span, count: int) -
 
     Event times are estimated by interpolating `known`, a list of (key, time) pairs sorted by key.
     """
-    gaps, durations = [], []
+    gaps = []
+    durations = []
     for (low, low_us), (high, high_us) in pairwise(known):
         first_us, last_us = sorted((low_us, high_us))
         gaps.append(range(low + 1, high))

@@ -146,7 +146,8 @@ class Timeline:
             self._first_us = times_us[0]
 
     def _sifted(self, values: Values, sieve: Sieve) -> Values:
-        kept, span = values.sifted(sieve), self.intervals.span
+        kept = values.sifted(sieve)
+        span = self.intervals.span
         self._ignored += len(values.times_in(span)) - len(kept.times_in(span))
         return kept
 
@@ -179,18 +180,22 @@ class Timeline:
         if whole.start_us > until_us or whole.start_us + whole.length_us <= since_us:
             return None
         part: RolledUp | None = whole
-        last_us, looks_back = whole.summary.last.clock_us, self._query.looks_back
+        last_us = whole.summary.last.clock_us
+        looks_back = self._query.looks_back
         if last_us < since_us or whole.first_us > until_us:
-            part, fits = None, True
+            part = None
+            fits = True
         elif whole.start_us == until_us < last_us:
             # A range includes its end, so an aligned one has the values at the very start of the next roll-up.
-            part, fits = next((each for each in whole.openings() if each.start_us == until_us), None), True
+            part = next((each for each in whole.openings() if each.start_us == until_us), None)
+            fits = True
         elif looks_back:
             fits = last_us <= until_us
             part = whole if fits or self._query.needs_runs else _only_first(whole)
         elif whole.first_us < since_us:
             # It belongs to the range before, and adjacent ranges must not both count it.
-            part, fits = None, False
+            part = None
+            fits = False
         else:
             start_us, end_us = self.around(whole.first_us)
             fits = (
@@ -215,7 +220,8 @@ class Timeline:
                 yield _Readings(part.first_us, part.summary.last, part.run, None)
 
     def _readings(self, cached: Cached) -> Iterator[_Readings]:
-        blocks, span = cached.blocks, self.intervals.span
+        blocks = cached.blocks
+        span = self.intervals.span
         for index in blocks.overlapping(span):
             first_us = blocks.first_us[index]
             last = Value(blocks.last_us[index], blocks.last_positions[index], None)

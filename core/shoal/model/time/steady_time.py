@@ -99,7 +99,8 @@ class SteadyTime:
             return ClockState(reading)
         first, first_ms = self._first or (_resumed(self.observed, now_us), monotonic_ms)
         if abs(now_us - first.wall_us - (monotonic_ms - first_ms) * 1_000) > JUMP_US:
-            first, first_ms = Observed(now_us), monotonic_ms
+            first = Observed(now_us)
+            first_ms = monotonic_ms
         self._first = first, first_ms
         steady_ms = first.steady_ms + monotonic_ms - first_ms
         gaps_us = {due_ms: gap_us for due_ms, gap_us in first.gaps_us.items() if due_ms > steady_ms}

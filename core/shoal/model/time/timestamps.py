@@ -116,7 +116,8 @@ def read_time_text(text: str) -> datetime | None:
     local, zone = parts.groups()
     if _ISO_ZONE.fullmatch(zone):
         return read_iso_time(local + zone.lstrip())
-    when, offset = read_iso_time(local), fixed_offset(zone)
+    when = read_iso_time(local)
+    offset = fixed_offset(zone)
     return None if when is None or offset is None else when.replace(tzinfo=timezone(offset))
 
 

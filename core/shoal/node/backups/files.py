@@ -35,7 +35,8 @@ IN_MEMORY_BYTES: Final = 1024 * 1024
 
 def origins_of(node: BackedUpNode) -> dict[str, int]:
     """Return the origins of a node's store, also of a recovery that has not reached the catalogue yet."""
-    meta, index = dict(node.engine.catalog.meta), node.sequencer.decider.applied_index
+    meta = dict(node.engine.catalog.meta)
+    index = node.sequencer.decider.applied_index
     ended = ended_by(node.consensus.configuration, meta, node.engine.identity.cluster_id, index)
     return {} if node.engine.is_new else origins_in(meta) | ended
 
@@ -59,7 +60,8 @@ class Backups:
         if self._busy:
             raise TooBusy("another backup of this node is being made: try again when it is done")
         self._busy = True
-        worker, opened = self._node.dependencies.workers("backup", 1), ExitStack()
+        worker = self._node.dependencies.workers("backup", 1)
+        opened = ExitStack()
         exporter = self._node.make_exporter(anonymous=True)
         opened.callback(exporter.close)
         try:
@@ -96,7 +98,8 @@ class Backups:
     async def _generate(
         self, worker: Worker, opened: ExitStack, exporter: Exporter, before: Since | None
     ) -> AsyncGenerator[bytes, None]:
-        node, writer = self._node, BackupWriter()
+        node = self._node
+        writer = BackupWriter()
         if before is None and any(each.positions or each.snapshot for each in node.engine.damage):
             raise self._refusal()
         head = self._head(before)
@@ -119,13 +122,16 @@ class Backups:
 
     async def _paced(self, parts: AsyncGenerator[bytes, None]) -> AsyncGenerator[bytes, None]:
         """Yield the parts. While appends are in progress, throttle the backup to a duty cycle of 50%."""
-        loop, counters = asyncio.get_running_loop(), self._node.sequencer.decider.counters
-        began, entries = loop.time(), counters.entries
+        loop = asyncio.get_running_loop()
+        counters = self._node.sequencer.decider.counters
+        began = loop.time()
+        entries = counters.entries
         async for part in parts:
             if counters.entries != entries:
                 await asyncio.sleep(loop.time() - began)
             yield part
-            began, entries = loop.time(), counters.entries
+            began = loop.time()
+            entries = counters.entries
 
     def _head(self, before: Since | None) -> BackupHead:
         """Return the header of a new backup file. For an incremental backup, `before` identifies the previous backup.

@@ -73,7 +73,8 @@ class ForkedBackups(Job):
 
     def note_start(self, history: str, backed_up_us: int) -> None:
         """Note the stores before this run appends anything, unless no backup was made since the last note."""
-        starts, created = self._state.starts, self._node.engine.created
+        starts = self._state.starts
+        created = self._node.engine.created
         if not starts or starts[-1].backed_up_us != backed_up_us:
             stores = self._node.sequencer.decider.stores
             positions = {created[name]: store.state.position for name, store in stores.items()}
@@ -97,14 +98,16 @@ class ForkedBackups(Job):
     async def report(self, cursor: Cursor, facts: FolderFacts, *, ends_history: bool) -> None:
         """Report a folder unless that was done. If it `ends_history`, begin a new one if this node leads."""
         folder = await self._described(cursor, facts)
-        state, key = self._state, (folder.path, Cursor(cursor.history, cursor.index, cursor.mark))
+        state = self._state
+        key = (folder.path, Cursor(cursor.history, cursor.index, cursor.mark))
         if key in state.reported and not ends_history:
             return
         earlier = [each for each in state.folders if each.path in self.forks.left_folders]
         # The proof is saved first, so that a power cut cannot leave a folder that only counts as reported.
         self.forks.note_backups(cursor.history, folder.path)
         if key not in state.reported:
-            folders, reported = (*earlier, folder), (*state.reported, key)
+            folders = (*earlier, folder)
+            reported = (*state.reported, key)
             self._save(replace(state, folders=folders[-PROOFS_KEPT:], reported=reported[-PROOFS_KEPT:]))
             _log.error("%s", self._finding(self._folders()))
         await run_job(self._node.helper, lambda: None)  # The files must be written before the history ends.
@@ -127,7 +130,8 @@ class ForkedBackups(Job):
         return found
 
     async def _described(self, cursor: Cursor, facts: FolderFacts) -> LeftFolder:
-        shared, by_clock = self._shared(cursor.history, facts.made_us), {}
+        shared = self._shared(cursor.history, facts.made_us)
+        by_clock = {}
         for name, store in [] if shared else [*self._node.stores.items()]:
             with suppress(ShoalError):  # Damage has its own finding, and must not hide this one.
                 by_clock[name] = await _last_stored_before(store, facts.made_us)

@@ -62,7 +62,8 @@ class Promises:
         return True
 
     def _revised(self, every_ms: int, *, is_remote: bool) -> list[Promise]:
-        own, member = self.own(is_remote=is_remote), self._node.consensus.own
+        own = self.own(is_remote=is_remote)
+        member = self._node.consensus.own
         before_ms = own.every_ms if own else 0
         if is_remote and not every_ms:
             return [each for each in self.known if self.is_present(each) and not each.is_remote]

@@ -150,7 +150,10 @@ class RegularBackups(Job):
             self._saved, self._save_at_ms = self._state, self._clock.monotonic_ms() + SAVE_MS
 
     async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
-        state, path, own, served = self._state, self._config.backup_dir, self._runs.own, self._runs.served
+        state = self._state
+        path = self._config.backup_dir
+        own = self._runs.own
+        served = self._runs.served
         found = own.findings(f"to {path}", "backup-failed") if own else []
         found += served.findings("for a client", "backup-stopped") if served else []
         now_ms = self._clock.monotonic_ms()
@@ -219,7 +222,8 @@ class RegularBackups(Job):
         from shoal.storage.backups.keeper import Keeper
         from shoal.storage.backups.loop import keep_up, last_round
 
-        worker, every_s = self._dependencies.workers("backup-dir", 1), self._config.backup_every
+        worker = self._dependencies.workers("backup-dir", 1)
+        every_s = self._config.backup_every
         files = self._dependencies.files
         directory = BackupDirectory(path, partial(marked_device, path), self._advance, files)
         keeper = Keeper(directory, self.source, worker, now_us=self._now_us, warn=self._warn)
@@ -243,12 +247,14 @@ class RegularBackups(Job):
 
     async def _ended(self, path: Path, error: Exception | None, failures: int) -> None:
         if error is None:
-            self._failure, self._failed_midway = None, False
+            self._failure = None
+            self._failed_midway = False
         else:
             self._failed_midway |= bool(self._runs.own and self._runs.own.share)
             if failures >= MISSED_ROUNDS or not isinstance(error, Unavailable):
                 self._fail(error, path)
-        self._active_ms, self._runs.own = self._clock.monotonic_ms(), None
+        self._active_ms = self._clock.monotonic_ms()
+        self._runs.own = None
 
     def _advance(self, _size: int) -> None:
         """Note on the worker's thread that the disk responds."""

@@ -80,7 +80,8 @@ class Replacement:
             target = msgspec.structs.replace(target, node_id=former.node_id, cluster_id=former.cluster_id)
         make_directory_like(to, config.data_dir)
         backups, rounds = open_files(files, progress)
-        self._layout, self._origin = layout_of(target), backups[-1].head.history
+        self._layout = layout_of(target)
+        self._origin = backups[-1].head.history
         self._lineage = {self._origin, *backups[-1].head.origins}
         self._node = restore(backups, target, Dependencies(), progress, rounds, replaces=True)
 
@@ -99,10 +100,8 @@ class Replacement:
         set_again: list[str] = []
         with changing(self._layout, self._node, Dependencies()) as engine:
             for name, store in engine.stores.items():
-                restored, own = (
-                    read_documents(store.db.connection, sessions=True),
-                    former.stores.get(name, {}),
-                )
+                restored = read_documents(store.db.connection, sessions=True)
+                own = former.stores.get(name, {})
                 sources = [each.stores[name] for each in carried if name in each.stores]
                 changed = with_secrets(restored, own, sources, own_input, is_related=is_related)
                 write_documents(store.db, changed)

@@ -169,7 +169,8 @@ def import_backups(
 def changing(layout: DataLayout, identity: Identity, dependencies: Dependencies) -> Iterator[Engine]:
     """Open restored databases, and make all changes durable at the end. Raises DiskFull."""
     settings = Settings(50_000, 8 * _MIB, 8 * _MIB, 64 * _MIB, dependencies.vfs)
-    directory, of_store = layout.directory(FIRST_GENERATION), partial(layout.of_store, FIRST_GENERATION)
+    directory = layout.directory(FIRST_GENERATION)
+    of_store = partial(layout.of_store, FIRST_GENERATION)
     try:
         with closing(open_engine(directory, settings, identity, of_store, dependencies.files)) as engine:
             yield engine
@@ -210,7 +211,8 @@ def make_journal(
         if not journal.has_space_to_reset():
             raise DiskFull(DISK_FULL)
         journal.reset_to(state.index, state.term, state.configuration, state.configuration_index)
-        own, random_bytes = Own(identity.node_id, identity.incarnation), dependencies.entropy(MARK_BYTES)
+        own = Own(identity.node_id, identity.incarnation)
+        random_bytes = dependencies.entropy(MARK_BYTES)
         if new_history:
             write_sole_voter(journal, own, state.term, random_bytes)
         else:

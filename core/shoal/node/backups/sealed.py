@@ -31,7 +31,8 @@ class Sealed:
     """A key and its `files`, the chosen folder's first. They are opened at once, as a running node may replace them."""
 
     def __init__(self, key: str, files: Sequence[Path]) -> None:
-        self.key, self.files = key, files
+        self.key = key
+        self.files = files
         opened = [unseal(file, key) for file in reversed(files)]
         self.current = [each for each in opened if opened[-1].histories[-1] in each.histories]
         """The secrets of any nodes that have continued with the chosen folder's, and then that folder's own."""

@@ -143,7 +143,8 @@ def _with_sessions(restored: Documents, own: Documents, own_input: str) -> Itera
         if name in own and (own_id := own[name].secrets):
             later = decode(own[name].content)
             if later["input_id"] == session["input_id"] or name == f"inputs/{own_input}/session":
-                session, client_id = later | {"input_id": session["input_id"]}, own_id
+                session = later | {"input_id": session["input_id"]}
+                client_id = own_id
         yield name, Document(restored[name].version, encode(session), client_id)
 
 

@@ -51,8 +51,13 @@ class SecretsWriter:
         entropy: Callable[[int], bytes],
         is_new: bool = False,
     ) -> None:
-        self._key_file, self._data_dir, self._tokens = key_file, data_dir, TokenFile(data_dir)
-        self._engine, self._writer, self._flush, self._entropy = engine, writer, flush, entropy
+        self._key_file = key_file
+        self._data_dir = data_dir
+        self._tokens = TokenFile(data_dir)
+        self._engine = engine
+        self._writer = writer
+        self._flush = flush
+        self._entropy = entropy
         self._may_generate = is_new
         self._seen: tuple[str | None, Secrets] | None = None
         self.failure: Finding | None = None
@@ -109,12 +114,14 @@ class SecretsWriter:
         except OSError as error:
             self._fail(error)
             return
-        secrets, self.failure = Secrets(histories, secrets.tokens, secrets.stores), None
+        secrets = Secrets(histories, secrets.tokens, secrets.stores)
+        self.failure = None
         if warning := await run_job(worker, partial(self._replace, directory, line.path, secrets, key)):
             warn(warning)
 
     def _replace(self, directory: BackupDirectory, folder: Path, secrets: Secrets, key: str) -> str:
-        versions, warning = versions_in(folder), ""
+        versions = versions_in(folder)
+        warning = ""
         try:
             found = unseal(versions[-1], key) if versions else None
             # Members that share a folder have had different histories, which is no reason to write.

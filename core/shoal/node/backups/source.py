@@ -97,7 +97,8 @@ class NodeSource:
             raise Unavailable("this node has no store yet: try again when it has joined its cluster")
 
     async def _changes(self, cursor: Cursor) -> Changes:
-        node, decider = self._node, self._node.sequencer.decider
+        node = self._node
+        decider = self._node.sequencer.decider
         if cursor.index > decider.applied_index:  # a member that merely lags is not an older store
             committed = await node.consensus.read_index(confirmed=True)
             await node.sequencer.wait_applied(committed, node.config.timeout_ms)
@@ -111,7 +112,8 @@ class NodeSource:
 
     async def _following(self, cursor: Cursor) -> Changes:
         """Return what follows an entry in the node's log, whichever history it had then."""
-        node, decider = self._node, self._node.sequencer.decider
+        node = self._node
+        decider = self._node.sequencer.decider
         term = self._forked.forks.term_at(cursor.index) if self._forked and cursor.mark else None
         if cursor.index > decider.applied_index or (
             term and not cursor.mark.startswith(f"{term % TERM_IDS:04x}")

@@ -72,7 +72,8 @@ def remedy(disk: Disk, rules: Rules, *, can_roll_up: bool) -> Remedy:
             f"A growth of {_size(disk.unexplained_per_day)}B a day was not traced to a stream, "
             "so look for old snapshots and for subscriptions that fall behind"
         )
-    commands, policies = [], []
+    commands = []
+    policies = []
     for store, policy in _proposals(disk, rules, _families(growing)):
         # A policy that is set again without an interval keeps the one that it has.
         roll_up = can_roll_up and (store, policy.name) not in rules.rolling_up

@@ -100,7 +100,8 @@ def growing_streams(
     count = sum(map(len, days)) - sum(len(by_stream.pop(name)) for name in imported)
     found = []
     for name, events in by_stream.items():
-        first, size = min(events, key=lambda each: each.version), sum(each.bytes for each in events)
+        first = min(events, key=lambda each: each.version)
+        size = sum(each.bytes for each in events)
         found.append(
             Growing(
                 store,
@@ -123,7 +124,8 @@ def with_large_streams(
     by_name = {each.stream_id: each for each in streams}
     for latest, counts, _ in large:
         if rate := growth_per_day(counts):
-            last, size = latest[-1], sum(each.bytes for each in latest) / len(latest)
+            last = latest[-1]
+            size = sum(each.bytes for each in latest) / len(latest)
             age_days = _age_days(last, now_us)
             by_name[last.stream_id] = Growing(
                 store, last.stream_id, rate * size, rate, size, last.stream_events, age_days, has_ended=False

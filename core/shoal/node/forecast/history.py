@@ -72,10 +72,12 @@ def with_measurement(history: Sequence[Measurement], latest: Measurement) -> lis
 
 def growth_per_day(curve: Curve) -> float:
     """Return by how much a quantity usually grows in a day. That is 0 if it does not, or if too little is known."""
-    hours, days = _changes(curve, HOUR_MS), _changes(curve, DAY_MS)
+    hours = _changes(curve, HOUR_MS)
+    days = _changes(curve, DAY_MS)
     if len(days) < 2 or max(days[-RECENT_DAYS:]) <= 0:
         return 0.0
-    usual, recent = _usual_day(hours), _usual_day(hours[-RECENT_DAYS * 24 :])
+    usual = _usual_day(hours)
+    recent = _usual_day(hours[-RECENT_DAYS * 24 :])
     # Between the regular removals of a saw-tooth, a rise is no news.
     has_risen = recent > 2 * usual and min(days) >= 0
     return max(0.0, recent if has_risen else usual)

@@ -131,7 +131,8 @@ class GrowthWatch(Job):
         self._file = StateFile(workplace, GROWTH_FILE, _Saved)
         self._clock = dependencies.clock
         self._read_spaces = partial(_read_spaces, dependencies.files, layout_of(config))
-        self._helper, self._failures = workplace.helper, workplace.failures
+        self._helper = workplace.helper
+        self._failures = workplace.failures
         self._readers = readers
         self._state = state
         self._commit = commit
@@ -212,7 +213,8 @@ class GrowthWatch(Job):
         return not history or self._saved.timeline.now_ms - history[-1].at_ms >= HOUR_MS
 
     def _observe(self) -> None:
-        now_ms, wall = self._clock.monotonic_ms(), self._clock.wall()
+        now_ms = self._clock.monotonic_ms()
+        wall = self._clock.wall()
         self._saved.timeline.advance(now_ms - self._observed_ms, wall, after_pause=self._after_pause)
         self._observed_ms = now_ms
         self._after_pause &= wall.quality == "unknown"
@@ -224,7 +226,8 @@ class GrowthWatch(Job):
 
     async def _update(self) -> None:
         try:
-            is_due, state = self._is_due(), self._state()
+            is_due = self._is_due()
+            state = self._state()
             if is_due and state.stores and not state.is_full:
                 await self._commit()
             spaces = await run_job(self._helper, self._read_spaces)
@@ -237,7 +240,8 @@ class GrowthWatch(Job):
             self._failures.clear(_JOB)
 
     def _measure(self, spaces: Mapping[str, _Space]) -> None:
-        stores, saved = self._state().stores, self._saved
+        stores = self._state().stores
+        saved = self._saved
         latest = Measurement(
             saved.timeline.now_ms,
             {
@@ -248,7 +252,8 @@ class GrowthWatch(Job):
             {name: store.head for name, store in stores.items()},
         )
         saved.history = with_measurement(saved.history, latest)
-        self._sampled_s, self._is_unsaved = -math.inf, True
+        self._sampled_s = -math.inf
+        self._is_unsaved = True
 
     def _stores_on(self, space: _Space, stores: Mapping[str, StoreState]) -> dict[str, StoreState]:
         return {
@@ -258,7 +263,8 @@ class GrowthWatch(Job):
         }
 
     def _save(self) -> None:
-        self._written_ms, self._is_unsaved = self._observed_ms, False
+        self._written_ms = self._observed_ms
+        self._is_unsaved = False
         self._file.save(self._saved)
 
     # -- estimating ------------------------------------------------------------------------------
@@ -269,7 +275,8 @@ class GrowthWatch(Job):
         # Alarms and the page ask every few seconds, so a sample is renewed early only while the owner may be acting.
         is_watched = rules.are_new or (self.days is not None and self.days < advice.WARNING_DAYS)
         if self._loop.time() - self._sampled_s >= (FRESH_S if is_watched else HOUR_MS / 1000):
-            self._samples, self._sampled_s = {}, self._loop.time()
+            self._samples = {}
+            self._sampled_s = self._loop.time()
         found: list[tuple[float, Disk]] = []
         for name, space in spaces.items():
             disk = await self._disk(name, space, state)
@@ -287,11 +294,14 @@ class GrowthWatch(Job):
 
     def _rules(self, state: NodeState) -> Rules:
         policies = {name: store.policies for name, store in state.stores.items() if store.policies}
-        saved, timeline = self._saved, self._saved.timeline
+        saved = self._saved
+        timeline = self._saved.timeline
         encoded = (msgspec.msgpack.encode((name, each)) for name in policies for each in policies[name])
         if (digest := row_digest(sorted(encoded))) != saved.policies:
-            saved.policies, saved.policies_ms = digest, timeline.now_ms
-            self._sampled_s, self._is_unsaved = -math.inf, True
+            saved.policies = digest
+            saved.policies_ms = timeline.now_ms
+            self._sampled_s = -math.inf
+            self._is_unsaved = True
         # After a long pause, working policies are behind too.
         are_new = timeline.now_ms - max(saved.policies_ms, timeline.resumed_ms) < HOUR_MS
         wait_days = state.clock.wait_ms / DAY_MS if state.clock.reading.quality == "ntp" else math.inf
@@ -299,7 +309,8 @@ class GrowthWatch(Job):
         return Rules(policies, wait_days, are_new, rolling_up)
 
     async def _disk(self, name: str, space: _Space, state: NodeState) -> Disk:
-        stores, history = self._stores_on(space, state.stores), self._saved.history
+        stores = self._stores_on(space, state.stores)
+        history = self._saved.history
         # The reserve is already allocated, and appends stop while half as much again is still free.
         floor_bytes = 0 if name else self._config.storage.reserve_bytes // 2
         room_bytes = space.free_bytes + sum(each.reusable_bytes for each in stores.values()) - floor_bytes
@@ -363,7 +374,8 @@ def _read_spaces(files: Files, layout: DataLayout) -> dict[str, _Space]:
         devices.setdefault(directory.stat().st_dev, []).append(directory)
     spaces = {}
     for directories in devices.values():
-        first, own_bytes = directories[0], 0
+        first = directories[0]
+        own_bytes = 0
         for pattern in ("db/**/*", "journal/*", "summaries/*", "reserve"):
             for path in (path for directory in directories for path in directory.glob(pattern)):
                 with suppress(FileNotFoundError):

@@ -59,7 +59,8 @@ class Given:
             self.notes.append(f"The node's own backups in {path} were used.")
 
     def _add_directory(self, path: Path, *, is_own: bool) -> None:
-        folders, history = folders_in(path), self._history
+        folders = folders_in(path)
+        history = self._history
         origins = origins_in(self._directory.catalog or {})
         if same := [each for each in folders if each.line.history == history and self._agrees(each)]:
             latest = same[-1]
@@ -78,7 +79,8 @@ class Given:
                 self._add_folder(folder, latest, origins, is_own=is_own)
 
     def _add_folder(self, folder: Folder, latest: Folder, origins: dict[str, int], *, is_own: bool) -> None:
-        name, path = folder.line.history, folder.line.path
+        name = folder.line.history
+        path = folder.line.path
         # A salvage that keeps the history records it as an origin too, and the node then begins another folder.
         is_same = name == (self._history or latest.line.history)
         precedes = is_same and folder.points[-1].entry <= origins.get(name, -1)
@@ -100,7 +102,8 @@ class Given:
 
     def _read(self, folder: Folder, *, is_optional: bool) -> None:
         """Add the rounds of a folder and its latest chain of files, or all its files if that chain is damaged."""
-        own, files = folder.line.history, [each for each in folder.points if each.kind != "round"]
+        own = folder.line.history
+        files = [each for each in folder.points if each.kind != "round"]
         chain = needed(files[-1], files) if files else []
         found = [Backup(Chunks(each.path, self._progress), self._history, own) for each in chain]
         if chain and (chain[0].parent or not all(each.whole for each in found)):

@@ -32,7 +32,8 @@ class Chunks:
     """The chunks of a file. `head` has no history if it is lost, and in a `damaged` file any field may be wrong."""
 
     def __init__(self, path: Path, progress: Callable[[str, int, int], None]) -> None:
-        self.path, self.size = path, joined_size(path)
+        self.path = path
+        self.size = joined_size(path)
         self._progress: Callable[[int], None] = lambda at: progress(f"checking {path.name}", at, self.size)
         self._mended: dict[int, bytes | None] = {}
         self.digest = self._bytes(max(0, self.size - DIGEST_BYTES), DIGEST_BYTES)
@@ -61,19 +62,24 @@ class Chunks:
 
     def __iter__(self) -> Iterator[tuple[Body | None, bool]]:
         """Yield each chunk, or None if it cannot be decoded, and whether its checksum vouches for it."""
-        at, number, before = self._first, 0, 0
+        at = self._first
+        number = 0
+        before = 0
         while at + _FRAME.size <= self.size:
             length, _, _, stored = _FRAME.unpack(self._bytes(at, _FRAME.size))
             seed = xxh3_64(MAGIC + number.to_bytes(4, "little"), before)
             content = self._checked(at, length, stored, seed)
             if content is None:
                 yield _decoded(self._content(at, length)), False
-                (at, number), before = self._following(at, number), stored
+                at, number = self._following(at, number)
+                before = stored
                 continue
             yield (body := _decoded(content)), body is not None
             if isinstance(body, End):
                 return
-            at, number, before = at + _FRAME.size + len(content), number + 1, xxh3_64(content, seed)
+            at = at + _FRAME.size + len(content)
+            number = number + 1
+            before = xxh3_64(content, seed)
         yield None, False
 
     def _content(self, at: int, length: int) -> bytes:
@@ -96,7 +102,8 @@ class Chunks:
     def _following(self, at: int, number: int) -> tuple[int, int]:
         """Return the offset and number of the next chunk, without relying on a length."""
         for start in range(at + 1, self.size, CHUNK_BYTES):
-            window, found = self._bytes(start, CHUNK_BYTES + _FRAME.size), 3
+            window = self._bytes(start, CHUNK_BYTES + _FRAME.size)
+            found = 3
             while 0 < (found := window.find(MAGIC, found + 1)) <= len(window) - HEAD_BYTES:
                 later = _FRAME.unpack_from(window, found - 4)[2]
                 if 0 < later - number <= (start + found - at) // _FRAME.size:

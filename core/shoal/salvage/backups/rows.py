@@ -60,9 +60,12 @@ class Backup:
     """
 
     def __init__(self, file: Chunks, history: str | None, own: str = "") -> None:
-        self.file, self.history = file, own or file.head.history
-        self.index, self.level = 0, LATEST_LEVEL
-        self.whole, self.has_heads = True, False
+        self.file = file
+        self.history = own or file.head.history
+        self.index = 0
+        self.level = LATEST_LEVEL
+        self.whole = True
+        self.has_heads = False
         self.is_optional = False
         """Whether the salvage continues if nothing shows that the backup belongs to the directory."""
         self.stores: dict[tuple[str, int], int] = {}
@@ -75,7 +78,8 @@ class Backup:
                     "read: install that release or a later one"
                 )
             if checked and isinstance(body, Manifest | TransferState):
-                self.index, self.level = body.index, body.configuration.feature_level
+                self.index = body.index
+                self.level = body.configuration.feature_level
                 self.stores = {each.key: self.stores.get(each.key, each.after) for each in body.stores}
             elif checked and isinstance(body, Events):
                 self.stores[body.name, body.created_index] = body.rows[-1][0]

@@ -41,12 +41,15 @@ class RollUpChooser:
     """
 
     def __init__(self, evidence: Evidence, *, has_last_entries: bool) -> None:
-        self._evidence, self._one = evidence, evidence.one
+        self._evidence = evidence
+        self._one = evidence.one
         self._has_last_entries = has_last_entries
 
     def choose(self, tick: Callable[[], None]) -> list[str]:
         """Choose the rows of every stream, and return sentences that say what is lost."""
-        evidence, fates, nameless = self._evidence, dict[_Fate, list[str]](), False
+        evidence = self._evidence
+        fates: dict[_Fate, list[str]] = {}
+        nameless = False
         tables = ["roll_up", "rolled_up"]
         if not all(
             map(evidence.is_whole, tables)
@@ -88,7 +91,10 @@ class RollUpChooser:
             number,
             head.visible_from,
         )
-        count, checksum, overlaps, from_tree = 0, roll_ups_db.NO_CHECKSUM, False, True
+        count = 0
+        checksum = roll_ups_db.NO_CHECKSUM
+        overlaps = False
+        from_tree = True
         for source, copy, row in self._rows(number, life):
             if first_position is not None and _last_position(row) >= first_position:
                 overlaps = True
@@ -96,7 +102,8 @@ class RollUpChooser:
                 self._evidence.execute(
                     "INSERT INTO kept_roll_up VALUES (?,?,?)", (name, head.recreated_from, copy)
                 )
-            count, from_tree = count + 1, from_tree and source == FoundIn.TREE
+            count = count + 1
+            from_tree = from_tree and source == FoundIn.TREE
             checksum = roll_ups_db.toggled(
                 checksum, [row_digest((number, life, *row.key, row.end_us, row.data))]
             )

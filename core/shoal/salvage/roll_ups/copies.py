@@ -30,7 +30,8 @@ def add_backed_up(
     Unless that backup is as `current` as the file, a row may have been removed since. If the store's count of such
     removals does not rule that out, the row is added only if the file's index still has its key.
     """
-    newest, removals = backups[0], "roll_up_removals"
+    newest = backups[0]
+    removals = "roll_up_removals"
     none_removed = current or (meta is not None and meta.get(removals) == newest.meta(name).get(removals))
     own = {row[0]: names.id_of(row[1]) for _, row in newest.rows(name, "stream")}
     source = FoundIn.TREE if current else FoundIn.BACKUP
@@ -51,7 +52,8 @@ def _rows_as_of(
 
     The flag says that the copy cannot be outdated, because no backup of the chain is missing.
     """
-    newest, chain = backups[0], chain_of(backups[0], backups)
+    newest = backups[0]
+    chain = chain_of(backups[0], backups)
     evidence.execute(
         "CREATE TABLE wanted (stream, life, start_us, interval_us, "
         "PRIMARY KEY (stream, life, start_us, interval_us)) WITHOUT ROWID"
@@ -86,7 +88,8 @@ def add_logged(
         if isinstance(command, DeleteStream):
             evidence.execute("INSERT OR IGNORE INTO logged_delete VALUES (?)", (command.stream_id,))
         elif isinstance(command, RollUpAndCut | RemoveRollUps):
-            number, first = names.id_of(command.stream_id), command.first_version
+            number = names.id_of(command.stream_id)
+            first = command.first_version
             end = command.before_version if isinstance(command, RollUpAndCut) else first
             for row in command.rows:
                 if (life := evidence.one(listed, number, *row.key, first, end)) is not None:

@@ -94,7 +94,8 @@ def new_line(directory: Path, history: str, origin: int) -> Line:
 
 def restorable(points: Sequence[Point]) -> list[Point]:
     """Return the points for which no earlier file is missing."""
-    ids, found = {""}, []
+    ids = {""}
+    found = []
     for point in points:
         if point.parent in ids:
             ids.add(point.id)
@@ -104,7 +105,8 @@ def restorable(points: Sequence[Point]) -> list[Point]:
 
 def needed(point: Point, points: Sequence[Point]) -> list[Point]:
     """Return the files that a restore of `point` reads, in order, as far back as they exist."""
-    by_id, chain = {each.id: each for each in points}, [point]
+    by_id = {each.id: each for each in points}
+    chain = [point]
     while parent := by_id.pop(chain[-1].parent, None):
         chain.append(parent)
     return chain[::-1]

@@ -27,9 +27,11 @@ async def keep_up(
     `stored` is called whenever the directory is up to date. `ended` gets each round's error and the number of failures
     in a row, and may end the loop by raising.
     """
-    loop, failures = asyncio.get_running_loop(), 0
+    loop = asyncio.get_running_loop()
+    failures = 0
     while True:
-        began_s, keeper.added = loop.time(), []
+        began_s = loop.time()
+        keeper.added = []
         try:
             await keeper.add()
             await stored()
@@ -48,7 +50,8 @@ async def keep_up(
 
 async def last_round(keeper: Keeper) -> bool:
     """Add the latest changes after `keep_up` was cancelled, and return whether that has succeeded in time."""
-    keeper.added, keeper.rereads = [], False
+    keeper.added = []
+    keeper.rereads = False
     try:
         await asyncio.wait_for(keeper.add(), LAST_ROUND_S)
     except (ShoalError, OSError) as error:

@@ -106,7 +106,10 @@ class UnusedBytes:
             if length <= self._size - 4:
                 _require(_number(page, 0) == 0, number)
                 return self._not_zero(number, page, [(4 + length, self._size)])
-            owner, number, role, length = number, _number(page, 0), _LATER_OVERFLOW, length - self._size + 4
+            owner = number
+            number = _number(page, 0)
+            role = _LATER_OVERFLOW
+            length = length - self._size + 4
 
     def _not_zero(self, number: int, page: bytes, ranges: list[Range]) -> list[Range]:
         base = (number - 1) * self._size
@@ -151,7 +154,8 @@ def _cell(page: bytes, start: int, kind: int) -> tuple[int, int]:
         return offset, 0
     size = len(page)
     if kind == _TABLE_LEAF:
-        most, offset = size - 35, _varint(page, offset)[1]
+        most = size - 35
+        offset = _varint(page, offset)[1]
     else:
         most = (size - 12) * 64 // 255 - 23
     if length <= most:

@@ -297,7 +297,8 @@ class Engine:
             store = self.stores.get(command.store)
             if store is None or index <= store.db.applied_index:
                 continue
-            state, self._in_use = store.state, command.store
+            state = store.state
+            self._in_use = command.store
             try:
                 decision = decide(
                     state, SqlView(store), command, proposal.clock_us, proposal.reading_us, level=level
@@ -547,7 +548,8 @@ class Engine:
     def put_configuration(self, index: int, configuration: bytes) -> None:
         """Store the encoded Raft configuration of the entry at `index` in the catalogue."""
         self.catalog.begin()
-        meta, later = self.catalog.meta, msgspec.msgpack.decode(configuration, type=Configuration)
+        meta = self.catalog.meta
+        later = msgspec.msgpack.decode(configuration, type=Configuration)
         if not self.is_new and (ended := ended_by(later, meta, self.identity.cluster_id, index - 1)):
             self.catalog.put_meta(**with_origins(meta, ended))
         self.catalog.put_meta(configuration=configuration, configuration_index=index)
@@ -613,7 +615,8 @@ class Engine:
     def move_to(self, copy: Engine) -> None:
         """Switch to the databases of `copy`, and close the current ones. `copy` must contain all committed data."""
         replaced = self.databases()
-        self.directory, self._store_directory = copy.directory, copy._store_directory
+        self.directory = copy.directory
+        self._store_directory = copy._store_directory
         self.catalog = copy.catalog
         self.stores.update(copy.stores)  # updated in place, because readers share this dict
         for name, store in self.stores.items():

@@ -25,7 +25,8 @@ class InPlace:
     def __init__(self, engine: Engine, segment: Path, now_ms: Callable[[], int]) -> None:
         self._engine = engine
         self._now_ms = now_ms
-        self._segment, self._inode = segment, inode_of(segment)
+        self._segment = segment
+        self._inode = inode_of(segment)
         self._written = (0, b"")
         self._checked_ms = now_ms() - THOROUGH_MS
 
@@ -33,7 +34,9 @@ class InPlace:
         """Raise StorageError unless a later start would find the batch that has this `beginning` at `offset`."""
         inode = inode_of(segment)
         if segment != self._segment:
-            self._segment, self._inode, self._written = segment, inode, (0, b"")
+            self._segment = segment
+            self._inode = inode
+            self._written = (0, b"")
         if inode is None or inode != self._inode:
             raise _gone(segment)
         if (now_ms := self._now_ms()) - self._checked_ms < THOROUGH_MS:
@@ -50,7 +53,8 @@ class InPlace:
         for database in (self._engine.catalog, *(store.db for store in stores)):
             if database.is_displaced():
                 raise _gone(f"{database.path} or its write-ahead log")
-        self._checked_ms, self._written = now_ms, (offset, beginning)
+        self._checked_ms = now_ms
+        self._written = (offset, beginning)
 
 
 def _gone(path: Path | str) -> StorageError:

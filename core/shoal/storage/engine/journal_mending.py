@@ -30,7 +30,8 @@ _CHECKED_AT_ONCE: Final = 10_000
 
 def mend_journal(files: Files, segments: SegmentFiles, open_engine: Callable[[Identity], Engine]) -> bool:
     """Return whether the journal was mended. If not, it is unchanged. Raises DiskFull and OSError."""
-    remains, paths = Remains(), segments.paths()
+    remains = Remains()
+    paths = segments.paths()
     for path in paths:
         remains.add(files.read(path), last=path == paths[-1])
     if remains.head is None:
@@ -88,7 +89,8 @@ def _is_sound_and_durable(engine: Engine, journal_bytes: int) -> bool:
 
 def _head_after(engine: Engine, remains: Remains, last: SegmentHead) -> SegmentHead:
     """Return the header of a segment that begins behind the last entry of the databases."""
-    catalog, own = engine.catalog, last.identity.node_id
+    catalog = engine.catalog
+    own = last.identity.node_id
     if (stored := catalog.meta.get("configuration")) is not None:
         index = int(catalog.meta["configuration_index"])
         configuration = msgspec.msgpack.decode(stored, type=Configuration)

@@ -226,7 +226,8 @@ class StoreReaders:
         part = Part()
         kind: Kind | None = "misleading" if isinstance(error, Misleading) else "unreadable"
         if isinstance(error, Unreadable):
-            part, kind = error.part, error.kind
+            part = error.part
+            kind = error.kind
         if kind is not None:
             self._damage.report(Damage(self._name, kind, str(error), part.positions))
         return DatabaseCorrupt(
@@ -289,7 +290,8 @@ class StoreReaders:
     def _take(self) -> tuple[apsw.Connection, list[apsw.Connection]]:
         """Take a connection from the pool, or open one. Return it and the pool that it must be returned to."""
         with self._lock:
-            path, idle = self._path, self._idle
+            path = self._path
+            idle = self._idle
             if idle:
                 return idle.pop(), idle
             return open_connection(path, cache_bytes=READER_CACHE_BYTES, vfs=self._vfs, read_only=True), idle

@@ -70,7 +70,8 @@ class Waiting:
         if self._first_ms is None:
             self._first_ms = now_ms
         if self.rows != self._timed_rows:
-            self._last_ms, self._timed_rows = now_ms, self.rows
+            self._last_ms = now_ms
+            self._timed_rows = self.rows
         return due_ms(self._first_ms, self._last_ms, self.rows) - now_ms
 
 
@@ -97,13 +98,15 @@ class Reclaimer:
 
     def resume(self) -> None:
         """Continue with whatever the file lists, after it was opened or a transaction was rolled back."""
-        self.waiting, self._ends = None, {}
+        self.waiting = None
+        self._ends = {}
         self._due = self._erasing = self._connection.execute("SELECT count(*) FROM reclaim").get > 0
 
     def stop_waiting(self) -> None:
         """Let the next pass remove the rows that wait."""
         if self.waiting is not None:
-            self.waiting, self._due = None, True
+            self.waiting = None
+            self._due = True
 
     def add(self, stream: int, head: Head, state: StoreState, step_rows: int) -> None:
         """Take over the rows that a cut or a delete has just hidden. A few adjacent rows are removed at once."""
@@ -121,7 +124,8 @@ class Reclaimer:
         self._connection.execute("INSERT OR IGNORE INTO reclaim VALUES (?)", (stream,))
         if head.tombstoned:  # its erasure must not queue behind a long pass
             self._due |= bool(self._ends)
-            self._erasing, self._ends = True, {}
+            self._erasing = True
+            self._ends = {}
         elif (found := self._extent(stream, self._ends.get(stream, 0), end)) is not None:
             self.waiting = self.waiting or Waiting()
             self.waiting.add(stream, *found)
@@ -167,7 +171,8 @@ class Reclaimer:
             self._erasing = bool(self._ends)
         if self._due and not self._ends:
             self._ends = dict(self._connection.execute(sql, (0, PASS_STREAMS)))
-            self.waiting, self._due = None, len(self._ends) == PASS_STREAMS
+            self.waiting = None
+            self._due = len(self._ends) == PASS_STREAMS
         if not self._ends:
             return False
         self.expiring = True

@@ -265,7 +265,8 @@ class StoreDb:
                 self._free(change.freed)
         rows = [*flatten.from_iterable(change.rows for change in changes)]
         columns = self._columns(changes, rows)
-        names, width = ", ".join(columns), len(columns)
+        names = ", ".join(columns)
+        width = len(columns)
         values: list[Any] = [None] * (width * len(rows))
         for place, column in enumerate(columns.values()):
             values[place::width] = column
@@ -273,7 +274,8 @@ class StoreDb:
         largest = max(map(len, columns["data"]))
         if "metadata" in columns:
             largest += max(map(len, filter(None, columns["metadata"])), default=0)
-        execute, can_cache = self.db.connection.execute, largest <= _STATEMENT_BYTES
+        execute = self.db.connection.execute
+        can_cache = largest <= _STATEMENT_BYTES
         for size in _BATCHES:
             while len(values) - start >= size * width and (size == 1 or size * largest <= _STATEMENT_BYTES):
                 execute(
@@ -431,7 +433,8 @@ class StoreDb:
 
         Most of the work is done in SQL, because Python code on this thread delays the event loop.
         """
-        execute, events = self.db.connection.execute, f"FROM event WHERE {condition}"
+        execute = self.db.connection.execute
+        events = f"FROM event WHERE {condition}"
         for kind, count in execute(f"SELECT type, count(*) {events} GROUP BY +type", values):
             self._type_counts[kind] = self._type_counts.get(kind, 0) - count
         for position, tags in list(execute(f"SELECT position, tags {events} AND tags NOT NULL", values)):

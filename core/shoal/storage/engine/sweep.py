@@ -59,7 +59,8 @@ class Sweep:
                 file.xSync(apsw.SQLITE_SYNC_NORMAL)
         database.connection.release_memory()  # the cached pages still have the old bytes
         self._changed.clear()
-        self._next, self.is_done = stop, stop > count
+        self._next = stop
+        self.is_done = stop > count
         if self.is_done:
             database.before_checkpoint = None
         return True

@@ -185,7 +185,8 @@ class Writer:
             self._continue_vacuum()
 
     def _commit(self) -> None:
-        rows, self._steps = self._engine.rows_pending, 0
+        rows = self._engine.rows_pending
+        self._steps = 0
         started = time.perf_counter_ns()
         if not self._guarded(self._engine.commit):
             return

@@ -94,7 +94,8 @@ class JournalCache:
         for entry in entries:
             if batch and not self._journal.fits(size + len(entry.data), len(batch) + 1):
                 self._append(batch)
-                batch, size = [], 0
+                batch = []
+                size = 0
             batch.append((Kind(entry.kind), entry.index, entry.term, entry.data))
             size += len(entry.data)
         if batch:

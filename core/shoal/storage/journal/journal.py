@@ -187,7 +187,8 @@ class Journal:
         if self._segments[-1].end + need > self._capacity:
             self._roll(need, use_reserve=use_reserve)
         segment = self._segments[-1]
-        synced_to, chain = segment.end, self._chain
+        synced_to = segment.end
+        chain = self._chain
         parts: list[bytes] = []
         for kind, index, term, payload in records:
             data, chain = encode_record(
@@ -210,7 +211,8 @@ class Journal:
         segment = self._segments[-1]
         if segment.end - segment.bookmarks[-1].offset >= BOOKMARK_BYTES:
             segment.bookmarks += (_Bookmark(self.last_index, segment.end, self._chain),)
-        segment.end, self._chain = end, chain
+        segment.end = end
+        self._chain = chain
 
     def _sync(self) -> int:
         started = time.perf_counter_ns()
@@ -233,7 +235,8 @@ class Journal:
                 self._forget_from(index)
             self.last_index = index
             segment = self._segments[-1]
-            segment.last_index, segment.lowest = index, min(segment.lowest, index)
+            segment.last_index = index
+            segment.lowest = min(segment.lowest, index)
             if term != self.last_term or not self.terms:
                 self.last_term = term
                 self.terms.append((index, term))
@@ -275,7 +278,8 @@ class Journal:
         """
         if self._segments[-1].lowest != NO_INDEX:
             with self._spare_lock:
-                spare, size = self._segment_files.has_spare(), self._segment_bytes
+                spare = self._segment_files.has_spare()
+                size = self._segment_bytes
                 if not spare and not self._segment_files.has_space(size + self.floor_bytes):
                     size = min(size, SMALL_SEGMENT_BYTES)
                 self._start_segment(self._next_head(size), spare=spare)
@@ -389,7 +393,9 @@ class Journal:
         self._add_segment(path, head, salt)
 
     def _add_segment(self, path: Path, head: SegmentHead, salt: int) -> None:
-        self._salt, self._chain, self._capacity = salt, salt, head.size
+        self._salt = salt
+        self._chain = salt
+        self._capacity = head.size
         bookmarks = (_Bookmark(0, HEADER_BYTES, salt),)
         self._segments.append(
             _Segment(path, head.sequence, head.first_index, head.first_index - 1, HEADER_BYTES, bookmarks)

@@ -45,10 +45,14 @@ class Remains:
             self.head = self.whole_from = None
             return
         if self.whole_from is None or (head.chain, head.first_index) != (self._chain, self.last_index + 1):
-            self.whole_from, self.entries = head.first_index, []
-        self.head, self.hard_state, self._chain = head, head.hard_state, salt
+            self.whole_from = head.first_index
+            self.entries = []
+        self.head = head
+        self.hard_state = head.hard_state
+        self._chain = salt
         self.configurations[head.configuration_index] = head.configuration
-        records, end = [*valid_records(data.ljust(head.size, b"\0"), HEADER_BYTES, salt)], HEADER_BYTES
+        records = [*valid_records(data.ljust(head.size, b"\0"), HEADER_BYTES, salt)]
+        end = HEADER_BYTES
         for record in records:
             if record.offset != end:
                 if last and records[-1].synced_to <= end:

@@ -190,7 +190,8 @@ def chained_records(data: bytes, offset: int, chain: int, salt: int, size: int) 
             return
         record = found[0]
         yield record
-        offset, chain = record.end, record.checksum
+        offset = record.end
+        chain = record.checksum
 
 
 def scan(data: bytes, *, last: bool, take: Callable[[Record], object] | None = None) -> Scan:
@@ -202,10 +203,12 @@ def scan(data: bytes, *, last: bool, take: Callable[[Record], object] | None = N
     head, salt = decode_head(memoryview(data)[:HEADER_BYTES])
     records: list[Record] = []
     take = take or records.append
-    offset, chain = HEADER_BYTES, salt
+    offset = HEADER_BYTES
+    chain = salt
     for record in chained_records(data, offset, chain, salt, head.size):
         take(record)
-        offset, chain = record.end, record.checksum
+        offset = record.end
+        chain = record.checksum
     written = data.count(0, offset) < len(data) - offset
     if written:
         data = data.ljust(head.size, b"\0")

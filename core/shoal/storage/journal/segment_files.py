@@ -119,7 +119,8 @@ class SegmentFiles:
         with _as_disk_full():
             fd = self._files.open(temporary) if spare else self._files.create(temporary)
         header, salt = encode_head(head)
-        block, chain = bytearray(header), salt
+        block = bytearray(header)
+        chain = salt
         for each in records:
             data, chain = encode_record(
                 each.kind, each.index, each.term, each.payload, synced_to=len(block), chain=chain, salt=salt

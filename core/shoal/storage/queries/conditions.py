@@ -56,7 +56,8 @@ def first_match(
         high = lost[POSITION] - 1
     branches = all_branches(connection, selection)
     # The ranges grow, so that an early match in one branch spares the others a search of the whole store.
-    start, width = low, FIRST_RANGE
+    start = low
+    width = FIRST_RANGE
     while start <= high:
         bounds = Bounds(start, min(high, start + width - 1), "forward", -1, 0)
         found = _first_in(connection, branches, selection, bounds, hidden)

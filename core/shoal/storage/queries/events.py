@@ -66,7 +66,8 @@ def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Boun
 
     The result includes the placeholders of lost events that could have matched.
     """
-    span, places = span_of(selection), places_of(connection, selection, bounds)
+    span = span_of(selection)
+    places = places_of(connection, selection, bounds)
     read = partial(_page_from_places, connection, selection, places)
     rows, reached = (
         read(bounds) if span is None or not places.scanned else read_within(connection, span, bounds, read)
@@ -84,7 +85,8 @@ def _page_from_places(
     backward = bounds.direction == "backward"
     found: list[Row] = []
     for part, listed in places.parts(bounds):
-        left, left_bytes = bounds.limit - len(found), bounds.max_bytes - sum(map(row_bytes, found))
+        left = bounds.limit - len(found)
+        left_bytes = bounds.max_bytes - sum(map(row_bytes, found))
         if found and (left <= 0 or left_bytes <= 0):
             return found, found[-1][POSITION]
         rows, reached = _page_from_range(

@@ -90,7 +90,8 @@ def sample_events(
 @reads(no_payloads)
 def large_streams(connection: apsw.Connection, heads: Sequence[tuple[int, int]]) -> list[LargeStream]:
     """Count the events of streams whose last event is large. `heads` pairs times with the store's last position."""
-    found, since = [], min(head for _, head in heads)
+    found = []
+    since = min(head for _, head in heads)
     arguments = (SEARCHED_STREAMS, since, LARGE_BYTES, LARGE_STREAMS)
     rows: list[Any] = connection.execute(_LARGE, arguments).fetchall()
     for stream, last, first in rows:

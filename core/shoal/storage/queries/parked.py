@@ -102,7 +102,8 @@ def first_parked(
     """Return the first positions up to `through` of an event that stays parked, and of one that is being replayed."""
     where = "WHERE subscription = ?1 AND position <= ?2"
     if stream_id is None:
-        parked, replayed = where, f"INDEXED BY parked_replaying {where} AND ?3 IS NULL"
+        parked = where
+        replayed = f"INDEXED BY parked_replaying {where} AND ?3 IS NULL"
     else:
         parked = replayed = f"INDEXED BY parked_by_stream {where} AND stream = ?3"
     first: tuple[int | None, int | None] = connection.execute(

@@ -81,7 +81,9 @@ def first_possible(connection: apsw.Connection, selection: EventFilter, bounds: 
 
 def _streams(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> list[_Stream] | None:
     """Return the matching streams whose events overlap `bounds`, or None if a scan is the better way."""
-    execute, scope, wanted = connection.execute, scope_of(selection), selection.stream_pattern or "*"
+    execute = connection.execute
+    scope = scope_of(selection)
+    wanted = selection.stream_pattern or "*"
     if not scope and wanted == "*" and not execute("SELECT 1 FROM reclaim LIMIT 1").get:
         return None
     found: set[_Stream] = set()
@@ -106,7 +108,8 @@ def _streams(connection: apsw.Connection, selection: EventFilter, bounds: Bounds
 
 
 def _places(connection: apsw.Connection, streams: list[_Stream], bounds: Bounds) -> Places:
-    large, left = sorted(streams, reverse=True), LISTED_EVENTS
+    large = sorted(streams, reverse=True)
+    left = LISTED_EVENTS
     small = []
     while large and large[-1].events <= left:
         small.append(large.pop())

@@ -49,7 +49,8 @@ def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) 
     """
     chosen = "e.stream = (SELECT id FROM stream WHERE name = ?) AND e.version BETWEEN ? AND ?"
     arguments = (stream_id, low, high)
-    name, group = "t.name", "t.id"
+    name = "t.name"
+    group = "t.id"
     if has_placeholders(connection):
         name = group = f"iif(e.metadata_type = '{LOST_MARK}', '{ANY_EVENT}', t.name)"
     types: list[tuple[str, int, int]] = [

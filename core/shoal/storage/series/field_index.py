@@ -53,7 +53,8 @@ def update(
         is_current = index and index.high <= last and (index.chain, index.corrections) == (chain, corrections)
         if not (index and is_current and not _has_altered(index) and index.remove_before(first)):
             index = FieldIndex(first, last + 1, last, corrections=corrections)
-        indexes[name], streams[number] = index, _Stream(name, index, last)
+        indexes[name] = index
+        streams[number] = _Stream(name, index, last)
     reader = _Reader(connection, streams, steps * STEP_EVENTS)
     reader.read()
     for name, *_, chain in _extents(connection, view, indexes):
@@ -122,7 +123,8 @@ def _window(
 
     Also return the first and the last position of that range.
     """
-    total, step = sum(map(len, gaps.values())), next(iter(gaps.values())).step
+    total = sum(map(len, gaps.values()))
+    step = next(iter(gaps.values())).step
     # Positions are multiplied by `step`, so that they ascend in either direction.
     of_gap = "FROM event e WHERE e.stream = j.value ->> 0 AND e.version"
     columns = [f"(SELECT :step * e.position {of_gap} = j.value ->> {at})" for at in (1, 2, 4)]
@@ -131,7 +133,8 @@ def _window(
         (number, gap[0], gap[-1], gap[: shares[number]][-4:][0], *gap[shares[number] :][:1])
         for number, gap in gaps.items()
     ]
-    source, arguments = "json_each(:gaps) j", {"gaps": json.dumps(probes), "step": step}
+    source = "json_each(:gaps) j"
+    arguments = {"gaps": json.dumps(probes), "step": step}
     starts, ends, beyond = (
         [*filter(None, each)] for each in read_columns(connection, columns, source, arguments)
     )
@@ -237,7 +240,8 @@ class _Reader:
         """Whether the index already has newer values of every field in the events of this origin and outline."""
         if self._settled.get(kind, -inf) < newest_us:
             self._budget -= max(1, len(kind[1]) / EVENT_BYTES)
-            origin, data = kind[0], decode_payload(kind[1], None)
+            origin = kind[0]
+            data = decode_payload(kind[1], None)
             # Many outlines have one shape, such as those of texts that differ in letters.
             shape = origin, shape_of(data)
             if self._settled.get(shape, -inf) < newest_us and (stream := self._streams.get(origin >> 32)):

@@ -189,7 +189,9 @@ def latest(
     decoded: dict[str, list[_Event]] = {}
     payloads: dict[int, bytes] = {}
     for name in names:
-        rows, events, window = tails[name], newest[name], stored.get(name)
+        rows = tails[name]
+        events = newest[name]
+        window = stored.get(name)
         if altered_ranges():
             events = [each for each in events if not is_altered(each.position)]
         if not events:

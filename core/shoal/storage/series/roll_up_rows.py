@@ -47,7 +47,8 @@ class OutgoingRollUps:
     """Reads the roll-ups of a store, except those of deleted streams. The receiver has the ids below `first_id`."""
 
     def __init__(self, connection: apsw.Connection, first_id: int) -> None:
-        self._connection, self._first_id = connection, first_id
+        self._connection = connection
+        self._first_id = first_id
         self._kept: dict[tuple[int, int], int] = {}
 
     def runs(self) -> Iterator[Run]:

@@ -132,7 +132,8 @@ def _changes(
         applied = connection.execute("SELECT value FROM meta WHERE key = 'applied_index'").get or 0
         for change in (change for index, change in pending[stream_id] if index > applied):
             if change is None:
-                is_deleted, changed = True, {}
+                is_deleted = True
+                changed = {}
             else:
                 changed |= dict.fromkeys(change.dropped)
                 changed |= {row.key: row for row in change.rows}

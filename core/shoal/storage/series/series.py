@@ -174,7 +174,8 @@ def read_values(connection: apsw.Connection, rows: Rows, wanted: Sequence[Fields
     paths = [path for fields in wanted for path in fields[:3]]
     columns: list[list[Any]] = [[] for _ in paths]
     others = data_at(connection, [*compress(positions, map(not_, texts))])
-    sizes, start = [*accumulate(costs)], 0
+    sizes = [*accumulate(costs)]
+    start = 0
     while start < len(texts):
         batch = texts[start : bisect_right(sizes, sizes[start] + _DECODED_BYTES)]
         start += len(batch)

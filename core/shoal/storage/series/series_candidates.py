@@ -83,11 +83,13 @@ def candidates(connection: apsw.Connection, view: ScanView, query: SeriesQuery) 
         if len(positions) <= most and cost_of(connection, positions) <= EXACT_BYTES:
             return positions, False
     parts = _index_parts(connection, query, ranges, "" if own is None else own.condition)
-    part, positions = parts[0], _listed(connection, parts[0], EXACT_ROWS + 1)
+    part = parts[0]
+    positions = _listed(connection, parts[0], EXACT_ROWS + 1)
     # Use the event type index if it lists fewer events than the stream index. Stop reading it as soon as it has listed
     # equally many.
     if len(parts) > 1 and len(fewer := _listed(connection, parts[1], len(positions))) < len(positions):
-        part, positions = parts[1], fewer
+        part = parts[1]
+        positions = fewer
     if len(positions) <= most and cost_of(connection, positions) <= EXACT_BYTES:
         return positions, False
     return sorted({*_sample(connection, part, span), *_newest(connection, view, query, positions)}), True

@@ -79,10 +79,15 @@ def event_positions(
 ) -> list[int]:
     """Return the first `count` positions in the range `positions` that have the query's stream or event type."""
     if query.stream_id is None:
-        table, key, name, start = "type", "position", query.event_type, positions.start
+        table = "type"
+        key = "position"
+        name = query.event_type
+        start = positions.start
         stop = positions.stop
     else:
-        table, key, name = "stream", "version", query.stream_id
+        table = "stream"
+        key = "version"
+        name = query.stream_id
         start, stop = (
             version_after(connection, name, end - 1) or 0 for end in (positions.start, positions.stop)
         )

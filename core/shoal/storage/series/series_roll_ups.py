@@ -111,7 +111,8 @@ class RollUpReader:
         A step ends at midnight in UTC, which no roll-up crosses. Each event is therefore in one step, whether or not
         it is removed between two steps.
         """
-        until_us, most = span.until_us, max(1, STEP_ROWS // max(1, len(self._names)))
+        until_us = span.until_us
+        most = max(1, STEP_ROWS // max(1, len(self._names)))
         for name in self._names:
             if (start_us := self._start_after(name, span.since_us, most)) is not None:
                 day = max(start_us // _DAY_US, span.since_us // _DAY_US + 1)
@@ -173,10 +174,12 @@ class RollUpReader:
         """Yield a column's intervals. `is_alone` says that no event, blank or other row lies within its time."""
         if found is None:
             return
-        query, length_us = self._query, reader.row.interval_us
+        query = self._query
+        length_us = reader.row.interval_us
         runs = found.runs() if query.needs_runs or query.looks_back else []
         openings = partial(self._openings, reader, timeline)
-        starts_us, start = found.starts_us, 0
+        starts_us = found.starts_us
+        start = 0
         while start < len(starts_us):
             stop = start + 1
             # Merge what lies within one point at once. Runs cannot if other readings may lie in between.

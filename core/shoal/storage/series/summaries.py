@@ -153,7 +153,8 @@ class StoreSummaries:
                 is_large, first, query, min_timeout_ms=SERIES_STEP_MS
             ):
                 return None
-        steps, deadline = REQUEST_STEPS, time.monotonic() + self._timeout_ms / 1_000
+        steps = REQUEST_STEPS
+        deadline = time.monotonic() + self._timeout_ms / 1_000
         key = _key(self._history(), first.scope, query)
         # With complete summaries, no later request would be quicker, so the series would always stay a sample.
         min_timeout_ms = SERIES_STEP_MS if key in self._completed else 0
@@ -194,7 +195,8 @@ class StoreSummaries:
             key = next(iter(self._waiting))
             view, query = self._waiting.pop(key)
             try:
-                began, head = time.monotonic(), self._head()
+                began = time.monotonic()
+                head = self._head()
                 neighbours = self._is_one_of_many(query)
                 if await self._step(view(), query.outline(), SERIES_STEP_MS, neighbours=neighbours) is None:
                     self._waiting.setdefault(key, (view, query))
@@ -228,7 +230,8 @@ class StoreSummaries:
         together = INDEXED_TOGETHER
         while self._unindexed:
             names = [*islice(self._unindexed, together)]
-            began, head = time.monotonic(), self._head()
+            began = time.monotonic()
+            head = self._head()
             try:
                 for name, each in (
                     await self._index(self._unindexed[names[0]](), names, BACKGROUND_STEPS, SERIES_STEP_MS)
@@ -337,12 +340,15 @@ def _step(connection: apsw.Connection, db: SummariesDb, job: _Job) -> tuple[Seri
 
     Returns the series, or None if more steps are needed, and whether a chunk was stored.
     """
-    deadline, view, query = time.monotonic() + job.timeout_ms / 1_000, job.view, job.query
+    deadline = time.monotonic() + job.timeout_ms / 1_000
+    view = job.view
+    query = job.query
     db.prepare()
     series, chunks = _current_chunks(connection, db, job, query)
     db.mark_used(series)
     wanted = positions_of(connection, view, query)
-    newest, has_built = None, False
+    newest = None
+    has_built = False
     if gaps := _gaps(chunks.values(), wanted):
         gap = gaps[0]
         if gap.stop == wanted.stop and count_events(connection, query, gap, STORED_EVENTS) < STORED_EVENTS:
@@ -374,7 +380,8 @@ def _add_chunks(
     ):
         other, chunks = _current_chunks(connection, db, job, query)
         if other not in queries and (gaps := _gaps(chunks.values(), gap)) and gaps[0].start == gap.start:
-            queries[other], gap = query, gaps[0]
+            queries[other] = query
+            gap = gaps[0]
     found = read_chunks(connection, job.view, [*queries.values()], gap)
     new = [
         (each, read.chunk._replace(is_partial=read.chunk.stop == end), read.values, read.versions)
@@ -463,7 +470,8 @@ def _obsolete(
 
 def _gaps(chunks: Iterable[Chunk], wanted: range) -> list[range]:
     """Return the parts of `wanted` that no chunk covers. The chunks must be sorted."""
-    gaps, start = [], wanted.start
+    gaps = []
+    start = wanted.start
     for chunk in chunks:
         gaps.append(range(start, min(chunk.start, wanted.stop)))
         start = max(start, chunk.stop)

@@ -162,7 +162,9 @@ class SummariesDb:
 
     def close(self) -> None:
         """Close the file. The next `prepare` opens it again."""
-        connection, self._connection, self._on_disk = self._connection, None, False
+        connection = self._connection
+        self._connection = None
+        self._on_disk = False
         self._used_ms.clear()
         if connection is not None:
             connection.close(True)  # noqa: FBT003 - `force`, which is positional

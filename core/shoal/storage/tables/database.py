@@ -135,7 +135,8 @@ class Database:
         self.begin()
         if index > self.applied_index:
             self.put_meta(applied_index=index, applied_term=term)
-            self.applied_index, self.applied_term = index, term
+            self.applied_index = index
+            self.applied_term = term
         self.put_meta(digest=self._digest())
         self.connection.execute("COMMIT")
         self._open = False
@@ -164,11 +165,13 @@ class Database:
     def _measure(self) -> None:
         names = ("page_size", "page_count", "freelist_count")
         size, pages, free = (int(self.connection.pragma(name)) for name in names)
-        self.size_bytes, self.free_bytes = pages * size, free * size
+        self.size_bytes = pages * size
+        self.free_bytes = free * size
 
     def release_free_pages(self, most: int | None = None) -> None:
         """Release up to `most` free pages in the open transaction, if the file has more than it will soon need."""
-        surplus, step = self.surplus_pages, min(STEP_PAGES, most or STEP_PAGES)
+        surplus = self.surplus_pages
+        step = min(STEP_PAGES, most or STEP_PAGES)
         if surplus > (0 if self.shrinking else LEAST_PAGES) and self.can_shrink:
             self.begin()
             self.connection.execute(f"PRAGMA incremental_vacuum({min(surplus, step)})").fetchall()
@@ -243,7 +246,8 @@ class Database:
         """Roll back any open transaction and close the file."""
         if self.connection.in_transaction:
             self.connection.execute("ROLLBACK")
-        self._open, self._inodes = False, None
+        self._open = False
+        self._inodes = None
         self.connection.close()
 
 

@@ -109,7 +109,8 @@ def save_ids(
 
     Call this before removing events up to version `through`.
     """
-    known_from, recreated_from = 0, None
+    known_from = 0
+    recreated_from = None
     if head is not None and head.deletion is not None:
         known_from = head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
         recreated_from = head.deletion.recreated_from

@@ -101,7 +101,8 @@ def unindex(connection: apsw.Connection, condition: str, values: tuple[Any, ...]
 def index_older(connection: apsw.Connection) -> None:
     """Add the next batch of older events to the index, and record the progress in the same open transaction."""
     high = unindexed_through(connection)
-    low, left = high - STEP_POSITIONS + 1, STEP_BYTES
+    low = high - STEP_POSITIONS + 1
+    left = STEP_BYTES
     events: list[Described] = []
     sql = (
         "SELECT position, metadata, metadata_type, length(data) + length(metadata) FROM event "

@@ -122,7 +122,8 @@ class DeletedRollUps:
 
     def reclaim(self) -> None:
         """Remove up to RECLAIM_ROWS rows in the open transaction."""
-        execute, left = self._connection.execute, RECLAIM_ROWS
+        execute = self._connection.execute
+        left = RECLAIM_ROWS
         for stream in sorted(self._streams):
             sql = f"SELECT stream, life FROM rolled_up e WHERE stream = ? AND {HAS_ENDED}"  # noqa: S608 - a constant
             lives: list[Any] = execute(sql, (stream,)).fetchall()

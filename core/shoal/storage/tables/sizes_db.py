@@ -98,7 +98,8 @@ class _Sizes:
     """
 
     def __init__(self, connection: apsw.Connection, stream: int, first: int, last: int) -> None:
-        self._first, self._last = first, last
+        self._first = first
+        self._last = last
         self._sums: dict[int, int] = dict(
             connection.execute(
                 "SELECT block, bytes FROM stream_size WHERE stream = ? AND block BETWEEN ? AND ?",

@@ -60,7 +60,9 @@ def read_slice(connection: apsw.Connection, scan: Scan, after: Key, rows: int, r
 
     Damage to the tree is passed to `report`. The returned key always lies behind `after`, so every scan ends.
     """
-    width, reached, start = len(scan.key), after, _order(after)
+    width = len(scan.key)
+    reached = after
+    start = _order(after)
     try:
         with closing(connection.execute(*_select(scan, after))) as cursor:
             for row in cursor:
@@ -94,7 +96,8 @@ def _select(scan: Scan, after: Key) -> tuple[str, Key]:
     last = ">"
     if after and isinstance(after[-1], int) and after[-1] < _LARGEST:
         # With `>`, SQLite would begin on the page of the excluded row, which may be the damaged one.
-        last, after = ">=", (*after[:-1], after[-1] + 1)
+        last = ">="
+        after = (*after[:-1], after[-1] + 1)
     behind = [
         f"e.{column} {'=' if n < len(after) else last} ?"
         for n, column in enumerate(scan.key[: len(after)], 1)

@@ -128,7 +128,8 @@ def read_within(
     """
     backward = bounds.direction == "backward"
     found: list[Row] = []
-    left, left_bytes = SCAN_POSITIONS, bounds.max_bytes
+    left = SCAN_POSITIONS
+    left_bytes = bounds.max_bytes
     for candidate in candidate_ranges(connection, span, bounds.low, bounds.high, backward=backward):
         low, high, whole = candidate
         if not whole:

@@ -235,7 +235,8 @@ class IndexScans:
         """Look each row of a table up in its index, or each entry of the index in the table."""
         if schema_of(self._connection) < index.since:
             return None
-        entries, columns = Tree(index.rows.table, index.name), tuple(dict.fromkeys(index.columns + index.key))
+        entries = Tree(index.rows.table, index.name)
+        columns = tuple(dict.fromkeys(index.columns + index.key))
         source, key, target = (
             (index.rows, index.key, entries) if from_rows else (entries, columns, index.rows)
         )

@@ -31,7 +31,8 @@ class RollUpScans:
         self._report = report
         self._recorded: list[Any] | None = None
         """The row of `rolled_up` for the life that is being summed, or None if the sum cannot be compared with it."""
-        self._count, self._checksum = 0, NO_CHECKSUM
+        self._count = 0
+        self._checksum = NO_CHECKSUM
 
     def rows(self) -> Scan | None:
         """Check the digest of each row, and that the index leads to it."""
@@ -58,7 +59,9 @@ class RollUpScans:
             beyond = f"SELECT 1 {_ENTRIES} AND (start_us, interval_us) {{}} (?3, ?4) LIMIT 1"
             recorded = self._look_up(f"SELECT * FROM rolled_up WHERE {_OF_LIFE}", key[:2])  # noqa: S608 - a constant
             if self._look_up(beyond.format("<"), key) == []:
-                self._recorded, self._count, self._checksum = recorded, 0, NO_CHECKSUM
+                self._recorded = recorded
+                self._count = 0
+                self._checksum = NO_CHECKSUM
             elif recorded != self._recorded:
                 self._recorded = None
             self._count += 1

@@ -158,7 +158,8 @@ class StoreVerifier:
         self._where = where
         self._found = found
         self._pause = pause
-        self._at, self._is_in_one_go = bookmark or Bookmark(), bookmark is None
+        self._at = bookmark or Bookmark()
+        self._is_in_one_go = bookmark is None
         self._slice_rows = slice_rows or SLICE_ROWS
         self._indexes = IndexScans(connection, self._at.sums, self._look_up, self._report, self._at.altered)
         self._last_of_stream: dict[int, tuple[int, bytes]] = {}
@@ -185,13 +186,15 @@ class StoreVerifier:
         }
         if first_roll_up:
             del parts["sums of roll-ups"], parts["lives of roll-ups"]
-            self._at.part, self._at.after = "roll-ups", (first_roll_up - 1,)
+            self._at.part = "roll-ups"
+            self._at.after = (first_roll_up - 1,)
             parts = {"roll-ups": parts["roll-ups"]} | parts
         self._finish(self._run(parts | {"meta": self._meta}))
 
     def intact(self, positions: Iterable[int]) -> set[int]:
         """Return those of `positions` whose events match their hashes."""
-        scan, found = self._events(), set()
+        scan = self._events()
+        found = set()
         sql = f"SELECT {scan.columns} FROM json_each(?) j CROSS JOIN event e ON e.position = j.value {scan.joins}"  # noqa: S608 - constants
         for row in self._connection.execute(sql, (json.dumps(sorted(positions)),)):
             try:
@@ -247,10 +250,12 @@ class StoreVerifier:
             self._pause()
 
     def _run(self, parts: dict[str, _Part]) -> Iterator[None]:
-        names, at = list(parts), self._at
+        names = list(parts)
+        at = self._at
         for name in names[names.index(at.part) if at.part in parts else 0 :]:
             if at.part != name:
-                at.part, at.after = name, ()
+                at.part = name
+                at.after = ()
             try:
                 yield from parts[name]()
             except _DAMAGED_VALUE as error:
@@ -272,7 +277,8 @@ class StoreVerifier:
             scan = make()
             if scan is None:
                 return None
-            place, check = str(scan.tree), scan.check
+            place = str(scan.tree)
+            check = scan.check
 
             def check_tolerantly(row: Sequence[Any]) -> int | None:
                 try:
@@ -281,13 +287,15 @@ class StoreVerifier:
                     self._report(place, f"a stored value has the wrong type: {error}")
                     return None
 
-            tolerant, report = scan._replace(check=check_tolerantly), partial(self._bad_tree, scan.tree)
+            tolerant = scan._replace(check=check_tolerantly)
+            report = partial(self._bad_tree, scan.tree)
             return read_slice(self._connection, tolerant, self._at.after, self._slice_rows, report)
 
     def _bad_tree(self, tree: Tree, what: str, unreadable: tuple[Key, Key | None] | None) -> None:
         effect = MISLEADS if unreadable is None else FAILS
         if unreadable is not None and tree == EVENTS:
-            (before,), (last,) = unreadable[0] or (0,), unreadable[1] or (self._head(),)
+            (before,) = unreadable[0] or (0,)
+            (last,) = unreadable[1] or (self._head(),)
             effect = Effect("unreadable", (before + 1, max(before + 1, last)))
         self._report(str(tree), what, effect)
 
@@ -434,7 +442,9 @@ class StoreVerifier:
         return scan if schema_of(self._connection) >= SUBSCRIPTIONS_SINCE else None
 
     def _events(self) -> Scan:
-        times, first_head, head = has_times(self._connection), self._at.sums.head, self._head()
+        times = has_times(self._connection)
+        first_head = self._at.sums.head
+        head = self._head()
         columns = (
             f"{INDEXED}, s.name, t.name, e.epoch_us, e.data, e.content_type, e.own_id, e.reading_us, e.chain, "
             f"s.tombstoned, d.version, d.chain, {f'e.occurred_us, {COVERS_EVENT}' if times else 'NULL, 1'}"
@@ -452,14 +462,17 @@ class StoreVerifier:
 
     def _event(self, unindexed: int, row: Sequence[Any]) -> int:
         position, _, version, _, _, _, metadata, _, name, _, _, data, *_, covered = row
-        follows, self._last_position = position - 1 == self._last_position, position
+        follows = position - 1 == self._last_position
+        self._last_position = position
         if not follows and not self._may_have_gaps():
             self._report(f"position {position}", "the previous position is missing")
         try:
-            intact, size = self._follows_chain(row), len(data) + len(metadata or b"")
+            intact = self._follows_chain(row)
+            size = len(data) + len(metadata or b"")
             self._at.sums.toggle_event(row[:8], unindexed)
         except _DAMAGED_VALUE:
-            intact, size = False, 0
+            intact = False
+            size = 0
         if not intact:
             if len(self._at.altered) < MAX_PROBLEMS:
                 self._at.altered.add(position)
@@ -595,7 +608,8 @@ class StoreVerifier:
             if found is None:
                 return
             count, old, last = found[0]
-            seen, seen_old = seen + count, seen_old + old
+            seen = seen + count
+            seen_old = seen_old + old
             if count < most or last <= after:
                 break
             after = last
@@ -626,7 +640,8 @@ def unproven(connection: apsw.Connection, rows: Sequence[Any], last: dict[int, A
     found = [at for (at,) in select(sql, [row[0] for row in rows])]
     for row in rows if has_times(connection) else [(*row, None) for row in rows]:
         at, stream, version, kind, key, own, us, read_us, data, form, meta, meta_form, tags, chain, when = row
-        before, last[stream] = last.get(stream), chain
+        before = last.get(stream)
+        last[stream] = chain
         fields = (name_of(stream), version, at, key, type_of(kind), us, data, form, meta, meta_form, tags)
         read_us = us if read_us is None else read_us
         if type(before) is not bytes or link(before, fields, bool(own), read_us, when) != chain:

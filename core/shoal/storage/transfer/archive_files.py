@@ -112,7 +112,9 @@ class ArchiveDirectory:
         """Store the events durably, and read them back. Raises OSError, DamagedFile and InvalidRequest."""
         device = marked_device(self.path)
         store, history, recreated_from, events = archived
-        stream_id, first, last = events[0].stream_id, events[0].version, events[-1].version
+        stream_id = events[0].stream_id
+        first = events[0].version
+        last = events[-1].version
         stream = self.path / f"{readable_name(store)}-{history}" / stream_folder(stream_id)
         folder = stream / f"{first // _VERSIONS_PER_FOLDER:04d}"
         self._files.mkdir(folder)

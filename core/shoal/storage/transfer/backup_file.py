@@ -212,7 +212,8 @@ class BackupFile:
 
     def _verified(self, file: BinaryIO, progress: Callable[[int], None]) -> bytes:
         """Check the file's format, and that the digest at its end matches the preceding bytes. Return the digest."""
-        lead, known = file.read(_LEAD.size), _LEAD.pack(MAGIC, FORMAT)
+        lead = file.read(_LEAD.size)
+        known = _LEAD.pack(MAGIC, FORMAT)
         if not begins_like_backup(lead):
             raise InvalidRequest(f"{self.path} is not a backup made by `shoal backup`", pointer="FILE")
         # The digest is computed over the expected lead. That tells a damaged format number from a later format.

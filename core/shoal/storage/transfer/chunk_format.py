@@ -181,7 +181,8 @@ class ChunkReader:
             raise refused(f"chunk {number} cannot be decoded: {error}") from error
         if (number == 0) != isinstance(body, Manifest):
             raise refused(f"chunk {number} has the wrong type, {type(body).__name__}")
-        self._number, self._before = number + 1, checksum
+        self._number = number + 1
+        self._before = checksum
         return body
 
 

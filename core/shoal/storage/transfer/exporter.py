@@ -298,7 +298,8 @@ class Exporter:
             found = rows_of(connection, table, left_out)
             if table == ROWS:
                 roll_ups = OutgoingRollUps(connection, first_roll_up)
-                runs, found = roll_ups.runs(), roll_ups.rows()
+                runs = roll_ups.runs()
+                found = roll_ups.rows()
                 while rows := _packed(runs)[1]:
                     yield self._writer.write(Rows(store, KEPT, rows))
             elif table == "rolled_up":

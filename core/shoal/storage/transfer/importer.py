@@ -96,7 +96,8 @@ class Importer:
 
     def close(self) -> None:
         """Close the files. The committed data is kept, so that another importer can resume."""
-        self._state, self._complete = None, False
+        self._state = None
+        self._complete = False
         self._incoming.close()
 
     def abandon(self) -> None:
@@ -118,7 +119,8 @@ class Importer:
                     self._take(body, len(chunk))
         except BaseException:
             self._reader = ChunkReader()
-            self._state, self._complete = None, False
+            self._state = None
+            self._complete = False
             raise
 
     def _take(self, body: Body, size: int) -> None:
@@ -165,7 +167,8 @@ class Importer:
         )
 
     def _begin(self, manifest: Manifest) -> None:
-        self._state, self._complete = None, False
+        self._state = None
+        self._complete = False
         if not is_supported(manifest):
             raise TransferRefused(
                 f"node {manifest.node_id} sends format {manifest.format} with schemas {manifest.schemas}, which this "
@@ -196,7 +199,9 @@ class Importer:
         incoming.catalog.clear()
         for database in incoming.databases():
             database.connection.set_progress_handler(self.on_step, STEP_INSTRUCTIONS)
-        self._state, self._ends, self._complete = state, [], False
+        self._state = state
+        self._ends = []
+        self._complete = False
 
     def _end_table(self, end: TableEnd) -> None:
         self._require_state()
@@ -259,7 +264,8 @@ class Importer:
         self._complete = False
         with self._converting_errors():
             self._verify(state)
-        self._complete, self._verified = True, state
+        self._complete = True
+        self._verified = state
 
     def seal(self) -> TransferState:
         """Verify, sync and close the received databases, and return their state. Raises TransferRefused, DiskFull."""

@@ -167,7 +167,8 @@ class Copy:
 
     def _apply_again(self, copied: Engine) -> None:
         """Bring the database copy up to date, by replaying the entries that only the live databases have applied."""
-        after, through = copied.oldest_applied, self._engine.applied_index
+        after = copied.oldest_applied
+        through = self._engine.applied_index
 
         def wanted(record: Record) -> bool:
             if self._stopping():
@@ -182,7 +183,8 @@ class Copy:
 
     def switch_over(self, readers: Mapping[str, StoreReaders]) -> None:
         """Switch the writer and the readers to the newly copied database files."""
-        engine, copied = self._engine, self._copied
+        engine = self._engine
+        copied = self._copied
         if copied is None:
             raise CopyStopped("the copy was not made")
         self._require_same_stores()
@@ -203,7 +205,8 @@ class Copy:
         """
         # The node now uses the new database files. `close` would delete those files if `_install` were still set, so
         # clear `_install` before `remove_replaced`, which may raise.
-        install, self._install = self._planned, None
+        install = self._planned
+        self._install = None
         remove_replaced(self._files, self._layout, install)
         self._engine.copied_after = MAX_VERSION
 

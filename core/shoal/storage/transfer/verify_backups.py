@@ -78,7 +78,8 @@ class _EventCheck:
     """Checks the events of one store, in the order of their positions, against the store's other tables."""
 
     def __init__(self, name: str, store: IncomingStore, found: Verification) -> None:
-        self._where, self._found = f"store {name}", found
+        self._where = f"store {name}"
+        self._found = found
         self._connection = store.connection
         self._head = int(read_meta(store.connection).get("position", 0))
         self._deletion = deletion_table(store.connection)
@@ -133,7 +134,8 @@ class _EventCheck:
         if event.version != stream.version + 1:
             return f"version {stream.version + 1} is missing before it"
         (event_type,) = self._row_of("SELECT name FROM type WHERE id = ?", event.type) or (None,)
-        row, reading_us = event.hashed(stream.name, event_type), event.reading
+        row = event.hashed(stream.name, event_type)
+        reading_us = event.reading
         if link(stream.chain, row, bool(event.own_id), reading_us, event.occurred_us) != event.chain:
             return "the event is not what was stored"
         tags = () if event.tags is None else decode_tags(event.tags)
@@ -157,7 +159,8 @@ def verify_backups(
 
     `progress` is called with the size of each chunk, twice for each. Raises DiskFull, OSError and apsw.IOError.
     """
-    found, where = Verification(), str(backups[-1].path)
+    found = Verification()
+    where = str(backups[-1].path)
     importer = Importer(
         files, DataLayout(scratch), _NOBODY, replaces=NO_GENERATION, generation_class=_Scratch
     )

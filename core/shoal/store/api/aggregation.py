@@ -133,8 +133,11 @@ class Aggregation:
 
         The snapshot of a higher version would include an event that happened after the requested time `until`.
         """
-        stream_id, at, until_us = self._request.stream_id, self._request.at, self._until_us
-        read, consistency = self._streams.read, self._consistency
+        stream_id = self._request.stream_id
+        at = self._request.at
+        until_us = self._until_us
+        read = self._streams.read
+        consistency = self._consistency
         first = await self._streams.read_page(stream_id, None, 1, consistency=consistency)
         last = first.version if at is None else min(at, first.version)
         if until_us is None:
@@ -168,7 +171,8 @@ class Aggregation:
 
     async def _require_known_time(self, snapshot: Snapshot | None, last: int) -> None:
         """Raise EventsLost if the snapshot ends with a lost event that may have happened after `until`."""
-        stream_id, until_us = self._request.stream_id, self._until_us
+        stream_id = self._request.stream_id
+        until_us = self._until_us
         if snapshot is None or until_us is None or snapshot.epoch_us <= until_us:
             return
         read = partial(self._streams.read, stream_id, consistency=self._consistency)
@@ -223,7 +227,8 @@ class Aggregation:
         self, at: int | None, last: int, direction: Direction
     ) -> tuple[Iterable[Any], int | None]:
         """Return the decoded payloads of the page that begins at version `at`, and the next version."""
-        stream_id, until_us = self._request.stream_id, self._until_us
+        stream_id = self._request.stream_id
+        until_us = self._until_us
         if self._read_payloads is not None:
             when = None if until_us is None else Span(until_us=until_us)
             found = await self._read_payloads(stream_id, at, last, when, backward=direction == "backward")

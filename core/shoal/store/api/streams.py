@@ -461,7 +461,8 @@ class Streams(Protocol):
         consistency: Consistency | None,
     ) -> tuple[list[Event], int | None]:
         """Return the events, and the stream's first version if the read came upon removed events."""
-        level, begins_at = await self._page_consistency(consistency), None
+        level = await self._page_consistency(consistency)
+        begins_at = None
 
         async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
             nonlocal begins_at
@@ -482,7 +483,8 @@ class Streams(Protocol):
         consistency: Consistency | None,
         history: str | None,
     ) -> EventsPage:
-        level, pages = await self._page_consistency(consistency), list[EventsPage]()
+        level = await self._page_consistency(consistency)
+        pages: list[EventsPage] = []
 
         async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
             pages.append(
@@ -490,7 +492,8 @@ class Streams(Protocol):
             )
             return pages[-1].events, following(pages[-1], direction)
 
-        events, last = await follow(read, after, None), pages[-1]
+        events = await follow(read, after, None)
+        last = pages[-1]
         removed = max(page.removed_through or 0 for page in pages) or last.removed_through
         if removed and not after and selection.since is None:
             warn_caller(

@@ -148,7 +148,8 @@ def effect_range(lookups: Lookups, row: Row) -> tuple[int, int]:
 
 def cause_of(lookups: Lookups, row: Row) -> TracedEvent:
     """Return the cause of an event. Raises NotFound, with the `reason` `no-cause` or `missing-cause`."""
-    event_id, cause_id = unpack(row[EVENT_ID]), _causation_id(row)
+    event_id = unpack(row[EVENT_ID])
+    cause_id = _causation_id(row)
     if cause_id is None:
         raise NotFound(f"the event {event_id!r} has no causation_id in its metadata", reason=NO_CAUSE)
     positions = lookups.positions_of(cause_id)

@@ -29,7 +29,8 @@ async def follow(
     `read(cursor, count)` returns a page, which may be short, and the next cursor, which is None at the end. Issues a
     TruncatedReadWarning if `count` is a DefaultCount and more items exist.
     """
-    is_default, count = isinstance(count, DefaultCount), without_mark(count)
+    is_default = isinstance(count, DefaultCount)
+    count = without_mark(count)
     with one_history():
         found, cursor = await read(start, PAGE_OF_ALL if count is None else count)
         while cursor is not None and (count is None or len(found) < count):

@@ -77,7 +77,8 @@ class BatchedTail(AsyncIterator[Event | CaughtUp]):
 
     async def aclose(self) -> None:
         """End the tail and its connection, even while another task waits for an event."""
-        self._closed, self._reply = True, None
+        self._closed = True
+        self._reply = None
         self._ready.clear()
         if self._reader is not None:
             home, task = self._reader

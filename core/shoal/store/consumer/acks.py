@@ -93,7 +93,9 @@ class LostLeases:
     def raise_any(self) -> None:
         """Raise LeaseExpired for all leases that were lost, and for which it has not been raised yet."""
         if self._early:
-            leases, self._early, self._outlasted = self._early + self._outlasted, [], []
+            leases = self._early + self._outlasted
+            self._early = []
+            self._outlasted = []
             raise LeaseExpired(
                 f"{len(leases)} events were acked after their leases expired, and will be delivered again",
                 leases=leases,

@@ -74,7 +74,8 @@ class BatchSizer:
 
     def fetched(self, got: int, now_ms: int) -> None:
         """Note that `got` events were leased at `now_ms`."""
-        self._got, self._fetched_ms = got, now_ms
+        self._got = got
+        self._fetched_ms = now_ms
         self.renewed(now_ms)
 
     def renewed(self, now_ms: int) -> None:
@@ -164,7 +165,8 @@ class PullingConsumer(Consumer):
         self._options = (await self._retrying(self._create, _awaits_leader)).options
         self._sizer = BatchSizer(self._options)
         self._lost.ack_timeout_ms = self._options.ack_timeout_ms
-        self._state, self._home = "entered", Home("this consumer")
+        self._state = "entered"
+        self._home = Home("this consumer")
         if self._keep_alive is not None:
             sending = self._keep_alive(self.name, self.consumer)
             self._keep_alive_task = asyncio.create_task(sending, name=f"keep-alive {self.name}")
@@ -329,7 +331,8 @@ class PullingConsumer(Consumer):
 
     async def _pull(self, most: int, busy_streams: Sequence[str]) -> tuple[list[Delivered], int]:
         # A pull that names busy streams does not wait, because they may be free at any moment.
-        count, wait_ms = min(most, self._sizer.count), 0 if busy_streams else WAIT_MS
+        count = min(most, self._sizer.count)
+        wait_ms = 0 if busy_streams else WAIT_MS
         pull = partial(self._subscriptions.pull, self.name, count, wait_ms, self.consumer)
         if busy_streams:
             pull = partial(pull, busy_streams=busy_streams)
@@ -344,7 +347,8 @@ class PullingConsumer(Consumer):
     ) -> T:
         """Make a call and retry it while errors are temporary. After `stop` or while closing, try only once."""
         while True:
-            began_ms, is_work = self._now_ms(), is_pull
+            began_ms = self._now_ms()
+            is_work = is_pull
             try:
                 with one_history(self._span):
                     result = await call()
@@ -466,7 +470,8 @@ class PullingConsumer(Consumer):
                 return lost
 
     async def _extend(self, leases: Sequence[str]) -> set[str]:
-        kept, lost = list(leases), set[str]()
+        kept = list(leases)
+        lost: set[str] = set()
         while kept:
             try:
                 await self._retrying(partial(briefly, partial(self._subscriptions.extend, self.name, kept)))
@@ -523,7 +528,8 @@ class PullingConsumer(Consumer):
             await make_pool(self, handler, options, max_work_ms, self._now_ms, self._store_id).run()
             await self._send_acks()
         finally:
-            self._sizer.least, self._lost.advice = 1, ""
+            self._sizer.least = 1
+            self._lost.advice = ""
             self._iterating = False
 
     async def next_batch(self, most: int, busy_streams: Sequence[str] = ()) -> Sequence[Delivered]:

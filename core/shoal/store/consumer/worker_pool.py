@@ -80,7 +80,8 @@ class Lane:
 
     def leases(self) -> list[str]:
         """Return the leases of all its events, even while another thread takes the next one."""
-        waiting, current = self.events.copy(), self.current
+        waiting = self.events.copy()
+        current = self.current
         return [event.lease for event in (current, *waiting) if event is not None]
 
 
@@ -125,7 +126,8 @@ class Pool:
 
     async def run(self) -> None:
         """Process events until the consumer is stopped. After an error, the workers that are not stuck finish first."""
-        workers, most = self._options.pool_size, self._options.max_in_flight
+        workers = self._options.pool_size
+        most = self._options.max_in_flight
         if workers > 1:  # Leave room for other streams, in case the whole batch waits behind one handler.
             most = min(self._room, max(workers, most * 3 // 4))
         try:
@@ -197,7 +199,8 @@ class Pool:
 
     async def _supply(self) -> None:
         """Fetch events for idle workers. Without one, nothing is pulled, so that a standby can take over."""
-        workers, before = self._options.pool_size, self._held + BRISK_EVENTS
+        workers = self._options.pool_size
+        before = self._held + BRISK_EVENTS
         fills_workers = self._options.max_in_flight - workers + 1 >= workers
         while fills_workers and before - self._held >= BRISK_EVENTS:
             before = self._held

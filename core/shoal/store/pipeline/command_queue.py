@@ -62,7 +62,8 @@ class CommandQueue:
         """On the leader, take and return commands for the next entry. On a follower, forward them and return []."""
         consensus = self._consensus
         if consensus.serves:
-            taken, term = self.lanes.take(self._conditions.is_current), consensus.term
+            taken = self.lanes.take(self._conditions.is_current)
+            term = consensus.term
             # Commands that a follower forwarded in an earlier term are dropped, because the follower will resend them.
             return [pending for pending in taken if pending.origin is None or pending.origin.term == term]
         # If this node was just elected but is not ready to serve, it must not forward to itself. Its commands stay

@@ -125,7 +125,8 @@ class Conditions:
             self._wake()
 
     async def _check(self, pending: Pending) -> None:
-        command, condition = pending.command, _condition(pending)
+        command = pending.command
+        condition = _condition(pending)
         memory = self._stores.get(command.store)
         if memory is not None and condition.after > memory.state.position:
             # `condition.after` may be valid even so: the client may have got that position from a follower that has
@@ -139,7 +140,8 @@ class Conditions:
         checked = pending.checked
         same = checked is not None and checked.since == memory.since
         after = checked.after if checked is not None and same else condition.after
-        base, deletes = memory.base, memory.deletes
+        base = memory.base
+        deletes = memory.deletes
         if after >= base:
             pending.checked = Checked(None, deletes, after, memory.since)
             return
@@ -151,7 +153,8 @@ class Conditions:
 
 def proposed_command(pending: Pending) -> Command:
     """Return the command to propose. Its append condition is reduced to the events that the leader has not checked."""
-    command, checked = pending.command, pending.checked
+    command = pending.command
+    checked = pending.checked
     if checked is None or not isinstance(command, Append) or command.condition is None:
         return command
     return structs.replace(command, condition=Condition(command.condition.query, checked.after))

@@ -325,7 +325,8 @@ class StoreContext:
 
     def close(self, *, dropped: bool = False) -> None:
         """Wake all waiting calls, and refuse new ones. Set `dropped` if the store is closing because it was deleted."""
-        self._closed, self._dropped = True, dropped
+        self._closed = True
+        self._dropped = dropped
         self._moved.set()
 
 

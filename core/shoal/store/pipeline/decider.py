@@ -261,7 +261,8 @@ class Decider:
         changes = {name: view.changes for name, view in views.items() if view.changes}
         if entry.configuration is not None:
             self.level = require_supported(feature_level_of(entry.configuration))
-        self.applied_index, self.applied_term = proposed.index, proposed.term
+        self.applied_index = proposed.index
+        self.applied_term = proposed.term
         if proposal.commands:
             self.time_us = happened_us(proposal.reading_us, proposal.clock_us)
         self.counters.entries += 1

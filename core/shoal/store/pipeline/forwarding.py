@@ -224,7 +224,8 @@ def _sliced(due: Sequence[tuple[int, _Sent]]) -> Iterator[dict[int, _Sent]]:
     for number, sent in due:
         if part and size + sent.pending.size > SLICE_BYTES:
             yield part
-            part, size = {}, 0
+            part = {}
+            size = 0
         part[number] = sent
         size += sent.pending.size
     if part:

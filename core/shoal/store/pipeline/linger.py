@@ -26,7 +26,9 @@ class Linger:
     """Decides whether the commands in `lanes` wait for more. `wake` is called when a wait has run out."""
 
     def __init__(self, loop: Loop, lanes: Lanes, wake: Callable[[], None]) -> None:
-        self._loop, self._lanes, self._wake = loop, lanes, wake
+        self._loop = loop
+        self._lanes = lanes
+        self._wake = wake
         self._expected = 0
         self._timer: Timer | None = None
 
@@ -56,4 +58,5 @@ class Linger:
     def _end(self) -> None:
         if self._timer is not None:
             self._timer.cancel()
-        self._expected, self._timer = 0, None
+        self._expected = 0
+        self._timer = None

@@ -399,7 +399,8 @@ class Sequencer:
         self._decide_when_ready(in_flight)
 
     def _decide_when_ready(self, in_flight: InFlight) -> None:
-        proposed, fetched = in_flight.proposed, in_flight.fetched
+        proposed = in_flight.proposed
+        fetched = in_flight.fetched
         if proposed is None or fetched is None or in_flight.searching or self._broken:
             return
         if isinstance(proposed, (DiskFull, Superseded)):
@@ -470,7 +471,8 @@ class Sequencer:
                 pending.fail(DiskFull(error.detail))
                 self.decider.counters.refused += 1
             else:
-                pending.second_attempt, pending.size = True, 0
+                pending.second_attempt = True
+                pending.size = 0
                 again.append(pending)
         if again and self._may_propose_again(again):
             self._propose(again, use_reserve=True)

@@ -32,7 +32,8 @@ class Needed:
     def __init__(
         self, state: SubscriptionState, stream_id: str, delivery_of: Callable[[str], Delivery | None]
     ) -> None:
-        self.state, self.selector = state, compile_selector(state.definition)
+        self.state = state
+        self.selector = compile_selector(state.definition)
         self.parked: set[int] = set()
         """The positions of the undecided events that are parked."""
         self.loss = Loss(state.name, stream_id, 0, -1)
@@ -56,11 +57,9 @@ class Needed:
         """Add the needed ones among the undecided events to the loss, except for the first `keep`."""
         if events := self._undecided[keep:]:
             del self._undecided[keep:]
-            delivery, reached, settled = (
-                self._delivery_of(self.state.name),
-                self.reached,
-                {*self.state.settled},
-            )
+            delivery = self._delivery_of(self.state.name)
+            reached = self.reached
+            settled = {*self.state.settled}
             handed_out = set() if delivery is None else delivery.handed_out()
             for position, version in events:
                 if position in self.parked:
@@ -75,7 +74,9 @@ async def count_needed(
     context: StoreContext, counts: Sequence[Needed], stream_id: str, first: int, end: int
 ) -> None:
     """Offer the versions from `first` to `end - 1` to each of `counts`, which reads only what one of them may need."""
-    read, queries, deadline_ms = context.read_applied, context.queries, context.now_ms() + COUNTING_MS
+    read = context.read_applied
+    queries = context.queries
+    deadline_ms = context.now_ms() + COUNTING_MS
     parked = await read(queries.parked_between, stream_id, first, end)
     reached = min(0 if each.state.name in parked else each.reached for each in counts)
     after = await read(queries.version_after, stream_id, reached)
@@ -99,7 +100,8 @@ async def _estimate(
     context: StoreContext, counts: Sequence[Needed], stream_id: str, first: int, end: int
 ) -> None:
     """Count all these versions as needed, unless a subscription has passed them or selects other types or tags."""
-    read, queries = context.read_applied, context.queries
+    read = context.read_applied
+    queries = context.queries
     behind = {each.state.name for each in counts}
     with suppress(TimeoutError, Timeout, DatabaseCorrupt):
         async with asyncio.timeout(COUNTING_MS / 1_000):

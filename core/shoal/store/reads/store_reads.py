@@ -25,16 +25,20 @@ async def read_forward(
 ) -> EventsPage:
     """A page of the selected events after position `after`, in ascending order."""
     memory = context.memory
-    head, base, deletes = memory.state.position, memory.base, memory.deletes
+    head = memory.state.position
+    base = memory.base
+    deletes = memory.deletes
     in_tail = memory.matching(selection, max(after, base) + 1, head, count, backward=False)
-    stored, through = list[Row](), base
+    stored: list[Row] = []
+    through = base
     if after < base:
         readable = memory.readable_now()
         bounds = Bounds(after + 1, base, "forward", count, page_bytes, until_damage)
         stored, through = await context.reader.run(context.queries.event_rows, selection, bounds)
         stored = readable(stored)
     if through < base:
-        page, reached = stored, through
+        page = stored
+        reached = through
     else:
         page, full = take(stored + in_tail[: count - len(stored)], page_bytes)
         reached = page[-1][POSITION] if full or len(page) >= count else head
@@ -47,7 +51,8 @@ async def read_with_removals(
 ) -> EventsPage:
     """Read forward, and for a query also say whether matching events may have been removed."""
     page = await read_forward(context, selection, after, count, context.limits.page_bytes)
-    memory, query = context.memory, selection.query
+    memory = context.memory
+    query = selection.query
     if query is None:
         return page
     # This follows the read, so that it also notices a removal during the read.
@@ -66,7 +71,9 @@ async def read_backward(
     The page starts just below position `after`, or at the end of the store if `after` is None.
     """
     memory = context.memory
-    head, base, deletes = memory.state.position, memory.base, memory.deletes
+    head = memory.state.position
+    base = memory.base
+    deletes = memory.deletes
     high = head if after is None else min(after - 1, head)
     in_tail = memory.matching(selection, base + 1, high, count, backward=True)
     page, full = take(in_tail, context.limits.page_bytes)
@@ -92,7 +99,8 @@ async def tail_all(
     caller must wait for new events before continuing.
     """
     limits = context.limits
-    count, page_bytes = min(TAIL_PAGE, limits.page_events), min(TAIL_BYTES, limits.page_bytes)
+    count = min(TAIL_PAGE, limits.page_events)
+    page_bytes = min(TAIL_BYTES, limits.page_bytes)
     while True:
         page = await read_forward(context, selection, at, count, page_bytes, until_damage=True)
         at = max(at, page.next)

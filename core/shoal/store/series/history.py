@@ -44,7 +44,9 @@ class History(NamedTuple):
     @classmethod
     async def of(cls, step: Step, query: SeriesQuery, chain: Sequence[HistoryPart]) -> History:
         """Give each source of `chain`, which begins with the newest, the time before the newer ones' first reading."""
-        sources, until_us, sampled = [], ALWAYS.until_us, False
+        sources = []
+        until_us = ALWAYS.until_us
+        sampled = False
         for source in chain[:-1]:
             search = source._replace(span=Span(until_us=until_us)).part_of(query.outline())
             found = await _read(step, search._replace(since_us=None), only_start=True)

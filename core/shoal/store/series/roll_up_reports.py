@@ -82,7 +82,8 @@ class RollUpReports:
 
     async def left_out(self, stream_id: str, head: Head, merged: Merged) -> None:
         """Durably record and log the fields that the roll-ups of the stream's next events leave out, if any are new."""
-        fields, now_ms = frozenset(map(hash, merged.left_out)), self._context.now_ms()
+        fields = frozenset(map(hash, merged.left_out))
+        now_ms = self._context.now_ms()
         if (known := self._known(stream_id, head)) is not None:
             if fields <= known.fields:
                 return

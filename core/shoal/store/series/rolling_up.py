@@ -57,7 +57,8 @@ async def prepare(context: StoreContext, stream_id: str, head: Head, end: int, r
 
     Raises RollUpsOutdated if the stream no longer begins where `head` says, and DatabaseCorrupt.
     """
-    removals, first = context.memory.state.roll_up_removals, head.visible_from
+    removals = context.memory.state.roll_up_removals
+    first = head.visible_from
     with copying():
         _, events = await read_rows(context, stream_id, first, end - first, STEP_BYTES, backward=False)
     if (await live_head(context, stream_id)).visible_from != first:
@@ -155,7 +156,8 @@ async def remove_roll_ups(
     count = size = refusals = 0
     after: RollUpKey | None = None
     while True:
-        removals, now = context.memory.state.roll_up_removals, await live_head(context, stream_id)
+        removals = context.memory.state.roll_up_removals
+        now = await live_head(context, stream_id)
         if now.recreated_from != head.recreated_from:
             raise StreamNotFound(stream_id)
         page = await context.read_applied(_stored_after, context.queries, stream_id, after, before_us)
@@ -173,7 +175,9 @@ async def remove_roll_ups(
                     raise
                 await context.read_barrier(None)
                 continue
-        count, size, refusals = count + trimmed.intervals, size + trimmed.bytes, 0
+        count = count + trimmed.intervals
+        size = size + trimmed.bytes
+        refusals = 0
         after = page[-1].key
 
 
@@ -192,7 +196,10 @@ def _stored_after(
 
 
 def _trim(page: Sequence[RollUpRow], before_us: int) -> _Trimmed:
-    dropped, rows, count, size = [], [], 0, 0
+    dropped = []
+    rows = []
+    count = 0
+    size = 0
     for row in map(_readable, page):
         ended = sum(start_us + row.interval_us <= before_us for start_us in intervals(row))
         if not ended:

@@ -94,7 +94,8 @@ class LocalScans:
         step = partial(self._step, scope=scope)
         if query.stream_id is None:
             return History(step, [HistoryPart(query.event_type, None, None)])
-        index, path = await self._context.descriptions(), query.fields.value
+        index = await self._context.descriptions()
+        path = query.fields.value
         sieve = query.sieve or index.sieve(query.stream_id, path)
         chain = [HistoryPart(query.event_type, query.stream_id, sieve)]
         for name in index.chain(query.stream_id, partial(_allows, scope))[1:] if continued else ():
@@ -109,7 +110,8 @@ class LocalScans:
         return await History.of(step, query._replace(until_us=None), chain)
 
     async def _measured(self, history: History, query: SeriesQuery) -> Series:
-        found, context = await history.series(query), self._context
+        found = await history.series(query)
+        context = self._context
         if found.sampled or not (query.time_mean or (found.points and found.runs)) or found.span is None:
             return found
         after = await history.after(query, found.span.until_us)
@@ -117,7 +119,8 @@ class LocalScans:
         if before.sampled or after.sampled:
             return found._replace(sampled=True)
         intervals = Intervals(found.span, query.points, query.every)
-        earlier, later = joined(before.runs.values()), joined(after.runs.values())
+        earlier = joined(before.runs.values())
+        later = joined(after.runs.values())
         if query.increase and found.points and found.runs:
             found = await context.compute(with_increases, found, intervals, earlier, later)
         if query.time_mean:
@@ -203,7 +206,8 @@ class LocalScans:
         """Count the lost events that could have had values of a series. Raises Timeout."""
         context = self._context
         index = await context.descriptions()
-        view, lost = _stored_view(context, scope), 0
+        view = _stored_view(context, scope)
+        lost = 0
         for name in [None] if stream_id is None else index.chain(stream_id, partial(_allows, scope)):
             lost += await context.reader.run(context.queries.count_placeholders, view, name, pattern)
         return lost
@@ -250,7 +254,8 @@ class LocalScans:
             try:
                 found = await self.preceding(query, scope)
             except DatabaseCorrupt:
-                stream, found = replace(stream, incomplete="damaged"), NOTHING
+                stream = replace(stream, incomplete="damaged")
+                found = NOTHING
             stream = replace(stream, sampled=stream.sampled or found.sampled)
             for time_us, _, value in (each.last for each in found.points.values()):
                 usable = replace(

@@ -41,7 +41,9 @@ HEADS_CACHED = 10_000
 STREAM_CHANGES_REMEMBERED = 5_000
 DELETES_REMEMBERED = 1_000
 _NEVER = 2**63 - 1
-_id_of, _data_of, _metadata_of = itemgetter(EVENT_ID), itemgetter(DATA), itemgetter(METADATA)
+_id_of = itemgetter(EVENT_ID)
+_data_of = itemgetter(DATA)
+_metadata_of = itemgetter(METADATA)
 
 
 class Feed(Protocol):
@@ -235,7 +237,8 @@ class StoreMemory:
         A new time-ordered UUID is usually greater than every stored UUID, which proves without a lookup that it is
         absent.
         """
-        head, greatest = self.heads.get(stream_id), self.greatest_uuid
+        head = self.heads.get(stream_id)
+        greatest = self.greatest_uuid
         # If events were removed from the stream, always look up the id, because `greatest_uuid` does not cover removed
         # events.
         if head is None or head.visible_from or greatest is None:

@@ -16,7 +16,8 @@ from shoal.model.rows import EVENT_ID, EVENT_TYPE, POSITION, STREAM_ID, TAGS, VE
 from shoal.model.time.corrections import Corrections, corrected_rows
 from shoal.types import EventFilter, QueryItem
 
-_stream_of, _position_of = itemgetter(STREAM_ID), itemgetter(POSITION)
+_stream_of = itemgetter(STREAM_ID)
+_position_of = itemgetter(POSITION)
 
 
 class _Stream:
@@ -71,7 +72,8 @@ class MemoryTail:
     def correct(self, before: Corrections, after: Corrections) -> None:
         """Recompute the rows' timestamps, because the time corrections have changed from `before` to `after`."""
         rows = corrected_rows(self._rows, before, after)
-        self._rows, self._streams = [], {}
+        self._rows = []
+        self._streams = {}
         self.extend(rows)
 
     def forget(self, position: int) -> None:
@@ -170,7 +172,8 @@ class MemoryTail:
         return self._at(merge(*(run.in_order(backward=backward) for run in runs), reverse=backward))
 
     def _at(self, positions: Iterable[int]) -> Iterator[Row]:
-        first, before = self._rows[0][POSITION], 0
+        first = self._rows[0][POSITION]
+        before = 0
         for position in positions:
             if position != before:
                 yield self._rows[position - first]

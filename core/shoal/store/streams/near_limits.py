@@ -79,13 +79,15 @@ class NearLimits:
         is_wanted: Callable[[Beyond], bool],
         most: int,
     ) -> list[Beyond]:
-        context, memory = self._context, self._context.memory
+        context = self._context
+        memory = self._context.memory
         limits = (policy.pattern, policy.max_count, policy.max_bytes, before_us is None)
         basis = (*limits, memory, context.history(), memory.state.corrections)
         ahead_us = 1_000 * min(AHEAD_MS, (policy.max_age_ms or 0) // AHEAD_FRACTION)
         horizon_us = None if before_us is None else before_us + ahead_us
         now = _Known(basis, horizon_us, memory.state.position, memory.deletes, [])
-        names, known = None, self._known.get(policy.name)
+        names = None
+        known = self._known.get(policy.name)
         if known is not None and known.basis == basis and (before_us or 0) <= (known.horizon_us or 0):
             names = await self._possible(known)
             now = now if names is None else now._replace(horizon_us=known.horizon_us)
@@ -113,8 +115,10 @@ class NearLimits:
 
     async def _possible(self, known: _Known) -> list[str] | None:
         """Return the streams that were near a limit or have changed since, or None if too much has changed."""
-        context, memory = self._context, self._context.memory
-        appended, deletes = memory.state.position - known.position, memory.deletes - known.deletes
+        context = self._context
+        memory = self._context.memory
+        appended = memory.state.position - known.position
+        deletes = memory.deletes - known.deletes
         if appended > SCAN_LIMIT or deletes > len(memory.last_deleted):
             return None
         names = {*known.names, *islice(reversed(memory.last_deleted), deletes)}
@@ -131,7 +135,8 @@ class NearLimits:
         near: NearLimit,
     ) -> Beyond | None:
         """Test whether a stream has enough events beyond a limit. This runs on the writer thread."""
-        queries, (stream_id, first, last, may_be_large, may_be_old) = self._context.queries, near
+        queries = self._context.queries
+        stream_id, first, last, may_be_large, may_be_old = near
         enough = first + least_of(last + 1 - first)
         end = 0 if policy.max_count is None else last + 1 - policy.max_count
         # Removal by age stops at the first event that has not expired, so two events rule out most streams.
@@ -151,7 +156,8 @@ class NearLimits:
 
     async def misdated(self, pattern: str, before_us: int, most: int) -> list[StreamInfo] | None:
         """Return the streams in which an expired event follows a newer one. `most` and None are as in `beyond`."""
-        context, found = self._context, set[StreamInfo]()
+        context = self._context
+        found: set[StreamInfo] = set()
         after: int | None = 0
         while after is not None and len(found) <= most:
             try:

@@ -44,7 +44,8 @@ async def first_retained(context: StoreContext, stream_id: str, head: Head, befo
 
     A lost event counts as having happened with the next event that survived, so its placeholder stays as long.
     """
-    count, gap = 1, range(0)
+    count = 1
+    gap = range(0)
     at: int | None = head.visible_from
     while at is not None:
         bounds = Bounds(0, context.memory.state.position, "forward", count, context.limits.page_bytes)
@@ -136,7 +137,8 @@ async def remove_before(
     else:
         with unknown_outcome_if(lambda: removal.first > first):
             await removal.run(stop, how.policy, limited=how.limit is not None)
-    stop, held_by = removal.first, sorted(each.subscription for each in holding)
+    stop = removal.first
+    held_by = sorted(each.subscription for each in holding)
     return Scavenged(
         stream_id,
         stop,
@@ -167,8 +169,13 @@ class _Removal:
         announce: Callable[[int, int], Awaitable[None]],
         may_skip: bool,
     ) -> None:
-        self._context, self._reports, self._stream_id, self._head = context, reports, stream_id, head
-        self._archives, self._announce_range, self._may_skip = archives, announce, may_skip
+        self._context = context
+        self._reports = reports
+        self._stream_id = stream_id
+        self._head = head
+        self._archives = archives
+        self._announce_range = announce
+        self._may_skip = may_skip
         self.first = head.visible_from
         """The first version that remains."""
         self.bytes = 0
@@ -186,7 +193,8 @@ class _Removal:
         Raises ArchiveUnavailable, DatabaseCorrupt and DiskFull.
         """
         context = self._context
-        deadline_ms, refusals = context.now_ms() + BATCHES_MS, 0
+        deadline_ms = context.now_ms() + BATCHES_MS
+        refusals = 0
         while self.first < end and (policy is None or policy in context.memory.state.policies):
             before = self.first
             try:
@@ -202,7 +210,8 @@ class _Removal:
 
     async def preview(self, end: int) -> None:
         """Change nothing, but report as if the events before `end` had been removed. Raises ArchiveUnavailable."""
-        context, stream_id = self._context, self._stream_id
+        context = self._context
+        stream_id = self._stream_id
         if end > self.first:
             for name in self._archives:
                 await context.archives.check(name)
@@ -250,7 +259,8 @@ class _Removal:
 
     async def _roll_up(self, end: int, roll_up_ms: int) -> None:
         """Replace some of the events before version `end` by their roll-ups, in one command."""
-        context, stream_id = self._context, self._stream_id
+        context = self._context
+        stream_id = self._stream_id
         if (head := await self._current_head()).visible_from != self.first:
             raise RollUpsOutdated(stream_id)
         # The merge comes first, so that a stream which cannot be rolled up is not archived and reported in every round.
@@ -298,7 +308,8 @@ class _Removal:
         self._removed(end, await _remove_range(self._context, self._stream_id, self.first, end, command))
 
     def _removed(self, end: int, size: int) -> None:
-        self.first, self.bytes = end, self.bytes + size
+        self.first = end
+        self.bytes = self.bytes + size
         self._reports.unblocked(self._stream_id)
 
 
@@ -333,7 +344,9 @@ async def _remove_range(
     context: StoreContext, stream_id: str, start: int, end: int, command: type[CutStream]
 ) -> int:
     """Remove the versions from `start` to `end - 1` with as few commands as possible. Returns their size in bytes."""
-    size, at, width = 0, start, SCAN_LIMIT
+    size = 0
+    at = start
+    width = SCAN_LIMIT
     found = Removable()
     while at < end:
         stop = min(end, at + width)
@@ -345,7 +358,8 @@ async def _remove_range(
             await _cut(context, stream_id, at, found, command)
             found = Removable()
         found = Removable(0, merge_removed((found.removed, part.removed)))
-        size, at = size + part.bytes, stop
+        size = size + part.bytes
+        at = stop
     if start < end:
         await _cut(context, stream_id, end, found, command)
     return size

@@ -52,7 +52,8 @@ class LocalSnapshots(Snapshots):
     async def save_encoded(self, command: SaveSnapshot) -> None:
         """Save a snapshot whose payload is already checked and encoded."""
         started = time.perf_counter_ns()
-        size, limit = len(command.data) + len(command.metadata or b""), self._limits.body_bytes
+        size = len(command.data) + len(command.metadata or b"")
+        limit = self._limits.body_bytes
         if size > limit:
             raise BodyTooLarge(
                 f"data and metadata have {size} bytes, but a snapshot allows at most {limit}", pointer="/data"
@@ -70,7 +71,8 @@ class LocalSnapshots(Snapshots):
     async def load_at(
         self, stream_id: str, version: int, *, consistency: Consistency | None = None
     ) -> Snapshot:
-        version, started = _checked(version), time.perf_counter_ns()
+        version = _checked(version)
+        started = time.perf_counter_ns()
         found = await self._find(stream_id, version, consistency, latest=False)
         if not found:
             raise NotFound(
@@ -120,7 +122,8 @@ class LocalSnapshots(Snapshots):
     async def _covering(self, stream_id: str) -> dict[int, str | None]:
         """Return the kinds of the snapshots that cover the stream's removed events, by their versions."""
         await self._context.read_barrier(None)
-        head, kinds = await find_head(self._context, stream_id), dict[int, str | None]()
+        head = await find_head(self._context, stream_id)
+        kinds: dict[int, str | None] = {}
         if head is not None and head.begins_at is not None:
             found = await self._usable(stream_id, head.version)
             while found is not None and found.version + 1 >= head.begins_at:

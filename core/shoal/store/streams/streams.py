@@ -337,7 +337,8 @@ class LocalStreams(Streams):
         count = size = 0
         timed = False
         for write in writes:
-            stream_id, expected = write.stream_id, write.expected_version
+            stream_id = write.stream_id
+            expected = write.expected_version
             # To save time, skip validating the id of a stream that already has events in memory. Never skip a system
             # stream, because the check is what stops clients from appending to it.
             if type(stream_id) is not str or stream_id not in stored or stream_id[0] == SYSTEM_PREFIX:
@@ -524,7 +525,8 @@ class LocalStreams(Streams):
 
     async def _with_roll_ups(self, streams: list[StreamInfo]) -> list[StreamInfo]:
         context = self._context
-        stream_ids, pending = [each.stream_id for each in streams], context.memory.pending_roll_ups()
+        stream_ids = [each.stream_id for each in streams]
+        pending = context.memory.pending_roll_ups()
         try:
             rolled = await context.reader.run(context.queries.with_roll_ups, pending, stream_ids)
         except (

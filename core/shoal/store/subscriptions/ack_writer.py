@@ -34,8 +34,13 @@ class AckWriter:
         is_running: Callable[[], bool],
         on_written: Callable[[BaseException | None], None],
     ) -> None:
-        self._context, self._loop, self._name, self._delivery = context, context.loop, name, delivery
-        self._is_awaited, self._is_running, self._on_written = is_awaited, is_running, on_written
+        self._context = context
+        self._loop = context.loop
+        self._name = name
+        self._delivery = delivery
+        self._is_awaited = is_awaited
+        self._is_running = is_running
+        self._on_written = on_written
         self._lazy_timer: Timer | None = None
         self.requested: asyncio.Future[int] | None = None
         """The future for the next `Settle` command, which is not submitted yet. All waiting callers share it."""

@@ -37,8 +37,12 @@ class Batches:
         writer: AckWriter,
         wake: Callable[[], None],
     ) -> None:
-        self._context, self._wakeups, self._name = context, wakeups, state.name
-        self._delivery, self._writer, self._wake = delivery, writer, wake
+        self._context = context
+        self._wakeups = wakeups
+        self._name = state.name
+        self._delivery = delivery
+        self._writer = writer
+        self._wake = wake
         self._replayed_through = 0
         self._select(state.definition)
 
@@ -109,7 +113,8 @@ class Batches:
                 except DatabaseCorrupt:
                     if not delivery.waiting:
                         raise
-                    rows, self._met_damage = [], True
+                    rows = []
+                    self._met_damage = True
                 if delivery.is_replaced:
                     return [], []
                 if cursor is not self.cursor:  # the selector was changed meanwhile

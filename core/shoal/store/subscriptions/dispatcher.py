@@ -139,7 +139,8 @@ class Dispatcher:
 
     def _recall(self, consumer: str, former: str) -> None:
         """Note a call of `consumer`, which has last seen `former` active, perhaps at the previous leader."""
-        now_ms, delivery = self._context.now_ms(), self.delivery
+        now_ms = self._context.now_ms()
+        delivery = self.delivery
         self.activity.begin_call(delivery, now_ms)
         if not former:
             self._keep_alives.end_doubts(consumer)
@@ -192,7 +193,8 @@ class Dispatcher:
         for consumer in self.delivery.expire(self._context.now_ms()):
             self._calls.end(consumer, timed_out=True)
             self._wake()  # the turn may have passed to a consumer that waits
-        item, timeout_ms = self.delivery.last_expired, self.delivery.options.ack_timeout_ms
+        item = self.delivery.last_expired
+        timeout_ms = self.delivery.options.ack_timeout_ms
         if item is not None and not self._logged_overdue:
             # Warn only once: leases will keep expiring until the user changes the timeout or the consumer.
             self._logged_overdue = True
@@ -293,14 +295,16 @@ class Dispatcher:
             # Use the counts of parked events only if no event was parked or acknowledged during the query.
             if revision == self._revision and self.writer.idle and not self.delivery.unreplicated:
                 self.delivery.block(blocked if self.delivery.options.ordered else {})
-                self._blocked_wanted, self._parking_wanted = False, True
+                self._blocked_wanted = False
+                self._parking_wanted = True
 
     # -- waiting ---------------------------------------------------------------------------------
 
     async def _wait(self, call: OpenCall, deadline_ms: int | None, *, listen: bool) -> bool:
         """Wait until there may be events for the consumer. Returns false on timeout."""
         self._require_running()
-        delivery, cursor = self.delivery, self._batches.cursor
+        delivery = self.delivery
+        cursor = self._batches.cursor
         active = delivery.consumers.is_active(call.consumer, delivery.options)
         if listen and active and self._batches.can_read_more():
             return True
@@ -364,7 +368,8 @@ class Dispatcher:
         Raises the errors of `Delivery.ack`, and any error from replicating the acks.
         """
         self._begin_request()
-        now_ms, head = self._context.now_ms(), self._context.memory.state.position
+        now_ms = self._context.now_ms()
+        head = self._context.memory.state.position
         if not self.delivery.ack_range(tokens, now_ms):
             self.delivery.ack([read_lease(token) for token in tokens], now_ms, head)
         return await self._settle()
@@ -374,7 +379,8 @@ class Dispatcher:
     ) -> int:
         """Retry, park or skip leased events."""
         self._begin_request()
-        now_ms, head = self._context.now_ms(), self._context.memory.state.position
+        now_ms = self._context.now_ms()
+        head = self._context.memory.state.position
         self.delivery.nack(leases, action, now_ms, head, delay_ms=delay_ms, reason=reason)
         return await self._settle(is_progress=action != "retry")
 
@@ -384,13 +390,15 @@ class Dispatcher:
         Raises the errors of `Delivery.extend`.
         """
         self._begin_request()
-        context, delivery = self._context, self.delivery
+        context = self._context
+        delivery = self.delivery
         delivery.extend(leases, context.now_ms(), context.memory.state.position)
         self.activity.progress_ms = context.now_ms()
         # An overdue lease stops deliveries to its consumer, and extending the lease lets them resume.
         self._wake()
         self._set_timer()
-        checkpoint, leadership = delivery.checkpoint, context.leadership
+        checkpoint = delivery.checkpoint
+        leadership = context.leadership
         positions = [lease.position for lease in leases if not delivery.is_settled(lease.position)]
         if positions and leadership.has_others and leadership.feature_level >= EXTENSIONS_SHARED:
             command = ExtendLeases(context.name, self._name, delivery.generation, positions)
@@ -440,7 +448,8 @@ class Dispatcher:
 
     async def skip_parked(self, after: int, through: int) -> int:
         """Discard the parked events in a range of positions, except those being replayed, and return how many."""
-        context, skipped = self._context, 0
+        context = self._context
+        skipped = 0
         async with self._lock:  # The lock keeps a concurrent replay from leasing these events meanwhile.
             await self._load_blocked()
             delivery = self.delivery
@@ -457,7 +466,8 @@ class Dispatcher:
                     context.name, self._name, delivery.generation, delivery.checkpoint, unpark=[*streams]
                 )
                 await context.submit(command, self._name, COMMAND_BYTES + POSITION_BYTES * len(streams))
-                skipped, after = skipped + len(streams), max(found)
+                skipped = skipped + len(streams)
+                after = max(found)
         return skipped
 
     async def _settle(self, *, is_progress: bool = True) -> int:

@@ -97,7 +97,8 @@ class Retries:
 
     def findings(self, may_see: MaySee, settled: Callable[[SubscriptionState], int]) -> Iterator[Finding]:
         """Report long retries. `settled` gives the position up to which no event is due, even if one has failed."""
-        store, before_ms = self._context.name, self._context.now_ms() - RETRYING_MS
+        store = self._context.name
+        before_ms = self._context.now_ms() - RETRYING_MS
         for name, state in self._context.memory.subscriptions.items():
             since_ms = self._since_ms.get(name, {})
             # One failure proves nothing: after a start, each event in flight is recorded as failed in advance.
@@ -164,14 +165,16 @@ class RecentLosses:
 
     async def findings(self, may_see: MaySee) -> list[Finding]:
         """Report each subscription that has lost events, other than by an erasure."""
-        context, store = self._context, self._context.name
+        context = self._context
+        store = self._context.name
         since_us = context.clock_state().reading.epoch_us - LOSS_REPORTED_US
         if context.memory.subscriptions:
             with suppress(TimeoutError, ShoalError):  # Usually the stream does not exist.
                 async with asyncio.timeout(READING_SECONDS), self._lock:
                     await self._read(since_us)
         self._hours = {key: lost for key, lost in self._hours.items() if lost[1] > since_us}
-        counts, found = Counter[int](), []
+        counts = Counter[int]()
+        found = []
         for (created_us, _), (count, _) in self._hours.items():
             counts[created_us] += count
         for name, state in context.memory.subscriptions.items():

@@ -149,7 +149,8 @@ class Lag:
             self._append(self._search_tail(self._searched_through + 1, memory.state.position))
 
     def _unsettled(self, positions: Sequence[int]) -> Iterator[int]:
-        settled, start = set(self._settled), bisect_right(positions, self.settled_through)
+        settled = set(self._settled)
+        start = bisect_right(positions, self.settled_through)
         return (each for each in positions[start:] if each not in settled)
 
     def _needs_positions(self, block: _Block) -> bool:
@@ -168,7 +169,8 @@ class Lag:
             self._blocks.append(block)
             self._drop_unneeded_positions(block)
             return
-        last.high, last.matches = block.high, last.matches + block.matches
+        last.high = block.high
+        last.matches = last.matches + block.matches
         last.outdated |= block.outdated
         if last.positions is not None:
             last.positions = array("q", (*last.positions, *(block.positions or ())))
@@ -208,7 +210,8 @@ class Lag:
         return block
 
     def _search_tail(self, low: int, high: int) -> _Block:
-        memory, selector = self._context.memory, self.selector
+        memory = self._context.memory
+        selector = self.selector
         high = min(high, low - 1 + (BLOCK_EVENTS if selector.residual is None else PAYLOAD_ROWS))
         if selector.stream_id is None:
             rows = memory.tail.candidates(selector.selection, low, high, backward=False)

@@ -28,7 +28,8 @@ class LeaseExtensions:
         Also forget extensions that are older than twice the ack timeout.
         """
         if change.extended:
-            state, now_ms = change.state, self._now_ms()
+            state = change.state
+            now_ms = self._now_ms()
             known = self._of(state)
             for position in change.extended:
                 known.pop(position, None)
@@ -46,7 +47,8 @@ class LeaseExtensions:
         A new leader waits until that deadline before redelivering the event. This gives the consumer time to extend the
         lease again.
         """
-        now_ms, timeout_ms = self._now_ms(), state.options.ack_timeout_ms
+        now_ms = self._now_ms()
+        timeout_ms = state.options.ack_timeout_ms
         return {
             position: now_ms + timeout_ms
             for position, last_seen_ms in self._of(state).items()

@@ -49,7 +49,8 @@ class OpenCalls:
         """End the consumer's pull or push call, and wake that call if it is waiting for events."""
         call = self._open.pop(consumer, None)
         if call is not None:
-            call.left, call.timed_out = True, timed_out
+            call.left = True
+            call.timed_out = timed_out
             call.wake()
 
     async def wait(self, call: OpenCall, delay_s: float | None) -> bool:

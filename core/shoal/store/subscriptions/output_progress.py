@@ -117,7 +117,8 @@ class OutputFeed:
         ]
         unpark = [row[POSITION] for row in rows if row[POSITION] not in refused] if attempts else []
         self._checkpoint = self._source.scanned
-        context, name = self._context, self._state.name
+        context = self._context
+        name = self._state.name
         command = Settle(
             context.name, name, self._state.generation, self._checkpoint, park=park, unpark=unpark
         )
@@ -182,7 +183,8 @@ class OutputProgress:
 
         An existing subscription is kept if it has the same `pattern` and `after`, and is replaced otherwise.
         """
-        context, subscription = self._context, OUTPUT_PREFIX + name
+        context = self._context
+        subscription = OUTPUT_PREFIX + name
         wanted = self._definition(pattern, after)
         known = context.memory.subscriptions.get(subscription)
         if known is not None and known.owner is Owner.CLIENT:
@@ -203,7 +205,8 @@ class OutputProgress:
 
     async def first_parked(self, name: str, after: int = 0) -> int | None:
         """Return the first position after `after` whose event is parked or awaits its replay. Raises Unavailable."""
-        context, head = self._context, self._context.memory.state.position
+        context = self._context
+        head = self._context.memory.state.position
         found = await context.read_applied(
             context.queries.parked_positions, OUTPUT_PREFIX + name, after, 1, head
         )
@@ -218,7 +221,8 @@ class OutputProgress:
 
     async def move(self, name: str, to: int) -> None:
         """Make the output continue after a position. Only earlier events stay parked. Raises Unavailable."""
-        context, subscription = self._context, OUTPUT_PREFIX + name
+        context = self._context
+        subscription = OUTPUT_PREFIX + name
         await context.submit(ResetSubscription(context.name, subscription, to), subscription, COMMAND_BYTES)
 
     @contextmanager
@@ -245,7 +249,8 @@ class OutputProgress:
 
     async def remove(self, name: str) -> None:
         """Delete the output's progress and parked events, if it has any. Raises Unavailable."""
-        context, subscription = self._context, OUTPUT_PREFIX + name
+        context = self._context
+        subscription = OUTPUT_PREFIX + name
         known = context.memory.subscriptions.get(subscription)
         if known is None or known.owner is Owner.OUTPUT:
             # Delete even if the subscription is not in memory yet. A cancelled call of `prepare` may already have

@@ -29,7 +29,8 @@ async def replay(
     context: StoreContext, state: SubscriptionState, after: int, through: int, limit: int | None
 ) -> int:
     """Mark up to `limit` parked events in a range of positions for redelivery, and return how many."""
-    name, replayed = state.name, 0
+    name = state.name
+    replayed = 0
     while limit is None or replayed < limit:
         count = REPLAY_ROWS if limit is None else min(REPLAY_ROWS, limit - replayed)
         positions = await context.read_applied(context.queries.parked_positions, name, after, count, through)
@@ -37,7 +38,8 @@ async def replay(
             break
         size = COMMAND_BYTES + POSITION_BYTES * len(positions)
         await context.submit(ReplayParked(context.name, name, state.generation, positions), name, size)
-        replayed, after = replayed + len(positions), positions[-1]
+        replayed = replayed + len(positions)
+        after = positions[-1]
     return replayed
 
 

@@ -88,10 +88,12 @@ class Progress:
         """Return a subscription's statistics. `sharing` subscriptions share the work limit for counting lag."""
         context = self._context
         state = state_of(self._context, name)
-        created_us, progress_before = state.created_us, (state.checkpoint, len(state.settled))
+        created_us = state.created_us
+        progress_before = (state.checkpoint, len(state.settled))
         parked = await context.read_applied(context.queries.parked_count, name)
         await self._count(require_same(self._context, name, created_us), sharing)
-        state, head = require_same(self._context, name, created_us), context.memory.state.position
+        state = require_same(self._context, name, created_us)
+        head = context.memory.state.position
         lag = self.lag_of(state)
         delivered, redeliveries = self._delivered(name)
         delivery = self.delivery_of(name)

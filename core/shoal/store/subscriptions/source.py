@@ -84,7 +84,8 @@ class EventCursor:
                     await asyncio.sleep(0)
 
     def _read_tail(self, count: int) -> None:
-        memory, selector = self._context.memory, self._selector
+        memory = self._context.memory
+        selector = self._selector
         high = min(memory.state.position, self._reached + max(count, TAIL_ROWS))
         if selector.stream_id is None:
             rows = memory.tail.candidates(selector.selection, self._reached + 1, high, backward=False)
@@ -101,7 +102,8 @@ class EventCursor:
         self._reached = high
 
     async def _read(self, count: int) -> None:
-        context, selector = self._context, self._selector
+        context = self._context
+        selector = self._selector
         high = context.memory.base
         readable = context.memory.readable_now()
         limit = max(count, AHEAD_ROWS) if selector.residual is None else RESIDUAL_ROWS
@@ -118,7 +120,9 @@ class EventCursor:
         """If the source has returned all stored events, call `wake` when the next matching event is appended."""
         if self._received is not None or not self.at_head:
             return
-        self._received, self._received_bytes, self._missed_after = [], 0, None
+        self._received = []
+        self._received_bytes = 0
+        self._missed_after = None
         self._deletes = self._context.memory.deletes
         self._wake = wake
         self._wakeups.join(self._selector.routes, self)
@@ -151,7 +155,8 @@ class EventCursor:
         self._reached = (
             self._context.memory.state.position if self._missed_after is None else self._missed_after
         )
-        self._received, self._wake = None, _ignore
+        self._received = None
+        self._wake = _ignore
 
     def close(self) -> None:
         """Stop listening for new events."""

@@ -207,7 +207,8 @@ class LocalSubscriptions(Subscriptions):
                 f"{fixed[0]} cannot be changed; create another subscription", pointer=f"/{fixed[0]}"
             )
         given = {field: value for field, value in fields.items() if field != "selector"}
-        context, options = self._context, make_options(given)
+        context = self._context
+        options = make_options(given)
         state = requests.refuse_output(await require_current(self._context, name, check))
         arguments = context.name, name, options, list(given), state.created_us
         wanted = state.definition

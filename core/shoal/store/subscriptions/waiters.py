@@ -66,7 +66,8 @@ class Waiters:
     @contextmanager
     def join(self, name: str, timeout_ms: int) -> Iterator[Waiter]:
         """Register a waiter for the duration of the block."""
-        waiter, waiting = Waiter(timeout_ms), self._waiting.setdefault(name, set())
+        waiter = Waiter(timeout_ms)
+        waiting = self._waiting.setdefault(name, set())
         waiting.add(waiter)
         try:
             yield waiter

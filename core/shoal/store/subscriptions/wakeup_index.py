@@ -113,7 +113,8 @@ class WakeupIndex:
         if not self._count:
             return
         of_stream, of_type, of_tag = (self._listeners[kind] for kind in ("stream", "type", "tag"))
-        of_prefix, of_pattern = self._listeners["prefix"], self._listeners["pattern"]
+        of_prefix = self._listeners["prefix"]
+        of_pattern = self._listeners["pattern"]
         everything = self._listeners["any"].get("", ())
         for row in rows:
             stream_id = row[STREAM_ID]

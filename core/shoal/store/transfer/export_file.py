@@ -137,7 +137,8 @@ class Writer:
             else:
                 self._add_line(_placeholder(item) if item.lost else _shown(item))
                 self.events += 1
-        part, self._pieces = b"".join(self._pieces), []
+        part = b"".join(self._pieces)
+        self._pieces = []
         return self.compressed(part)
 
     def compressed(self, part: bytes) -> bytes:
@@ -261,7 +262,8 @@ class Reader:
                         f"is longer than the limit of {LINE_BYTES:,} bytes, so shoal did not write it"
                     )
                 if ended:
-                    ended[0], held = bytes(held), bytearray(rest)
+                    ended[0] = bytes(held)
+                    held = bytearray(rest)
                 for line in ended:
                     self.size += len(line) + 1
                     if self.size > max_bytes:

@@ -80,7 +80,8 @@ class Export:
 
         `progress` gets the number of streams in each page of the listing.
         """
-        store, selection = self._store, self._selection
+        store = self._store
+        selection = self._selection
         self.head = (await store.streams.read_events(selection, None, 1, consistency=self._consistency)).head
         self._history = store.history or None
         after: str | None = ""
@@ -185,7 +186,8 @@ class Export:
 
         That of a program comes first, so that an import learns that a program depends on the missing events.
         """
-        store, consistency = self._store, self._consistency
+        store = self._store
+        consistency = self._consistency
         saved = await store.snapshots.list(first.stream_id, consistency=consistency)
         for snapshot in sorted(saved, key=lambda each: (serves_aggregate(each), -each.version)):
             if snapshot.version == first.version - 1:

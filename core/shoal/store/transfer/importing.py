@@ -111,7 +111,8 @@ class Import:
         )
 
     async def _take(self, event: Event) -> None:
-        stream_id, batch = event.stream_id, self._batch
+        stream_id = event.stream_id
+        batch = self._batch
         beginning, self._beginning = self._beginning, None
         if beginning is not None and not stream_id.startswith(SYSTEM_PREFIX):
             await self._begin(beginning, event)
@@ -151,7 +152,8 @@ class Import:
 
         If the stream also needs the snapshot from `beginning`, note that in `awaiting_snapshot`.
         """
-        stream_id, snapshot = beginning.stream_id, beginning.snapshot
+        stream_id = beginning.stream_id
+        snapshot = beginning.snapshot
         recreated_from = self._recreated_from.get(stream_id, 0)
         try:
             page = await self._store.streams.read_page(stream_id, None, 1)
@@ -187,7 +189,8 @@ class Import:
         `event` is an event from the file that has just been stored. The conversion uses the difference between its
         version in the file and its version in the store.
         """
-        stream_id, store = event.stream_id, self._store
+        stream_id = event.stream_id
+        store = self._store
         stored = await store.streams.find_event(event.event_id, stream_id)
         version = stored.version - (event.version - snapshot.version)
         page = await store.streams.read_page(stream_id, None, 1)
@@ -196,7 +199,8 @@ class Import:
             # The converted version is lower than that of the stream's first event, so the snapshot cannot be saved
             # there. Apply `event` to the snapshot's state, and save the result at the version of `event`.
             saved = exact_value(snapshot.data_raw, snapshot.content_type)
-            version, state = stored.version, aggregates.foldl([event], saved, exact=True)
+            version = stored.version
+            state = aggregates.foldl([event], saved, exact=True)
         if version >= (page.begins_at or 0) and not await store.snapshots.exists_at(stream_id, version):
             metadata = _value(snapshot.metadata_raw, snapshot.metadata_type)
             await store.snapshots.save(stream_id, version, state, metadata)
@@ -324,14 +328,17 @@ def _batches(reader: Reader) -> Iterator[list[_Line]]:
     For an archive, a `Beginning` item with the stream's first version is inserted before each stream's events.
     """
     lines: list[_Line] = []
-    size, stream_id, is_archive = 0, None, reader.header.kind == "archive"
+    size = 0
+    stream_id = None
+    is_archive = reader.header.kind == "archive"
     for item in reader:
         if is_archive and item.stream_id != stream_id:
             stream_id = item.stream_id
             lines.append((reader.line, Beginning(stream_id, item.version)))
         if len(lines) >= BATCH_EVENTS or (lines and reader.size - size > BATCH_BYTES):
             yield lines
-            lines, size = [], reader.size
+            lines = []
+            size = reader.size
         lines.append((reader.line, item))
     yield lines
 
@@ -350,7 +357,8 @@ def _why_uncovered(beginning: Beginning) -> str | None:
 
     The import file must have a usable snapshot that replaces the events before `beginning`.
     """
-    snapshot, lacking = beginning.snapshot, f"the file lacks its events before version {beginning.version}"
+    snapshot = beginning.snapshot
+    lacking = f"the file lacks its events before version {beginning.version}"
     if snapshot is None:
         return f"{lacking} and has no snapshot of them"
     # The imported stream would look whole, so `load` would start from its first event once the state's class changes.
@@ -407,7 +415,8 @@ def _value(raw: bytes | None, content_type: str | None) -> Any:
 
 
 def _digest(event: Event) -> bytes:
-    data, metadata = event.data_raw, event.metadata_raw
+    data = event.data_raw
+    metadata = event.metadata_raw
     if _is_device_record(event):
         data = plain_numbers(data, cbor=event.content_type == CBOR)
         fields = json.decode(metadata or b"", type=dict[str, Raw])

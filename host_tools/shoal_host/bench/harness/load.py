@@ -151,7 +151,8 @@ async def run_sites(ports: list[int], sites: int, seconds: float, batch: int) ->
 
 
 async def _measure(requests: Awaitable[list[float]]) -> Load:
-    began, cpu = time.perf_counter(), time.process_time()
+    began = time.perf_counter()
+    cpu = time.process_time()
     took = await requests
     elapsed = time.perf_counter() - began
     busy = (time.process_time() - cpu) / elapsed

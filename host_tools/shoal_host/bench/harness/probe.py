@@ -80,9 +80,11 @@ class Device:
         """
         counted = Counted()
         os.sync()
-        began, before = time.monotonic(), self.written()
+        began = time.monotonic()
+        before = self.written()
         time.sleep(quiet_s)
-        start, at_start = time.monotonic(), self.written()
+        start = time.monotonic()
+        at_start = self.written()
         yield counted
         os.sync()
         at_end = self.written()

@@ -59,7 +59,8 @@ def on_best_loop(function: Callable[P, Coroutine[Any, Any, T]]) -> Callable[P, T
 async def call(kind: type[T], function: Callable[..., Any], *arguments: Any, environ: Environ = None) -> T:
     """Run a module-level function in a new process, and decode its JSON result as `kind`. Raises JobFailed."""
     text = msgspec.json.encode(arguments).decode()
-    module, name = function.__module__, function.__name__
+    module = function.__module__
+    name = function.__name__
     process = await spawn(
         sys.executable, "-m", "shoal_host.bench.job", module, name, text, stdout=PIPE, env=environ
     )

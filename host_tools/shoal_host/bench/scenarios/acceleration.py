@@ -57,12 +57,15 @@ def time_calls(seconds: float) -> _Timings:
     from shoal.accel import aggregate, archive, crypto, filter, graph, hash  # noqa: A004 - the modules' names
 
     lines = b"\n".join(map(payload_json, range(1_000)))
-    frame, message, key = archive.compress_lz4(lines), lines[:200], Ed25519PrivateKey.generate()
+    frame = archive.compress_lz4(lines)
+    message = lines[:200]
+    key = Ed25519PrivateKey.generate()
     signed = (message, key.sign(message), key.public_key().public_bytes_raw())
     events = [{"data": _fields(number)} for number in range(_ITEMS)]
     ids = [f"board-{number}-{('temperature', 'door', 'power')[number % 3]}" for number in range(_ITEMS)]
     edges = [(ids[number // 3], ids[number]) for number in range(1, _ITEMS)]
-    many, size = f"{_ITEMS:,}", f"{len(lines) // 1000} kB of events"
+    many = f"{_ITEMS:,}"
+    size = f"{len(lines) // 1000} kB of events"
     calls: dict[str, tuple[str, Any, Callable[[], object]]] = {
         "ed25519": ("verify an Ed25519 signature", crypto, lambda: crypto.verify_ed25519(*signed)),
         "lz4-compress": (f"compress {size} with LZ4", archive, lambda: archive.compress_lz4(lines)),
@@ -84,10 +87,12 @@ def time_calls(seconds: float) -> _Timings:
 
 def _cpu_s(work: Callable[[], object], seconds: float) -> float:
     work()
-    rounds, took_s = 1, 0.0
+    rounds = 1
+    took_s = 0.0
     # Time the whole loop instead of each call, because reading the clock takes longer than the fastest call.
     while took_s < seconds / 2:
-        rounds, began = 2 * rounds, time.process_time()
+        rounds = 2 * rounds
+        began = time.process_time()
         for _ in range(rounds):
             work()
         took_s = time.process_time() - began
@@ -105,7 +110,9 @@ def _fields(number: int) -> dict[str, Any]:
 
 async def long_aggregate(bench: Bench) -> list[Row]:
     """Aggregate one long stream over HTTP, first alone and then while a writer appends to another stream."""
-    events, took_s, appends_s = bench.sizes.large_events, [], []
+    events = bench.sizes.large_events
+    took_s = []
+    appends_s = []
     with bench.scratch("aggregate") as directory:
         data_dir = directory / "data"
         await call(type(None), fill_meter, str(data_dir), events)
@@ -118,14 +125,13 @@ async def long_aggregate(bench: Bench) -> list[Row]:
                 check_count("aggregated", (await store.aggregate(_STREAM)).state["count"], events)
                 took_s.append(time.perf_counter() - began)
             grown_mb = (resident_bytes(node.pid, "VmHWM") - tenth_bytes) / 1e6
-            folding, append = asyncio.ensure_future(store.aggregate(_STREAM)), writer(store, "other")
+            folding = asyncio.ensure_future(store.aggregate(_STREAM))
+            append = writer(store, "other")
             while not folding.done():
                 appends_s.append(await timed(append()))
             await folding
-    what, pairs = (
-        f"aggregate {events:,} events of four fields over HTTP",
-        [(events / s, plain) for s in took_s],
-    )
+    what = f"aggregate {events:,} events of four fields over HTTP"
+    pairs = [(events / s, plain) for s in took_s]
     details = {"more_mb_than_for_a_tenth": grown_mb, "append_p99_ms": percentile(appends_s, 99) * 1000}
     return [compared("aggregate", what, "events/s", pairs, "reading pages and folding in Python", **details)]
 
@@ -143,7 +149,8 @@ async def fold_pages(directory: str, events: int) -> float:
     from shoal.aggregator import foldl
 
     async with shoal.open(data_dir=Path(directory)) as store:
-        began, state = time.perf_counter(), dict[str, Any]()
+        began = time.perf_counter()
+        state: dict[str, Any] = {}
         for start in range(0, events, 1_000):
             state = foldl(await store.streams.read(_STREAM, start, min(1_000, events - start)), state)
         return events / (time.perf_counter() - began)

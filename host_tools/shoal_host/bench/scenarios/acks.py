@@ -59,7 +59,8 @@ async def ack_phase(directory: str, seconds: float, probe_s: float) -> list[tupl
 
     For each mode, returns the measurements and the journal bytes written per ack.
     """
-    place, results = Path(directory), []
+    place = Path(directory)
+    results = []
     async with await Node.open(Config(data_dir=place / "data")) as node:
         store = node.store("main")
         await fill(store, "stream", _EVENTS)
@@ -67,7 +68,8 @@ async def ack_phase(directory: str, seconds: float, probe_s: float) -> list[tupl
             names = [f"{mode.name}-{number}" for number in range(mode.subscriptions)]
             for name in names:
                 await store.subscriptions.create("all", None, name, ack_durability=mode.durability)
-            before, already = probe_disk(place, probe_s), node.stats()["journal_bytes_total"]
+            before = probe_disk(place, probe_s)
+            already = node.stats()["journal_bytes_total"]
             took = await _ack_all(store, names, mode.size, seconds)
             if mode.durability == "lazy":  # send one durable ack, to flush the buffered lazy acks
                 await store.subscriptions.update(names[0], ack_durability="durable")

@@ -65,7 +65,8 @@ def read_backups(port: int, seconds: float, bytes_s: int | None) -> int:
 
     Runs in a child process.
     """
-    end, count = time.perf_counter() + seconds, 0
+    end = time.perf_counter() + seconds
+    count = 0
     while time.perf_counter() < end:
         connection = http.client.HTTPConnection("127.0.0.1", port)
         connection.request("GET", "/v1/backup")
@@ -83,7 +84,8 @@ async def rows(bench: Bench) -> list[Row]:
 
     Also measure append latency in three cases: with no backup, during a fast download, and during a slow download.
     """
-    large, sizes = await bench.large(), bench.sizes
+    large = await bench.large()
+    sizes = bench.sizes
     async with shoald(large.data_dir) as node:
         await call(load.Load, load.run_load, [node.port], _CONNECTIONS, 0.3, "backup-warm")
         copies = [
@@ -101,7 +103,8 @@ async def rows(bench: Bench) -> list[Row]:
             for turn in range(max(sizes.phases, sizes.idle_pairs // 10))
         ]
     speeds = [[each.size / each.seconds / 1e6 for each in pair] for pair in copies]
-    what, against = f"a backup of {large.events:,} events", "copying the files of the databases"
+    what = f"a backup of {large.events:,} events"
+    against = "copying the files of the databases"
     found = [compared("backup", what, "MB/s", speeds, against, bytes=copies[-1][0].size)]
     for name in _READERS[1:]:
         what = f"p99 of an append while a {name} reader takes backups"
@@ -131,9 +134,11 @@ class Minute(msgspec.Struct, frozen=True):
 
 async def minutes(directory: str, events: int, count: int) -> list[Minute]:
     """Back up `count` minutes of a store that has `events` events and 1% as many snapshots. Runs in a child process."""
-    path, found = Path(directory), []
+    path = Path(directory)
+    found = []
     async with await Node.open(Config(data_dir=path / "data")) as node:
-        store, worker = node.store("main"), node.dependencies.workers("keeper", 1)
+        store = node.store("main")
+        worker = node.dependencies.workers("keeper", 1)
         await fill(store, "old", events)
         for version in range(events // 100):
             await store.snapshots.save("old", version, {"sum": version})
@@ -143,9 +148,11 @@ async def minutes(directory: str, events: int, count: int) -> list[Minute]:
         for minute in range(count):
             before = written()
             await fill(store, f"minute-{minute}", _READINGS_A_MINUTE, batch=1)
-            recorded, began = written(), time.perf_counter()
+            recorded = written()
+            began = time.perf_counter()
             await keeper.add()
-            kept, ms = written(), (time.perf_counter() - began) * 1_000
+            kept = written()
+            ms = (time.perf_counter() - began) * 1_000
             await keeper.add()
             found.append(Minute(recorded - before, kept - recorded, written() - kept, ms))
         await asyncio.to_thread(worker.close)

@@ -20,7 +20,8 @@ async def chain(bench: Bench) -> list[Row]:
     events = bench.sizes.large_events
     depth = min(_DEPTH, events // 100)
     small, large = await bench.run_job(list[list[float]], chain_ms, events, depth)
-    what, pairs = f"a chain of depth {depth:,} among {events:,} events", zip(large, small, strict=True)
+    what = f"a chain of depth {depth:,} among {events:,} events"
+    pairs = zip(large, small, strict=True)
     return [compared("causation", what, "ms", pairs, f"among {events // 10:,}")]
 
 

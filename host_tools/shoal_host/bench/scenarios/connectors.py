@@ -46,7 +46,8 @@ async def line_protocol(bench: Bench) -> list[Row]:
 
 async def mqtt_in(bench: Bench) -> list[Row]:
     """Measure how fast an MQTT input connector stores messages that are already queued at the broker."""
-    name, what = "mqtt-in", "MQTT in, QoS 1, durable"
+    name = "mqtt-in"
+    what = "MQTT in, QoS 1, durable"
     if mosquitto() is None:
         return [Row(name, what, problem=NO_MOSQUITTO)]
     return await _compare(bench, name, what, receive, "paho, which only acknowledges", _MOST_MESSAGES)
@@ -54,10 +55,8 @@ async def mqtt_in(bench: Bench) -> list[Row]:
 
 async def mqtt_gathered(bench: Bench) -> list[Row]:
     """Measure how much an MQTT input writes to the disk for each reading, with and without `gather_ms`."""
-    name, what = (
-        "mqtt-gather",
-        "bytes to disk per retained MQTT reading, 5 a second from 50 sensors, --gather 1s",
-    )
+    name = "mqtt-gather"
+    what = "bytes to disk per retained MQTT reading, 5 a second from 50 sensors, --gather 1s"
     if mosquitto() is None:
         return [Row(name, what, problem=NO_MOSQUITTO)]
     readings = bench.sizes.gathered_readings
@@ -78,7 +77,8 @@ async def mqtt_gathered(bench: Bench) -> list[Row]:
 
 async def to_postgresql(bench: Bench) -> list[Row]:
     """Measure how fast an output sends a backlog to PostgreSQL."""
-    name, what = "output-postgresql", "output to PostgreSQL"
+    name = "output-postgresql"
+    what = "output to PostgreSQL"
     if postgresql.initdb() is None:
         return [Row(name, what, problem=postgresql.MISSING)]
     return await _compare(bench, name, what, send_rows, "COPY of the same rows")
@@ -255,7 +255,8 @@ def mosquitto() -> str | None:
 @asynccontextmanager
 async def broker(directory: str) -> AsyncIterator[int]:
     """Run Mosquitto, and yield its port."""
-    port, config = free_port(), Path(directory, "mosquitto.conf")
+    port = free_port()
+    config = Path(directory, "mosquitto.conf")
     config.write_text(f"listener {port} 127.0.0.1\nallow_anonymous true\nmax_queued_messages 0\nuser root\n")
     async with program([str(mosquitto()), "-c", str(config)], port, config.with_suffix(".log")):
         yield port

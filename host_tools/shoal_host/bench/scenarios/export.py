@@ -61,10 +61,12 @@ async def _seconds(work: Awaitable[int], events: int) -> float:
 
 
 async def _read(store: Store) -> int:
-    seen, after = 0, 0
+    seen = 0
+    after = 0
     while True:
         page = await store.streams.read_events(EventFilter(), after, _BATCH)
-        seen, after = seen + len(page.events), page.next
+        seen = seen + len(page.events)
+        after = page.next
         if after >= page.head:
             return seen
 

@@ -35,7 +35,8 @@ async def rows(bench: Bench) -> list[Row]:
     events = 2 * bench.sizes.large_events
     with bench.scratch("first-view") as directory:
         environ = with_release(bench.release, directory) if bench.release else None
-        large, small = str(directory / "large"), str(directory / "small")
+        large = str(directory / "large")
+        small = str(directory / "small")
         # The release writes the store and reads it first, because it may not open one that this version has opened.
         size = await call(int, fill_in_turn, large, events, environ=environ)
         await call(int, fill_in_turn, small, events // 10)
@@ -43,10 +44,8 @@ async def rows(bench: Bench) -> list[Row]:
         latest, charts = await call(list[Cost], first_costs, large, events)
         fewer, _ = await call(list[Cost], first_costs, small, events // 10)
     of = f"of {len(SENSORS)} streams with {events:,} events"
-    values, fields = (
-        f"CPU time of the first latest values {of}",
-        f"the first charts of {len(_FIELDS)} fields {of}",
-    )
+    values = f"CPU time of the first latest values {of}"
+    fields = f"the first charts of {len(_FIELDS)} fields {of}"
     read = [(charts.read_bytes / 1e6, size / 1e6)]
     found = [
         compared("first-latest", values, "s", [(latest.cpu_s, fewer.cpu_s)], f"with {events // 10:,}"),

@@ -19,14 +19,16 @@ _PAUSE_S: Final = 1.0
 
 async def build_large(bench: Bench) -> Large:
     """Start `shoald`, fill a large store over HTTP, and measure the process's memory before and after."""
-    data_dir, sizes = Path(mkdtemp(prefix="large-", dir=bench.directory), "data"), bench.sizes
+    data_dir = Path(mkdtemp(prefix="large-", dir=bench.directory), "data")
+    sizes = bench.sizes
     arguments = (sizes.large_events, sizes.rare_events, LONG_STREAM, sizes.long_stream_events)
     async with shoald(data_dir) as node:
         await asyncio.sleep(_PAUSE_S)
         idle = resident_bytes(node.pid)
         took_s = await call(float, load.fill_by_http, node.port, *arguments)
         await asyncio.sleep(_PAUSE_S)
-        full, peak = resident_bytes(node.pid), resident_bytes(node.pid, "VmHWM")
+        full = resident_bytes(node.pid)
+        peak = resident_bytes(node.pid, "VmHWM")
     return Large(data_dir, sizes.large_events, took_s, idle, full, peak)
 
 
@@ -42,7 +44,8 @@ def resident_bytes(pid: int, field: str = "VmRSS") -> int:
 async def resident(bench: Bench) -> list[Row]:
     """Measure the RSS of shoald when idle and after many events."""
     large = await bench.large()
-    idle, full = large.idle_bytes / _MB, large.full_bytes / _MB
+    idle = large.idle_bytes / _MB
+    full = large.full_bytes / _MB
     details = {"peak_mb": large.peak_bytes / _MB, "append_rate": large.events / large.seconds}
     what = f"RSS of shoald after {large.events:,} events"
     filled = compared("memory-full", what, "MB", [(full, idle)], "idle", **details)
@@ -51,7 +54,9 @@ async def resident(bench: Bench) -> list[Row]:
 
 async def first_append(bench: Bench) -> list[Row]:
     """Measure the time from process start to the first append, both for a new store and for a large store."""
-    large, empty, again = await bench.large(), [], []
+    large = await bench.large()
+    empty = []
+    again = []
     for _ in range(bench.sizes.starts):
         with bench.scratch("start") as directory:
             new_s = await _start(directory / "data")

@@ -32,7 +32,8 @@ async def serve_empty(port: int) -> None:
 
 async def appends(bench: Bench) -> list[Row]:
     """Measure appends over 64 keep-alive connections, with 1 event per request."""
-    empty_port, seconds = free_port(), bench.sizes.phase_s
+    empty_port = free_port()
+    seconds = bench.sizes.phase_s
     serve = [sys.executable, "-m", "shoal_host.bench.job", __name__, "serve_empty", f"[{empty_port}]"]
     with bench.scratch("http") as directory:
         async with shoald(directory / "data") as node, program(serve, empty_port, directory / "empty.log"):
@@ -43,5 +44,6 @@ async def appends(bench: Bench) -> list[Row]:
             ]
     pairs = [(ours.rate, empty.rate) for ours, empty in found]
     ours, empty = map(load_details, zip(*found, strict=True))
-    what, against = "HTTP, 64 keep-alive connections, 1 event", "aiohttp returning an empty 201"
+    what = "HTTP, 64 keep-alive connections, 1 event"
+    against = "aiohttp returning an empty 201"
     return [compared("http", what, "events/s", pairs, against, **ours, baseline=empty)]

@@ -106,7 +106,8 @@ async def idle_phases(directory: str, pairs: int) -> Idle:
     Both stores share one child process, so extra garbage collection would slow both and not show in the comparison.
     Garbage collection time is therefore measured separately, before and after the subscriptions are created.
     """
-    place, collector = Path(directory), Collector()
+    place = Path(directory)
+    collector = Collector()
     async with (
         shoal.open(data_dir=place / "alone") as alone,
         shoal.open(data_dir=place / "beside") as with_idle,
@@ -142,7 +143,8 @@ class Collector:
 
     def restart(self) -> None:
         """Begin a new measurement."""
-        self._seconds, self._since = 0.0, time.perf_counter()
+        self._seconds = 0.0
+        self._since = time.perf_counter()
 
     def share(self) -> float:
         """Return the fraction of the time since `restart` that was spent in garbage collection."""
@@ -168,7 +170,8 @@ async def _slice_rate(store: LocalStore, prefix: str) -> float:
 
 async def _begin(store: LocalStore) -> list[asyncio.Task[Any]]:
     """Create all subscriptions, and start a waiting pull on each."""
-    named, calls = {f"idle-{number}": each for number, each in enumerate(selections())}, store.subscriptions
+    named = {f"idle-{number}": each for number, each in enumerate(selections())}
+    calls = store.subscriptions
     await asyncio.gather(
         *(calls.create(*selection, name, start_from="end") for name, selection in named.items())
     )

@@ -39,7 +39,8 @@ async def rows(bench: Bench) -> list[Row]:
     events = bench.sizes.sensor_events
     with bench.scratch("interleaved") as directory:
         first, second, third = await shoal_nodes.places(directory)
-        data_dir, small = str(first.data_dir), str(directory / "small")
+        data_dir = str(first.data_dir)
+        small = str(directory / "small")
         size = await call(int, fill_in_turn, data_dir, events)
         await call(int, fill_in_turn, small, events // 10)
 

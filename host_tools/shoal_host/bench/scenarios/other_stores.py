@@ -121,7 +121,8 @@ def require_syncs(store: Any) -> None:
 def _eventsourcing_writer(recorder: Any, sync_ms: int) -> Append:
     from eventsourcing.persistence import StoredEvent
 
-    stream, version = uuid.uuid4(), 0
+    stream = uuid.uuid4()
+    version = 0
 
     def append(count: int) -> None:
         nonlocal version

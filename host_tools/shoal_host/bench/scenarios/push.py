@@ -25,7 +25,9 @@ _PATIENCE_S: Final = 60
 
 async def live(bench: Bench) -> list[Row]:
     """Append 12,000 events a second in batches of 100, and push them to a consumer that acks once per 1,000 events."""
-    pairs, details, seconds = [], [], bench.sizes.push_s
+    pairs = []
+    details = []
+    seconds = bench.sizes.push_s
     with bench.scratch("push") as directory:
         async with shoald(directory / "data") as node:
             for name in (f"push-{phase}" for phase in range(bench.sizes.phases)):
@@ -36,10 +38,8 @@ async def live(bench: Bench) -> list[Row]:
                 pairs.append((arrived, produced))
                 details.append((acks, cpu))
     acked, busy = map(Spread.of, zip(*details, strict=True))
-    name, what = (
-        "subscription-live-sse",
-        f"pushed over HTTP while {_PACE:,}/s are appended, {_BATCH} at a time",
-    )
+    name = "subscription-live-sse"
+    what = f"pushed over HTTP while {_PACE:,}/s are appended, {_BATCH} at a time"
     return [compared(name, what, "events/s", pairs, "appended meanwhile", acks=acked, reader_cpu=busy)]
 
 
@@ -55,7 +55,8 @@ async def produce(url: str, name: str) -> float:
         return not await has_reader()
 
     async def append(number: int) -> None:
-        began, sent = time.perf_counter(), 0
+        began = time.perf_counter()
+        sent = 0
         while not left.done():
             # Keep a steady rate. When behind schedule, the delay is negative, so there is no sleep.
             await asyncio.sleep(sent * _CONNECTIONS / _PACE - (time.perf_counter() - began))
@@ -78,7 +79,10 @@ async def read(url: str, name: str, seconds: float) -> tuple[float, int, float]:
     On a slow machine it continues until the first ack, because a rate without any would measure something else.
     Returns the events per second, the number of acks, and the CPU use, where 1.0 is a whole core.
     """
-    path, events, acked, acks = f"/v1/subscriptions/{name}", 0, 0, 0
+    path = f"/v1/subscriptions/{name}"
+    events = 0
+    acked = 0
+    acks = 0
     # Allow thousands of unacked events, so that the server need not wait for acks.
     wanted = {"type": "event_pattern", "selector": f"{name}-*", "start_from": "end", "max_in_flight": 5_000}
     async with (
@@ -88,14 +92,16 @@ async def read(url: str, name: str, seconds: float) -> tuple[float, int, float]:
     ):
         arrivals = count_events(response.content.iter_any())
         await asyncio.wait_for(anext(arrivals), _PATIENCE_S)
-        began, cpu = time.perf_counter(), time.process_time()
+        began = time.perf_counter()
+        cpu = time.process_time()
         async with asyncio.timeout(seconds + _PATIENCE_S):
             while (elapsed_s := time.perf_counter() - began) < seconds or not acks:
                 count, position = await anext(arrivals)
                 events += count
                 if events >= acked + _ACK_EVERY:
                     async with session.post(f"{path}/ack", json={"position": position}):
-                        acked, acks = events, acks + 1
+                        acked = events
+                        acks = acks + 1
         measured = events / elapsed_s, acks, (time.process_time() - cpu) / elapsed_s
         # This tells the producer to stop.
         async with session.delete(path):

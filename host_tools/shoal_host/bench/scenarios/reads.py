@@ -28,10 +28,8 @@ async def pages(bench: Bench) -> list[Row]:
     """Read a stream in pages of 1,000, with and without accessing `data`."""
     events = bench.sizes.read_events
     phases = await bench.run_job(list[list[float]], read_phases, events, bench.sizes.phase_s / 3)
-    what, against = (
-        f"read {events:,} events of a stream in pages of 1,000, data",
-        "raw apsw reading the same rows",
-    )
+    what = f"read {events:,} events of a stream in pages of 1,000, data"
+    against = "raw apsw reading the same rows"
     plain, touched, raw, decoded = zip(*phases, strict=True)
     return [
         compared(name, f"{what} {touch}", "events/s", zip(rates, base, strict=True), against + more)
@@ -84,7 +82,9 @@ async def read_whole(store: Store, events: int, *, touch: bool) -> None:
 
 async def by_type(bench: Bench) -> list[Row]:
     """Read the events of one type from a small store and from a large one."""
-    large, small, rare = await bench.large(), bench.sizes.small_events, bench.sizes.rare_events
+    large = await bench.large()
+    small = bench.sizes.small_events
+    rare = bench.sizes.rare_events
     pairs = await bench.run_job(list[list[float]], type_phases, str(large.data_dir), small, rare)
     what = f"read {rare:,} events of a type among {large.events:,}"
     return [compared("read-type", what, "ms", pairs, f"among {small:,}")]
@@ -113,7 +113,8 @@ async def type_phases(directory: str, large: str, events: int, rare: int) -> lis
 
 async def long_stream(bench: Bench) -> list[Row]:
     """Compare appends to a long stream with appends to a new stream."""
-    large, sizes = await bench.large(), bench.sizes
+    large = await bench.large()
+    sizes = bench.sizes
     pairs = await call(list[list[float]], long_phases, str(large.data_dir), sizes.long_appends)
     what = f"append to a stream of {sizes.long_stream_events:,} events: p99"
     return [compared("append-long-stream", what, "ms", pairs, "p99 of a new stream")]

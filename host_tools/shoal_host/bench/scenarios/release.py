@@ -33,7 +33,9 @@ async def rows(bench: Bench) -> list[Row]:
             versions.append(with_release(bench.release, directory))
             if not Path(await call(str, package_file, environ=versions[1])).is_relative_to(directory):
                 raise JobFailed(f"Python finds no package shoal in {bench.release}: correct --release")
-        row, events, seconds = partial(_row, bench, versions), bench.sizes.read_events, bench.sizes.phase_s
+        row = partial(_row, bench, versions)
+        events = bench.sizes.read_events
+        seconds = bench.sizes.phase_s
         reading = f"read {events:,} events over HTTP in pages of 1,000"
         return [
             await row("append-64", "64 embedded writers", "events/s", append_rate, seconds),

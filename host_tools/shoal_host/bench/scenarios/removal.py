@@ -67,9 +67,11 @@ async def measure(directory: str, events: int, alone_s: float) -> Row:
     async with await Node.open(config) as node:
         store = node.store(_STORE)
         alone = await _append_during(store, asyncio.sleep(alone_s))
-        before, began = _file_bytes(node), time.perf_counter()
+        before = _file_bytes(node)
+        began = time.perf_counter()
         during = await _append_during(store, _remove(node))
-        after, seconds = _file_bytes(node), time.perf_counter() - began
+        after = _file_bytes(node)
+        seconds = time.perf_counter() - began
         alone += await _append_during(store, asyncio.sleep(alone_s))
     what = f"p99 of an append while {events:,} events are removed"
     pairs = [(percentile(during, 99) * 1000, percentile(alone, 99) * 1000)]

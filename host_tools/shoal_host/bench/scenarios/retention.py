@@ -29,7 +29,8 @@ async def rows(bench: Bench) -> list[Row]:
     """Measure `shoal status`, setting a policy and its later rounds, with many streams and with few."""
     streams = bench.sizes.catch_up_events // 2
     many, few = [await bench.run_job(dict[str, float], costs_ms, each) for each in (streams, _SENSORS)]
-    policy, without = f"a policy over {streams:,} streams", "status without one"
+    policy = f"a policy over {streams:,} streams"
+    without = "status without one"
     return [
         compared(f"retention-{name}", f"CPU time of {what}", "ms", [pair], against)
         for name, what, pair, against in (
@@ -58,7 +59,8 @@ async def _status_ms(node: Node) -> float:
 
 async def costs_ms(directory: str, streams: int) -> dict[str, float]:
     """Return the CPU time of each operation on a store with this many streams. Runs in a child process."""
-    data_dir, found = Path(directory, "data"), {}
+    data_dir = Path(directory, "data")
+    found = {}
     readings = [shoal.NewEvent("taken", {"celsius": each}) for each in range(2)]
     async with shoal.open(data_dir=data_dir) as local:
         for first in range(0, streams, 200):
@@ -84,7 +86,8 @@ async def costs_ms(directory: str, streams: int) -> dict[str, float]:
 
 async def mqtt_rows(bench: Bench) -> list[Row]:
     """Compare a node that has two alarms and a policy with one that only stores the readings, and with --release."""
-    name, what = "mqtt-cpu", "CPU time per MQTT reading, 5 a second, with discovery, two alarms and retention"
+    name = "mqtt-cpu"
+    what = "CPU time per MQTT reading, 5 a second, with discovery, two alarms and retention"
     if connectors.mosquitto() is None:
         return [Row(name, what, problem=connectors.NO_MOSQUITTO)]
     release = bench.release and str(bench.release)

@@ -81,7 +81,8 @@ async def years(bench: Bench) -> list[Row]:
                 for _ in range(_REPEATS)
             ]
             long_mb = resident_bytes(node.pid, "VmHWM") / 1e6
-    what, against = f"a series of {10 * days:,} days of hourly roll-ups", f"{days:,} days"
+    what = f"a series of {10 * days:,} days of hourly roll-ups"
+    against = f"{days:,} days"
     return [
         compared("roll-up-series", what, "ms", pairs, against, first_ms=first_ms),
         compared(

@@ -65,7 +65,8 @@ async def rows(bench: Bench) -> list[Row]:
     ]
     found = []
     for rival, (database, ours, how) in rivals.items():
-        name, against = f"shop-{database.lower()}", f"eventsourcing on {database}"
+        name = f"shop-{database.lower()}"
+        against = f"eventsourcing on {database}"
         if problems[rival]:
             found.append(Row(name, f"a shop, compared with {against}", problem=problems[rival]))
             continue

@@ -65,7 +65,8 @@ async def latency_phase(directory: str, events: int, probe_s: float) -> Latency:
         before = probe_disk(place, probe_s)
         arrived, appended, acked = await _delivered_s(store, "stream", events)
         disk = mean_disk(before, probe_disk(place, probe_s))
-    append_s, ack_s = percentile(appended, 50), percentile(acked, 50)
+    append_s = percentile(appended, 50)
+    ack_s = percentile(acked, 50)
     return Latency(percentile(arrived, 50), percentile(arrived, 99), append_s, ack_s, disk.p50_s)
 
 
@@ -172,7 +173,8 @@ async def catch_up_phases(directory: str, events: int) -> list[list[float]]:
 
 
 async def _pages_rate(store: LocalStore, events: int) -> float:
-    began, seen = time.perf_counter(), 0
+    began = time.perf_counter()
+    seen = 0
     while page := await store.streams.read_all(seen, _PAGE):
         seen += len(page)
     check_count("read", seen, events)

@@ -83,11 +83,13 @@ async def batched(batch: int, bench: Bench) -> list[Row]:
 
     Both rates include the time for SQLite's commits.
     """
-    pairs, seconds = [], bench.sizes.phase_s
+    pairs = []
+    seconds = bench.sizes.phase_s
     for _ in range(bench.sizes.phases):
         ours = await bench.run_job(Phase, append_phase, 1, batch, seconds, 0)
         pairs.append((ours.sustained, await bench.run_job(float, raw_phase, seconds)))
-    name, what = f"append-batch-{batch}", f"1 writer, {batch:,} events per append"
+    name = f"append-batch-{batch}"
+    what = f"1 writer, {batch:,} events per append"
     return [compared(name, what, "events/s", pairs, "raw apsw, same rows and indexes")]
 
 
@@ -102,7 +104,8 @@ def raw_phase(directory: str, seconds: float) -> float:
     connection.execute("PRAGMA wal_autocheckpoint=1000")
     values = f"({','.join('?' * len(_COLUMNS))})"
     insert = f"INSERT INTO event ({','.join(_COLUMNS)}) VALUES {values}"  # noqa: S608 - made of constants
-    took, done = 0.0, 0
+    took = 0.0
+    done = 0
     transactions = raw_rows()
     while took < seconds:
         rows = next(transactions)

@@ -84,7 +84,8 @@ def status(*, target: Target, as_json: bool) -> None:
     responses = with_cluster(target, lambda client: client.query_members())
     found = views(responses)
     unencrypted = with_cluster(target, lambda client: https_advice(client, responses))
-    view, findings = best_view(found), diagnose(responses) + unencrypted
+    view = best_view(found)
+    findings = diagnose(responses) + unencrypted
     good = accepts_writes(findings)
     with exiting_with(0 if good else UNAVAILABLE):
         if as_json:

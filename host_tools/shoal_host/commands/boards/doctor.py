@@ -152,7 +152,8 @@ def _https(settings: Config) -> list[Check]:
     from shoal.http.tls import load_certificate
     from shoal.security.served_files import ServedFiles
 
-    certificate, key = settings.http.tls_cert, settings.http.tls_key
+    certificate = settings.http.tls_cert
+    key = settings.http.tls_key
     if certificate is None or key is None:
         return []
     certificate, key = ServedFiles(certificate, key, settings.tls_dir).choose()
@@ -244,11 +245,9 @@ def _rows(step: str, findings: Iterable[Finding]) -> list[Check]:
 
 
 def _row(step: str, finding: Finding) -> Check:
-    step, what, remedy = (
-        "events" if finding.kind == "clock" else step,
-        one_line(finding.what),
-        one_line(finding.remedy),
-    )
+    step = "events" if finding.kind == "clock" else step
+    what = one_line(finding.what)
+    remedy = one_line(finding.remedy)
     if severity(finding) == "error":
         return Check(step, "FAILS", what, remedy)
     return Check(

@@ -60,7 +60,8 @@ def _place_options(command: Callable[..., None]) -> Callable[..., Any]:
         data_dir: Path,
         **rest: Any,
     ) -> None:
-        context, target = click.get_current_context(), None
+        context = click.get_current_context()
+        target = None
         source = context.get_parameter_source
         if source("url") == source("data_dir") == ParameterSource.COMMANDLINE:
             raise click.UsageError("pass either --url or --data-dir")

@@ -231,7 +231,8 @@ async def _note_others(store: Store, name: str, own: str | None) -> None:
     `own` is the name of this command's consumer.
     """
     try:
-        found, stats = await store.subscriptions.get(name), await store.subscriptions.stats(name)
+        found = await store.subscriptions.get(name)
+        stats = await store.subscriptions.stats(name)
     except Unavailable:  # The consumer reports the outage, and waits for its end.
         return
     if found.options.strategy == "single" and stats.consumers and stats.consumers[0] != own:

@@ -155,7 +155,8 @@ def parked(target: Target, name: str, *, after: int, count: int, as_json: bool) 
 
     async def listed(store: Store) -> ParkedPage:
         """Read pages of parked events until `count` events are found or none are left."""
-        found, at = list[ParkedEvent](), after
+        found: list[ParkedEvent] = []
+        at = after
         while True:
             page = await store.subscriptions.parked_page(name, at, count - len(found))
             found = found + page.events

@@ -117,7 +117,9 @@ class _Rounds:
     """Tells the user and the nodes how the rounds of one command go."""
 
     def __init__(self, path: Path, source: HttpSource, every_ms: int | None, *, as_json: bool) -> None:
-        self._source, self._every_ms, self._as_json = source, every_ms, as_json
+        self._source = source
+        self._every_ms = every_ms
+        self._as_json = as_json
         self._worker = ThreadWorker("shoal-backup", asyncio.get_running_loop())
         self._directory = BackupDirectory(path, self._require_mounted, self._advance, RealFiles())
         self._keeper = Keeper(
@@ -170,7 +172,8 @@ class _Rounds:
             self._bar = None
 
     async def _stored(self) -> None:
-        is_first, self._has_worked = not self._has_worked, True
+        is_first = not self._has_worked
+        self._has_worked = True
         await self._source.report(every_ms=self._every_ms)
         if is_first:
             await asyncio.to_thread(_remember, self._directory.path)
@@ -179,7 +182,8 @@ class _Rounds:
 
     async def _ended(self, error: Exception | None, _failures: int) -> None:
         self._hide_bar()
-        path, added = self._directory.path, [each.path for each in self._keeper.added]
+        path = self._directory.path
+        added = [each.path for each in self._keeper.added]
         if isinstance(error, OSError) and error.errno in NO_SPACE:
             error.filename = str(path)  # a failed write does not say which disk is full
         # A wrong token or directory shows at the start, while somebody is still watching.

@@ -105,7 +105,8 @@ def export(
     from shoal_host.event_files import signatures
 
     warn_if_reversed(since, until)
-    suffix, signature = _suffix(file), signatures.signature_path(file)
+    suffix = _suffix(file)
+    signature = signatures.signature_path(file)
     _check_table_options(suffix, doubles, bom=bom)
     if signature.exists() and not file.exists():
         raise Failure(

@@ -211,7 +211,8 @@ def _restore_new(
         try:
             if nats is None:
                 node = fill(backups, settings, Dependencies(), work.advance, rounds)
-                node_id, cluster_id = node.node_id, node.cluster_id
+                node_id = node.node_id
+                cluster_id = node.cluster_id
             else:
                 from shoal.jetstream.restore import restore_log
 

@@ -106,7 +106,8 @@ def _verify_files(paths: tuple[Path, ...], key: str | None, *, as_json: bool) ->
     from shoal_host.event_files.kinds import BACKUP, EVENTS, kind_of
     from shoal_host.event_files.signatures import check_signature, signature_path
 
-    path, kinds = paths[0], {each: kind_of(each) for each in paths}
+    path = paths[0]
+    kinds = {each: kind_of(each) for each in paths}
     if key is not None and len(paths) == 1 and (kinds[path] != BACKUP or signature_path(path).exists()):
         check_signature(path, key)
         verdict = f"{path}: the signature is valid, and the file is unchanged"

@@ -43,7 +43,8 @@ def report_on_backups(paths: Sequence[Path], *, as_json: bool) -> None:
     bases = [each.path.parent / Path(each.head.base_name).name for each in backups]
     bases = [each for each in bases if each.is_file()]
     if found.ok:
-        paths, found = [backup.path for backup in backups], _verified(backups)
+        paths = [backup.path for backup in backups]
+        found = _verified(backups)
     counts = {name: getattr(found, name) for name in _COUNTED}
     with exiting_with(0 if found.ok else DAMAGED):
         if as_json:
@@ -63,7 +64,8 @@ def report_on_backups(paths: Sequence[Path], *, as_json: bool) -> None:
 
 def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool) -> None:
     """Check the digest of every file, and the content of those that a restore would take. Exits with DAMAGED."""
-    found, made_at = Verification(), None
+    found = Verification()
+    made_at = None
     backups: list[BackupFile] = []
     rounds: list[Path] = []
     with ProgressBar("checking the files", in_bytes=True) as work:

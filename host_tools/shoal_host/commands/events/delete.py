@@ -93,7 +93,8 @@ def delete(
 
 async def _prepare_question(store: Store, stream_id: str, *, hard: bool) -> str | None:
     """Warn of the stream's archives and copies, and return a question that says what goes, or None if nothing does."""
-    name, how = visible(stream_id), " permanently" if hard else ""
+    name = visible(stream_id)
+    how = " permanently" if hard else ""
     warn(await _output_warnings(store, stream_id) if hard else [])
     try:
         page = await store.streams.read_page(stream_id, None, 1)

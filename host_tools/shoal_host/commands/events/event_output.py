@@ -55,7 +55,9 @@ class EventOutput:
             raise click.UsageError("--bom applies only to a table: add --csv")
         self.limit = count or (MAX_VERSION if as_csv else DEFAULT_COUNT)
         self._count_given = count is not None
-        self._as_json, self._as_csv, self._bom = as_json, as_csv, bom
+        self._as_json = as_json
+        self._as_csv = as_csv
+        self._bom = bom
         self._events: list[Event] = []
         self._table = EventTable(_redirected_to())
         self._found = False

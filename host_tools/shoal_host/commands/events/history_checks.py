@@ -44,7 +44,8 @@ class _Sample:
     def __init__(self) -> None:
         self._kept: list[Record] = []
         self._last: list[Record] = []
-        self._count, self._step = 0, 1
+        self._count = 0
+        self._step = 1
 
     def add(self, row: Record) -> None:
         """Take the next row."""
@@ -53,7 +54,8 @@ class _Sample:
             self._kept.append(row)
         self._count += 1
         if len(self._kept) > SAMPLE_ROWS:
-            self._kept, self._step = self._kept[::2], 2 * self._step
+            self._kept = self._kept[::2]
+            self._step = 2 * self._step
 
     def rows(self) -> list[Record]:
         """Return the kept rows, in their order."""
@@ -67,11 +69,11 @@ class ImportCheck:
         self._store = store
         self._stream_id = stream_id
         self._has_row_ids = has_row_ids
-        self._oldest_us, self._newest_us = (
-            min(stored_us, default=EARLIEST_US),
-            max(stored_us, default=EARLIEST_US),
-        )
-        self._early, self._others, self._late = _Sample(), _Sample(), _Sample()
+        self._oldest_us = min(stored_us, default=EARLIEST_US)
+        self._newest_us = max(stored_us, default=EARLIEST_US)
+        self._early = _Sample()
+        self._others = _Sample()
+        self._late = _Sample()
 
     def watching(self, rows: Iterable[Record]) -> Iterator[Record]:
         """Yield `rows`, and take samples of them."""
@@ -129,7 +131,8 @@ class ImportCheck:
         if (field := next(_numeric_fields(data), None)) is None:
             return False
         at_us = parse_timestamp(event.occurred_at, "occurred_at")
-        at, since = timestamp(at_us), timestamp(max(EARLIEST_US, at_us - _DAY_US))
+        at = timestamp(at_us)
+        since = timestamp(max(EARLIEST_US, at_us - _DAY_US))
         # A roll-up counts whole, so a series that ends within one has a reading which is no event of its range.
         found = await self._store.series(self._stream_id, field, since=since, until=at, every="1d")
         last_us = max((each.last_epoch_us or EARLIEST_US for each in found.points), default=EARLIEST_US)

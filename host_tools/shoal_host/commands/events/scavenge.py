@@ -170,7 +170,8 @@ async def _old_events_left(store: Store, removed: Sequence[Scavenged], before_us
 
     Removal stops at the first event that is too recent. If timestamps are out of order, older events may follow it.
     """
-    notes, until = [], timestamp(max(before_us - 1, EARLIEST_US))
+    notes = []
+    until = timestamp(max(before_us - 1, EARLIEST_US))
     for each in removed:
         if each.held_by:
             continue

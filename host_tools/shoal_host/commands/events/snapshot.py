@@ -125,7 +125,9 @@ async def _check_earlier(store: Store, stream_id: str, version: int | None) -> l
 
 async def _is_fold(store: Store, saved: Snapshot) -> bool | None:
     """Return whether a snapshot without a kind holds the stream's aggregate, or None if missing events hide that."""
-    state, folded, is_whole = saved.data, dict[str, Any](), True
+    state = saved.data
+    folded: dict[str, Any] = {}
+    is_whole = True
     if not isinstance(state, dict):
         return False
     # Only an aggregate has tags. Its sums are not compared, because releases differ in how they add.

@@ -46,10 +46,12 @@ def streams(
 
     async def listed(store: Store) -> StreamsPage:
         """Read pages until `count` streams are found or the listing ends."""
-        found, at = list[StreamInfo](), after
+        found: list[StreamInfo] = []
+        at = after
         while True:
             page = await store.streams.list_page(prefix, pattern, at, count - len(found), system=system)
-            found, at = found + page.streams, page.next
+            found = found + page.streams
+            at = page.next
             if at is None or len(found) >= count:
                 # A full page has `next` even if it is the last one.
                 more = at and (await store.streams.list_page(prefix, pattern, at, 1, system=system)).streams

@@ -89,7 +89,8 @@ async def _salvage(
 ) -> tuple[SalvageStatus, bool]:
     """Send `request` unless it is None. Return the finished salvage, and whether the node has started afterwards."""
     status = await _first_status(client)
-    board, names = BoardJob(client, status, show, _AGAIN), {}
+    board = BoardJob(client, status, show, _AGAIN)
+    names = {}
     if request is not None:
         # Ask before the uploads, which may take long.
         await client.change("POST", "/salvage", msgspec.structs.replace(request, check_only=True))

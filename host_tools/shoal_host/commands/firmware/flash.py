@@ -96,7 +96,8 @@ def flash(
             )
         return
     provisioner = Provisioner(read_settings(file), file.parent, ca_dir)
-    boards, cards = provisioner.new_cards(provisioner.select(node_ids, len(paths))), []
+    boards = provisioner.new_cards(provisioner.select(node_ids, len(paths)))
+    cards = []
     warn_of_ignored_settings(read_manifest(card_layout(), image).release, boards)
     for done, (path, board) in enumerate(zip(paths, boards, strict=True)):
         try:
@@ -136,7 +137,8 @@ def _paths(image: Path, devices: Sequence[Path], count: int) -> list[Path]:
     """Return the device or file to write for each card. All paths are validated before any card is written."""
     if len(devices) not in {1, count} or len({path.resolve() for path in devices}) < len(devices):
         raise click.UsageError("pass one DEVICE for all cards, or a different DEVICE for each card")
-    paths, first = list(devices), devices[0]
+    paths = list(devices)
+    first = devices[0]
     if len(devices) < count:
         paths = (
             [first] * count
@@ -185,7 +187,8 @@ def _swap(path: Path, board: BoardRecords, finished: Sequence[BoardRecords]) -> 
 
 
 def _write(path: Path, disk: Disk | None, pieces: Sectors, *, quiet: bool) -> dict[str, Any]:
-    size, started_s = sum(map(len, pieces.values())), time.monotonic()
+    size = sum(map(len, pieces.values()))
+    started_s = time.monotonic()
     with (
         open_target(path, disk, new_size=card_layout().size) as target,
         ProgressBar("Writing and verifying", in_bytes=True, total=2 * size) as work,

@@ -113,7 +113,8 @@ def build(
     require_linux("`shoal image build`")
     from shoal_host.image.build import build_image, new_release
 
-    output, started_s = output or Path(f"build/{board}.img"), time.monotonic()
+    output = output or Path(f"build/{board}.img")
+    started_s = time.monotonic()
     if output.exists() and not output.is_file():
         raise click.BadParameter(
             "pass a regular file; to write a card, use `shoal flash`", param_hint="--output"
@@ -162,7 +163,8 @@ def bundle(file: Path, *, output: Path | None, keys: Path | None, as_json: bool)
     image was built with.
     """
     require_linux("`shoal image bundle`")
-    output, keys = _prepare(output or file.with_suffix(".raucb")), keys or development_keys()
+    output = _prepare(output or file.with_suffix(".raucb"))
+    keys = keys or development_keys()
     if output.exists() and output.samefile(file):
         raise click.BadParameter(
             "the output would overwrite the image: choose another file", param_hint="--output"
@@ -188,7 +190,8 @@ def sign(file: Path, *, output: Path | None, keys: Path | None, as_json: bool) -
     signature is not checked: use `shoal image inspect` for that.
     """
     require_linux("`shoal image sign`")
-    output, keys = _prepare(output or file), keys or development_keys()
+    output = _prepare(output or file)
+    keys = keys or development_keys()
     sign_bundle(file, keys, output)
     _show_bundle(output, keys, as_json=as_json)
     if not as_json:
@@ -230,9 +233,11 @@ def _prepare(output: Path) -> Path:
 
 
 def _show_bundle(file: Path, keys: Path, *, as_json: bool) -> None:
-    found, keyring = checked_bundle(file), read_certificates(keys).keyring
+    found = checked_bundle(file)
+    keyring = read_certificates(keys).keyring
     check_signature(file, keyring)
-    size, digest = file.stat().st_size, sha256_of(file)
+    size = file.stat().st_size
+    digest = sha256_of(file)
     if as_json:
         facts = {
             "compatible": found.compatible,
@@ -270,7 +275,8 @@ def _show(file: Path, *, as_json: bool) -> None:
         raise Failure(
             f"the provisioning block of {file} is damaged ({error}): provision it again", DAMAGED
         ) from error
-    release, name = manifest.release, None if provisioning is None else provisioning.node_id
+    release = manifest.release
+    name = None if provisioning is None else provisioning.node_id
     # Do not hash a block device, because reading a whole card would take an hour.
     digest = sha256_of(file) if file.is_file() else None
     if as_json:

@@ -67,7 +67,8 @@ def rotate(role: Role, directory: Path, *, as_json: bool) -> None:
 
 
 def _show(directory: Path, *, as_json: bool) -> None:
-    certificates, shown = read_certificates(directory), {}
+    certificates = read_certificates(directory)
+    shown = {}
     for role in ROLES:
         file = key_file(directory, certificates, role)
         shown[role] = {"id": certificates.key_id(role), "private_key": str(file) if file.exists() else None}

@@ -107,7 +107,8 @@ def push(
         raise Failure(
             "--ignore-app takes effect after the restart: pass it when you push without --no-reboot", USAGE
         )
-    update, file = _single(**options), open_bundle(bundle)
+    update = _single(**options)
+    file = open_bundle(bundle)
     accepted = _ask_about_overlays([file], lambda: [with_device(update.target, DeviceClient.status)])
     started_s = time.monotonic()
     found, sent_bytes = asyncio.run(
@@ -297,7 +298,8 @@ def abort(*, target: Target, as_json: bool) -> None:
 
 
 def _show_board(found: DeviceStatus, *, as_json: bool, **figures: float) -> None:
-    name, update = found.system.name, update_of(found)
+    name = found.system.name
+    update = update_of(found)
     print_result({"name": name, "update": update, **figures}, _describe_update(name, update), as_json=as_json)
 
 

@@ -198,10 +198,8 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
     print_result(made, f"{name}: {_describe(made)}", as_json=as_json)
     if made.status.last_change is not None and not as_json:
         print_result(made, made.status.last_change, as_json=False)
-    failure, warnings = (
-        _use(kind, target, lambda connectors: connectors.test(name)).error,
-        warnings_about(definition),
-    )
+    failure = _use(kind, target, lambda connectors: connectors.test(name)).error
+    warnings = warnings_about(definition)
     if isinstance(definition, OutputDefinition):
         warnings += (made if failure else _once_started(target, made)).status.warnings
         if definition.is_to_shoal and not definition.prefix:

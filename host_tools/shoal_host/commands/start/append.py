@@ -229,7 +229,8 @@ def _checked_file(target: Target, source: _Source, *, once: bool, asks: bool) ->
 
     Raises Failure if the user declines. A pipe is not checked, because it can be read only once.
     """
-    file, table = source.file or sys.stdin.buffer, source.table
+    file = source.file or sys.stdin.buffer
+    table = source.table
     if not file.seekable() or file.isatty():
         return source, append_checks.not_compared("a pipe can be read only once") if once else []
     if asks and table is not None and source.form in _TABLES:
@@ -408,7 +409,9 @@ def _metadata(text: str | None) -> msgspec.Raw | None:
 def _show(tally: Tally, report: Report, *, as_json: bool, of_many_streams: bool = False) -> None:
     _warn_of_earlier_imports(tally, report)
     report.end()
-    result, count, known = tally.result, tally.count, tally.duplicates
+    result = tally.result
+    count = tally.count
+    known = tally.duplicates
     if as_json:
         fields: dict[str, object] = {}
         if of_many_streams:

@@ -96,7 +96,8 @@ def repeat_warnings(
 
     `once` says that the import gives ids to the rows, by which the stream recognises them.
     """
-    connection, warnings = AsyncExitStack(), list[str]()
+    connection = AsyncExitStack()
+    warnings: list[str] = []
     with asyncio.Runner() as runner:
         store = runner.run(connection.enter_async_context(environment().connect(target)))
         try:

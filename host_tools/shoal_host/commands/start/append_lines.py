@@ -45,7 +45,8 @@ def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool
         held += len(record.event.data)
         if len(batch) >= size or held >= _BATCH_BYTES or not (record.has_next or has_more()):
             yield batch
-            batch, held = [], 0
+            batch = []
+            held = 0
     if batch:
         yield batch
 

@@ -26,7 +26,8 @@ def find_files(directories: Sequence[Path], store: str, stream_id: str) -> list[
     whole archive makes it ambiguous which store is meant. To read from several stores' folders, pass those folders
     directly.
     """
-    name, of_store = stream_folder(stream_id), re.compile(rf"{readable_name(store)}-[0-9a-f]{{16}}")
+    name = stream_folder(stream_id)
+    of_store = re.compile(rf"{readable_name(store)}-[0-9a-f]{{16}}")
     named = [each for each in directories if (each / name).exists()]
     found = [
         folder
@@ -56,7 +57,8 @@ class ArchivedStream:
 
     def __init__(self, stream_id: str, files: Sequence[ArchiveFile], low: int, high: int) -> None:
         self._stream_id = stream_id
-        self._low, self._high = low, high
+        self._low = low
+        self._high = high
         self._files = [file for file in files if file.first <= high and low <= file.last]
         self._readable = {file: file.last for file in self._files}
         self.damaged: list[str] = []
@@ -83,7 +85,8 @@ class ArchivedStream:
 
     def _load(self, file: ArchiveFile) -> Iterator[Event]:
         """Yield an archive file's events. If the file is damaged, record that and stop at the damage."""
-        source, last = file, file.first - 1
+        source = file
+        last = file.first - 1
         try:
             if not file.path.exists():  # the node has since merged this archive file into a larger one
                 larger = (each for each in files_in(file.path.parent) if each.writer == file.writer)
@@ -101,7 +104,8 @@ class ArchivedStream:
 
     def missing(self) -> list[tuple[int, int]]:
         """Return the first and last version of each gap. Versions that were lost to damage in a file count as gaps."""
-        gaps, wanted = [], self._low
+        gaps = []
+        wanted = self._low
         for first, last in sorted((file.first, last) for file, last in self._readable.items()):
             if first <= last:
                 if wanted < first:

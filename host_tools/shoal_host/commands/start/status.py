@@ -68,9 +68,12 @@ def _exit_code(survey: Survey, report: dict[str, Any]) -> int:
 
 def report_of(survey: Survey) -> dict[str, Any]:
     """Return the document that --json prints."""
-    view, findings = best_view(reported_views(survey.responses)), find_problems(survey)
+    view = best_view(reported_views(survey.responses))
+    findings = find_problems(survey)
     problems = [printed(each) | {"kind": each.kind} for each in findings if each.level != "info"]
-    name, counts, alarms = survey.asked["node_id"], survey.parts["counts"], listed(survey, "alarms")
+    name = survey.asked["node_id"]
+    counts = survey.parts["counts"]
+    alarms = listed(survey, "alarms")
     role = next((each["role"] for each in view["members"] if each["id"] == name), survey.asked["role"])
     return {
         "ok": not problems,
@@ -89,7 +92,8 @@ def report_of(survey: Survey) -> dict[str, Any]:
 
 
 def _cluster(view: View) -> dict[str, Any]:
-    up, margin = sum(member["alive"] for member in view["members"]), view["quorum"]["margin"]
+    up = sum(member["alive"] for member in view["members"])
+    margin = view["quorum"]["margin"]
     is_writable = view["leader"] is not None and margin >= 0
     return {
         "id": view["cluster_id"],
@@ -135,7 +139,8 @@ def _backup(survey: Survey) -> dict[str, str | None] | None:
 
 
 def _connectors(survey: Survey) -> list[dict[str, str]] | None:
-    inputs, outputs = listed(survey, "inputs"), listed(survey, "outputs")
+    inputs = listed(survey, "inputs")
+    outputs = listed(survey, "outputs")
     if inputs is None or outputs is None:
         return None
     return [

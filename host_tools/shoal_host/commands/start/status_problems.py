@@ -153,7 +153,8 @@ def _of_nodes(
 
 def _of_store(survey: Survey, reported: Sequence[Finding]) -> Iterator[Finding]:
     """Yield the findings of --store. Retention plans are newer than what the leader remembers, and replace that."""
-    store, retention = survey.store, survey.parts["retention"]
+    store = survey.store
+    retention = survey.parts["retention"]
     has_plans = isinstance(retention, dict) and retention["complete"]
     current = [each for each in reported if not (has_plans and each.kind.startswith("retention-"))]
     yield from (each for each in current if _is_of_store(each) and each.data["store"] == store)

@@ -85,7 +85,9 @@ def _verdict(report: dict[str, Any]) -> str:
 
 
 def _cluster(cluster: dict[str, Any]) -> str:
-    nodes, margin, nats = cluster["nodes"], cluster["may_fail"], cluster["nats"]
+    nodes = cluster["nodes"]
+    margin = cluster["may_fail"]
+    nats = cluster["nats"]
     if not nodes:
         return f"this node is {'joining' if cluster['leader'] else 'not a member of'} a cluster"
     if nodes == 1 and margin is not None and not cluster["jetstream"]:
@@ -135,7 +137,8 @@ def _store(store: dict[str, Any]) -> str:
 def _connectors(connectors: list[dict[str, str]] | None) -> str:
     if not connectors:
         return _UNKNOWN if connectors is None else "none"
-    kinds, states = [each["kind"] for each in connectors], [each["state"] for each in connectors]
+    kinds = [each["kind"] for each in connectors]
+    states = [each["state"] for each in connectors]
     parts = [counted(kinds.count(kind), kind) for kind in ("input", "output") if kind in kinds]
     others = [f"{states.count(state):,} {state}" for state in ("failing", "starting") if state in states]
     return ", ".join(parts + (others or ["all running" if len(states) > 1 else "running"]))

@@ -96,7 +96,8 @@ async def _latest(
             page = await store.streams.read_events(selection, page.next, last - len(events), "backward")
             events += page.events
         return events[:last][::-1], head
-    events, start = [], None
+    events = []
+    start = None
     with suppress(StreamNotFound):
         while len(events) < max(1, last):
             latest = await store.streams.read_page(stream_id, start, max(1, last) - len(events), "backward")

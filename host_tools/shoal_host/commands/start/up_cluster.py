@@ -137,11 +137,14 @@ async def run_keys(cluster: LocalCluster, keys: str) -> str:
 
     The letter is the action (kill, start, pause or continue), and the number selects the node.
     """
-    match, count = _KEYS.fullmatch(keys.strip()), len(cluster.places)
+    match = _KEYS.fullmatch(keys.strip())
+    count = len(cluster.places)
     if match is None or int(match[2]) > count:
         return f"type k, s, p or c and a node from 1 to {count}: kill, start, pause, continue"
-    action, number = match[1], int(match[2]) - 1
-    child, name = cluster.nodes[number].child, cluster.places[number].node_id
+    action = match[1]
+    number = int(match[2]) - 1
+    child = cluster.nodes[number].child
+    name = cluster.places[number].node_id
     if action == "s":
         return f"{name} is already running" if child.running else await _restart(cluster, number)
     if not child.running:

@@ -17,13 +17,15 @@ class Ages:
     """The ages of an alarm's notices. Call `note` soon after one is queued."""
 
     def __init__(self, state: AlarmState, clock: Clock) -> None:
-        self._state, self._clock = state, clock
+        self._state = state
+        self._clock = clock
         # The monotonic time of each notice. Those that were already waiting have only their stored time.
         self._began_ms: dict[str, int | None] = dict.fromkeys(each.id for each in state.outbox)
 
     def note(self) -> None:
         """Tie the new notices to the monotonic clock."""
-        known, now_ms = self._began_ms, self._clock.monotonic_ms()
+        known = self._began_ms
+        now_ms = self._clock.monotonic_ms()
         self._began_ms = {
             each.id: known[each.id] if each.id in known else now_ms - self.age_ms(each)
             for each in self._state.outbox
@@ -39,7 +41,8 @@ class Ages:
         """Return what a late notice's text ends with, such as ` (at 08:05 CET)`, in the machine's time zone."""
         if (age_ms := self.age_ms(notice)) <= LATE_MS:
             return ""
-        now, at = self._clock.wall(), datetime.fromisoformat(notice.time)
+        now = self._clock.wall()
+        at = datetime.fromisoformat(notice.time)
         if self._began_ms.get(notice.id) is not None:
             if now.quality == "unknown":
                 minutes = age_ms // 60_000
@@ -47,7 +50,8 @@ class Ages:
             at = datetime.fromtimestamp((now.epoch_us // 1_000 - age_ms) / 1_000, UTC)
         if at.timestamp() * 1e6 < BUILD_EPOCH_US:
             return " (earlier, when the clock was not set)"
-        at, today = at.astimezone(), datetime.fromtimestamp(now.epoch_us / 1e6, UTC).astimezone().date()
+        at = at.astimezone()
+        today = datetime.fromtimestamp(now.epoch_us / 1e6, UTC).astimezone().date()
         day = "" if at.date() == today and now.quality != "unknown" else f"{at.date()} "
         return f" (at {day}{_time_of_day(at)})"
 

@@ -41,8 +41,10 @@ class Post(NamedTuple):
 
 def compose(url: str, notification: Notification, when: str = "") -> Post:
     """Build the request that posts `notification` to the webhook at `url`. ntfy shows `when` after the text."""
-    parts, fields = urlsplit(url), notification.body()
-    host, text = parts.hostname or "", shorten(notification.text)
+    parts = urlsplit(url)
+    fields = notification.body()
+    host = parts.hostname or ""
+    text = shorten(notification.text)
     if discord := _DISCORD_PATH.fullmatch(parts.path):
         content = _DISCORD_MARKUP.sub(r"\\\g<0>", text)
         fields |= {"content": content, "allowed_mentions": {"parse": []}, "flags": _DISCORD_NO_PREVIEWS}

@@ -35,7 +35,8 @@ def combine(waiting: Sequence[Notification], room: int, when: _When = lambda _: 
     `when` returns what to append to a notification's line.
     """
     if len(waiting) == 1:
-        only, end = waiting[0], when(waiting[0])
+        only = waiting[0]
+        end = when(waiting[0])
         return replace(only, message=only.message + end, text=shorten(only.text, room - len(end)) + end)
     groups = _by_subject(waiting)
     states: dict[str, str] = {}
@@ -81,7 +82,8 @@ def _lines(groups: Sequence[Sequence[Notification]], room: int, when: _When) -> 
     for form in (groups, brief):
         if len(whole := "\n".join(each.text + when(each) for group in form for each in group)) <= room:
             return whole
-    total, latest = sum(map(len, groups)), [group[-1] for group in brief]
+    total = sum(map(len, groups))
+    latest = [group[-1] for group in brief]
     room -= len(_MORE.format(total))
     firsts = {each.alarm: each for each in reversed(latest)}  # each alarm gets a line before any gets two
     kept: dict[Notification, str] = {}
@@ -101,7 +103,8 @@ def _without_remedy(notification: Notification) -> Notification:
 
 def _shortened(notification: Notification, characters: int) -> str:
     """Shorten the text, but keep the part of the id that tells its stream from others with the same title."""
-    text, line = notification.text, shorten(notification.text, characters)
+    text = notification.text
+    line = shorten(notification.text, characters)
     for part in (found[0] for found in re.finditer(r" \([^()]+\)", text)):
         if part[2:-1] in notification.subject and part not in line:
             return shorten(text.replace(part, ""), max(_SHORTEST_LINE // 2, characters - len(part))) + part

@@ -28,9 +28,11 @@ class Heartbeat:
     """The heartbeat of one alarm."""
 
     def __init__(self, url: str, can_write: Callable[[], Awaitable[bool]], outbox: Outbox) -> None:
-        self.url, self.shown = url, hide_secrets(url)
+        self.url = url
+        self.shown = hide_secrets(url)
         self._error: str | None = None
-        self._can_write, self._outbox = can_write, outbox
+        self._can_write = can_write
+        self._outbox = outbox
         self._failures = 0
 
     @property
@@ -66,5 +68,6 @@ class Heartbeat:
         error = reason and f"the heartbeat {self.shown}: {reason}"
         if error not in {None, self._error}:
             _log.warning("cannot send %s", error)
-        self._error, self._failures = error, self._failures + (not is_repeat) if error else 0
+        self._error = error
+        self._failures = self._failures + (not is_repeat) if error else 0
         return reason

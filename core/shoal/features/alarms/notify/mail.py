@@ -149,7 +149,8 @@ def _starttls_context(server: Server) -> ssl.SSLContext:
         return verifying_context()
     # Skip verification: local mail servers usually have a self-signed certificate, and the connection is on loopback.
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
-    context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
+    context.check_hostname = False
+    context.verify_mode = ssl.CERT_NONE
     return context
 
 
@@ -158,7 +159,9 @@ def _transfer(smtp: _LimitedSmtp, target: Mailbox, mail: bytes, reached: frozens
     code, text = smtp.mail(target.sender)
     if code // 100 != 2:
         return Outcome("failed", _refusal(f"the sender {target.sender}", code, text))
-    accepted, refusals, deferred = set(), [], False
+    accepted = set()
+    refusals = []
+    deferred = False
     for recipient in (each for each in dict.fromkeys(target.recipients) if each not in reached):
         code, text = smtp.rcpt(recipient)
         if code == _CLOSING:

@@ -67,7 +67,8 @@ def _mailbox(server: Server, url: str) -> Mailbox:
     query = parse_qs(parts.query.replace("+", "%2B"), keep_blank_values=True)
     if parts.path not in {"", "/"} or query.keys() != {"from", "to"} or len(query["from"]) > 1:
         raise ValueError("write smtp://HOST:PORT?from=ADDRESS&to=ADDRESS,ADDRESS")
-    sender, recipients = query["from"][0], ",".join(query["to"]).split(",")
+    sender = query["from"][0]
+    recipients = ",".join(query["to"]).split(",")
     if not all(map(_ADDRESS.fullmatch, [sender, *recipients])):
         raise ValueError("from= and to= must be plain addresses, such as ada@example.org")
     if not (server.user + server.password).isascii():

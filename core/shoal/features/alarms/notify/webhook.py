@@ -45,10 +45,13 @@ def transmit(url: str, delivery: Delivery | None, attempt: Attempt) -> Outcome:
 async def _request(
     url: str, delivery: Delivery | None, attempt: Attempt, tls: ssl.SSLContext | None
 ) -> Outcome:
-    method, sent, body = "GET", Post(url, {}, hint="check the URL"), None
+    method = "GET"
+    sent = Post(url, {}, hint="check the URL")
+    body = None
     headers = {"User-Agent": "shoal", "Accept-Encoding": "identity"}
     if delivery is not None:
-        method, sent = "POST", compose(url, delivery.notification, delivery.when)
+        method = "POST"
+        sent = compose(url, delivery.notification, delivery.when)
         headers |= {"Content-Type": JSON, "Idempotency-Key": delivery.notification.id, **sent.headers}
         body = msgspec.json.encode(sent.body)
     timeout = aiohttp.ClientTimeout(total=attempt.left_s())

@@ -88,7 +88,9 @@ class InfluxApi:
 
     async def handle(self, request: web.BaseRequest, path: str, raw_query: str, share: Share) -> web.Response:
         """Return the response to a request. Raises ShoalError, which `error_response` turns into a response."""
-        context, query, path = self._context, dict(parse_qsl(raw_query)), _ALIASES.get(path, path)
+        context = self._context
+        query = dict(parse_qsl(raw_query))
+        path = _ALIASES.get(path, path)
         if await context.authenticator.allows_anyone():
             context.browsers.check(request)
         if request.method not in METHODS[path]:
@@ -114,9 +116,11 @@ class InfluxApi:
         """Return the response to a request that failed, in the format of the InfluxDB version that has this path."""
         status = problems.status_of(error)
         response = problems.respond(error, status if status in CODES else 503)
-        code, detail = CODES.get(status, "unavailable"), problems.document(error)["detail"]
+        code = CODES.get(status, "unavailable")
+        detail = problems.document(error)["detail"]
         body = {"code": code, "message": detail} if path.startswith("/api/") else {"error": detail}
-        response.body, response.content_type = msgspec.json.encode(body), JSON
+        response.body = msgspec.json.encode(body)
+        response.content_type = JSON
         response.headers.update(_HEADERS)
         return response
 
@@ -135,7 +139,8 @@ class InfluxApi:
     async def _write(
         self, request: web.BaseRequest, query: Mapping[str, str], access: Access, share: Share
     ) -> None:
-        context, bodies = self._context, self._context.bodies
+        context = self._context
+        bodies = self._context.bodies
         precision = query.get("precision", "ns")
         if (unit_ns := line_protocol.PRECISIONS.get(precision)) is None:
             raise InvalidRequest(f"precision must be ns, us, ms, s, m or h, not {precision!r:.20}")
@@ -180,7 +185,8 @@ class InfluxApi:
         part: dict[str, Lines],
         dated_1970: set[str],
     ) -> None:
-        written, now_ms = [stream_id for stream_id, lines in part.items() if lines], self._now_ms()
+        written = [stream_id for stream_id, lines in part.items() if lines]
+        now_ms = self._now_ms()
         self._mistakes.note_times(store, written, dated_1970, now_ms)
         if written and database != store and (unknown := self._mistakes.note_unknown(database)):
             _log.warning("%s (written from %s, logged once)", unknown, request.remote)
@@ -208,7 +214,8 @@ class InfluxApi:
 
     async def _append_part(self, store: LocalStore, part: dict[str, Lines], points: Points) -> set[str]:
         """Append the new events, and return the streams in which others were skipped. Refused lines leave `part`."""
-        streams, most = [*part.items()], self._context.limits.writes_per_append
+        streams = [*part.items()]
+        most = self._context.limits.writes_per_append
         skipped: set[str] = set()
         for first in range(0, len(streams), most):
             skipped |= await self._append(store, dict(streams[first : first + most]), points)

@@ -66,7 +66,8 @@ class _Moment:
     def see(self, event_id: bytes, version: int, data: bytes | None) -> None:
         """Take note of a stored point. `data` is None if the point was removed."""
         if version > self.last_version:
-            self.last_version, self.last_point = version, event_id[:_POINT]
+            self.last_version = version
+            self.last_point = event_id[:_POINT]
         if data is not None and len(self.lines) > 1:
             for name, value in _fields_of(data).items():
                 if name in self.values and (name not in self.stored or version > self.stored[name][0]):
@@ -107,7 +108,8 @@ class _Comparison:
             # Only a UUID of version 8 can be a point.
             if not isinstance(event_id, bytes) or event_id[_TIME] >> 4 != 8:
                 continue
-            millisecond, point = (stream_id, event_id[:_TIME]), event_id[:_POINT]
+            millisecond = (stream_id, event_id[:_TIME])
+            point = event_id[:_POINT]
             if (own := self._by_point.get((stream_id, point))) is not None:
                 own.see(event_id, version, data)
             elif data is None:
@@ -116,7 +118,8 @@ class _Comparison:
                 others.append((stream_id, event_id, version, time_us, data))
                 if (size := size + len(data) + _ROW_BYTES) > _HELD_BYTES:
                     self._see_others(others)
-                    others, size = [], 0
+                    others = []
+                    size = 0
         self._see_others(others)
         # Of a removed point only the millisecond is known. In doubt, storing a point again is better than dropping it.
         for millisecond, (version, event_id) in removed.items():

@@ -58,7 +58,8 @@ class Mistakes:
         self, database: str, stream_ids: Iterable[str], stores: Container[str], now_ms: int
     ) -> str | None:
         """Note a write to the default store. Return a warning if it mixed databases."""
-        database, mixed = database[:_NAME_CHARACTERS], None
+        database = database[:_NAME_CHARACTERS]
+        mixed = None
         for stream_id in stream_ids:
             before = self._database.get(stream_id, database)
             _remember(self._database, stream_id, database, REMEMBERED_STREAMS)

@@ -81,20 +81,25 @@ class Points:
 
     def again(self, offsets: Iterable[int]) -> Iterator[dict[str, Lines]]:
         """Like `parts`, for the lines at these offsets, which are not counted a second time."""
-        text, unit_ns = self._text, self._unit_ns
+        text = self._text
+        unit_ns = self._unit_ns
         parsed = (next(line_protocol.parse(text, unit_ns, offset)) for offset in offsets)
         return Points(text, unit_ns, self._limits, self._access, self._ids)._batched(parsed)  # noqa: SLF001 - same class
 
     def _batched(self, parsed: Iterable[tuple[int, line_protocol.Point | str]]) -> Iterator[dict[str, Lines]]:
-        limits, most_bytes = self._limits, min(_PART_BYTES, self._limits.body_bytes)
+        limits = self._limits
+        most_bytes = min(_PART_BYTES, self._limits.body_bytes)
         part: dict[str, Lines] = {}
         known: dict[str, _Series] = {}
         size = 0
         for offset, point in parsed:
             if self._lines and not self._lines % limits.events_per_append:
                 yield part
-                part, known, size = {}, {}, 0
-                self.dated_1970, self.repeating = set(), set()
+                part = {}
+                known = {}
+                size = 0
+                self.dated_1970 = set()
+                self.repeating = set()
             self._lines += 1
             if isinstance(point, str):
                 self.refuse(offset, point)
@@ -115,12 +120,16 @@ class Points:
             needed = payload + 2 * len(encoded) + _EVENT_OVERHEAD
             if (size := size + needed) > most_bytes:
                 yield part
-                part, size = {}, needed
-                self.dated_1970, self.repeating = set(), set()
+                part = {}
+                size = needed
+                self.dated_1970 = set()
+                self.repeating = set()
             if time_ns is None:
-                event_id, time_us = self._ids.take(1)[0], None
+                event_id = self._ids.take(1)[0]
+                time_us = None
             else:
-                event_id, time_us = point_id(encoded, time_ns, data), time_ns // 1000
+                event_id = point_id(encoded, time_ns, data)
+                time_us = time_ns // 1000
                 if 0 <= time_ns < _YEAR_NS:
                     self.dated_1970.add(stream_id)
             event = TimedEvent(
@@ -157,9 +166,12 @@ class Points:
         """
         if not self._refused:
             return None
-        causes, number, counted = [], 1, 0
+        causes = []
+        number = 1
+        counted = 0
         for offset, cause in self._shown:
-            number, counted = number + self._text.count("\n", counted, offset), offset
+            number = number + self._text.count("\n", counted, offset)
+            counted = offset
             causes.append(f"line {number}: {cause}")
         # Use InfluxDB's wording, because Telegraf matches on it.
         outcome = "partial write" if self._refused < self._lines else "unable to parse or store any line"

@@ -48,8 +48,10 @@ class Bridges:
     """
 
     def __init__(self, context: ConnectorContext, server: Server, exclude: Iterable[str]) -> None:
-        self._context, self._activity = context, context.activity
-        self._server, self._exclude = server, exclude
+        self._context = context
+        self._activity = context.activity
+        self._server = server
+        self._exclude = exclude
         self._bridges: dict[str, _Bridge] = {}
         self._unlisted: set[str] = set()
         self.waits: dict[str, int] = {}
@@ -62,7 +64,8 @@ class Bridges:
             and base not in self.waits
             and not any(covers(each, f"{base}/#") for each in self._exclude)
         ):
-            self._bridges[base], self.waits[base] = _Bridge(was_offline=wait_ms == KNOWN_OFFLINE_MS), wait_ms
+            self._bridges[base] = _Bridge(was_offline=wait_ms == KNOWN_OFFLINE_MS)
+            self.waits[base] = wait_ms
             if base in self._unlisted:
                 self._went(base, wait_ms)
 
@@ -93,15 +96,20 @@ class Bridges:
             self._went(base, self.waits[base] if message.replayed else OFFLINE_MS)
 
     def _went(self, base: str, wait_ms: int) -> None:
-        bridge, due_ms = self._bridges[base], self._activity.uptime_ms() + wait_ms
+        bridge = self._bridges[base]
+        due_ms = self._activity.uptime_ms() + wait_ms
         bridge.due_ms = min(bridge.due_ms or due_ms, due_ms)
         self.waits[base] = wait_ms if wait_ms == STALE_OFFLINE_MS else KNOWN_OFFLINE_MS
 
     def _came_back(self, base: str, wait_ms: int) -> None:
-        bridge, now_ms = self._bridges[base], self._activity.uptime_ms()
+        bridge = self._bridges[base]
+        now_ms = self._activity.uptime_ms()
         if bridge.due_ms is not None and bridge.due_ms <= now_ms:
-            bridge.back_ms, bridge.missed_ms = now_ms, bridge.missed_ms + now_ms - bridge.due_ms
-        bridge.due_ms, bridge.was_offline, self.waits[base] = None, False, wait_ms
+            bridge.back_ms = now_ms
+            bridge.missed_ms = bridge.missed_ms + now_ms - bridge.due_ms
+        bridge.due_ms = None
+        bridge.was_offline = False
+        self.waits[base] = wait_ms
 
     def base_of(self, topic: str) -> str:
         """Return the base topic of the bridge that a topic belongs to, or ""."""
@@ -139,7 +147,9 @@ class Bridges:
 
     def finding(self, base: str) -> Finding:
         """Report a bridge as offline, in the same way for all inputs that have the broker's address."""
-        host, port, topic = self._server.host, self._server.port, self._activity.safe(f"{base}/bridge/state")
+        host = self._server.host
+        port = self._server.port
+        topic = self._activity.safe(f"{base}/bridge/state")
         emptying = shlex.join(("mosquitto_pub", "-h", host, "-p", str(port), "-t", topic, "-r", "-n"))
         remedy = (
             f"Check its log and its adapter, and restart it. If it is retired, empty its state: `{emptying}`"

@@ -81,7 +81,8 @@ class _Read(NamedTuple):
 
 
 def _read(catalogue: Catalogue, messages: Sequence[Message], topics: Sequence[str]) -> _Read:
-    marked, problems = [], {}
+    marked = []
+    problems = {}
     for message, topic in zip(messages, topics, strict=True):
         limit = description_limit(topic)
         if limit is not None and message.size > min(limit, len(message.payload)):
@@ -118,7 +119,9 @@ class Discoverer:
     """
 
     def __init__(self, definition: InputDefinition, mapping: Mapping, context: ConnectorContext) -> None:
-        self._definition, self._mapping, self._context = definition, mapping, context
+        self._definition = definition
+        self._mapping = mapping
+        self._context = context
         self._catalogue = Catalogue({})
         self._renames = Renames({})
         self.filters = combined([*definition.topics, *STANDING])
@@ -130,7 +133,8 @@ class Discoverer:
         self._refused: dict[str, str] = {}
         self._not_kept: dict[str, str] = {}
         self._save_error: str | None = None
-        self._changed, self._saving = asyncio.Event(), asyncio.Lock()
+        self._changed = asyncio.Event()
+        self._saving = asyncio.Lock()
         self._retained: set[str] = set()
         self._began_ms = 0
         self._seen: set[str] = set()
@@ -149,7 +153,8 @@ class Discoverer:
         self._set_filters(filters)
         self._has_zigbee_list = _ZIGBEE_LIST in stored
         if (saved := await _saved(context)).value.input_id == context.id:
-            self._began_ms, self._retained = saved.value.began_ms, {*saved.value.topics}
+            self._began_ms = saved.value.began_ms
+            self._retained = {*saved.value.topics}
         else:  # This tells `forget` that there may be descriptions.
             await context.store.documents.save(saved, msgspec.json.encode(_Retained(context.id)))
         # The stream template may have changed.
@@ -163,10 +168,13 @@ class Discoverer:
 
     def connected(self, session_began_ms: int, *, resumed: bool) -> None:
         """Prepare for a new connection."""
-        self._asked, self.live, self._caught_up = set(), set(), False
+        self._asked = set()
+        self.live = set()
+        self._caught_up = False
         if not resumed or session_began_ms != self._began_ms:
             # A broker that has lost the session has probably lost its retained messages too, which removes nothing.
-            self._began_ms, self._retained = session_began_ms, set()
+            self._began_ms = session_began_ms
+            self._retained = set()
 
     async def read(self, messages: Sequence[Message]) -> list[Message]:
         """Learn from the messages, and return them with `discovered` set."""
@@ -249,7 +257,8 @@ class Discoverer:
             )
         ]
         self.filters = combined([*self._definition.topics, *STANDING, *self._named])
-        exact, matches = {*self.filters}, pattern_of(filter(has_wildcard, self.filters)).fullmatch
+        exact = {*self.filters}
+        matches = pattern_of(filter(has_wildcard, self.filters)).fullmatch
         self.live = {each for each in self.live if _text(each) in exact or matches(_text(each))}
 
     def _with_streams(self, descriptions: Iterable[StreamDescription]) -> list[StreamDescription]:
@@ -269,7 +278,8 @@ class Discoverer:
 
     def _refuse(self, refused: dict[str, str], topic: str, reason: str) -> None:
         """Remember why a description is not used, or forget it if `reason` is empty."""
-        topic, safe = topic[:_TOPIC_LENGTH], self._context.activity.safe
+        topic = topic[:_TOPIC_LENGTH]
+        safe = self._context.activity.safe
         former = refused.pop(topic, None)
         if reason and len(refused) < _TOPICS:
             refused[topic] = safe(reason)
@@ -278,7 +288,8 @@ class Discoverer:
 
     def begin_fetch(self) -> None:
         """Call this before all retained messages are fetched, so that `missing` can tell which have not come."""
-        self._seen, self._caught_up = set(), True
+        self._seen = set()
+        self._caught_up = True
 
     def fetched(self, topics: Iterable[bytes]) -> None:
         """Record that the broker retains messages with these topics."""
@@ -352,7 +363,8 @@ class Discoverer:
 
     def added_to(self, counts: Counts) -> Counts:
         """Return `counts` with what was discovered and refused."""
-        safe, refused = self._context.activity.safe, [*(self._refused | self._not_kept).items()]
+        safe = self._context.activity.safe
+        refused = [*(self._refused | self._not_kept).items()]
         found = Discovered(*self._counts, settled=self._settled)
         warnings = [self._save_error] if self._save_error else []
         if len(refused) > _SHOWN:

@@ -45,14 +45,18 @@ class Window:
         self._in_flight += count
         self._responses += count if in_response else 0
         if self._in_flight > self._most:
-            self._most, self._known, self._refills = self._in_flight, False, 0
+            self._most = self._in_flight
+            self._known = False
+            self._refills = 0
 
     def acknowledged(self, count: int) -> None:
         """Count the acknowledgements of one batch."""
         if count:
             self._refills = self._refills + 1 if self._is_refilled else 0
             self._known = self._known or self._refills >= _REFILLS
-            self._in_flight, self._acknowledged, self._responses = self._in_flight - count, count, 0
+            self._in_flight = self._in_flight - count
+            self._acknowledged = count
+            self._responses = 0
 
 
 class Inbox:
@@ -104,7 +108,8 @@ class Inbox:
             with suppress(TimeoutError):
                 async with asyncio.timeout_at(self._due_at):
                     await self._change()
-        self._taken, self._waiting = self._waiting[:RECEIVE_MAXIMUM], self._waiting[RECEIVE_MAXIMUM:]
+        self._taken = self._waiting[:RECEIVE_MAXIMUM]
+        self._waiting = self._waiting[RECEIVE_MAXIMUM:]
         self._bytes -= sum(len(each.payload) + _MESSAGE_OVERHEAD for each in self._taken)
         self._due_at = 0.0  # What did not fit into the batch follows at once.
         return self._taken

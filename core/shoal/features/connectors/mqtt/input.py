@@ -70,7 +70,8 @@ class MqttInput:
         self._discoverer: Discoverer | None = None
         if definition.discover:
             self._discoverer = Discoverer(definition, self._mapping, context)
-            self._filters, self._largest = self._discoverer.filters, max(self._largest, LARGEST_DESCRIPTION)
+            self._filters = self._discoverer.filters
+            self._largest = max(self._largest, LARGEST_DESCRIPTION)
         self.bridges = Bridges(context, self._server, definition.exclude)
         self._gather_ms = definition.gather_ms
         self._inbox: Inbox | None = None
@@ -91,7 +92,8 @@ class MqttInput:
 
     def stores(self, event: Event) -> bool:
         """Whether the event has a topic that this input stores in the event's stream."""
-        mapping, topic = self._mapping, value_at(event.metadata, ("topic",))
+        mapping = self._mapping
+        topic = value_at(event.metadata, ("topic",))
         if not isinstance(topic, str) or mapping.excludes(topic):
             return False
         is_wanted = mapping.discovers or mapping.is_own_topic(topic)
@@ -99,7 +101,9 @@ class MqttInput:
 
     def disconnected(self) -> dict[str, list[str]]:
         """Map the input if it fails, or else each offline bridge, to the patterns of the streams behind it."""
-        activity, bridges, mapping = self._context.activity, self.bridges, self._mapping
+        activity = self._context.activity
+        bridges = self.bridges
+        mapping = self._mapping
 
         def streams(base: str | None) -> list[str]:
             topics = [*self._own_filters, *(self._discoverer.topics() if self._discoverer else ())]
@@ -199,7 +203,8 @@ class MqttInput:
 
     async def _read(self, link: Link, session: SavedSession, inbox: Inbox) -> None:
         """Subscribe, and put the received messages into `inbox`, which is closed at the end."""
-        clock, discoverer = self._context.clock, self._discoverer
+        clock = self._context.clock
+        discoverer = self._discoverer
 
         async def put(messages: list[Message]) -> None:
             # An event's own time cannot be corrected later, so a clock that may be far off must not supply it.
@@ -208,7 +213,8 @@ class MqttInput:
             for message in messages:
                 self.bridges.hear(message)
             if discoverer is not None:
-                before, messages = discoverer.filters, await discoverer.read(messages)
+                before = discoverer.filters
+                messages = await discoverer.read(messages)
                 if discoverer.filters is not before:
                     receiver.add(discoverer.filters)  # at once, because a state often follows its description
             await inbox.put(messages, in_response=link.in_response)
@@ -247,7 +253,8 @@ class MqttInput:
 
     async def _subscribe(self, link: Link, receiver: Receiver, session: SavedSession) -> None:
         """Bring the session's subscriptions up to date, and store what has changed since the last connection."""
-        discoverer, subscribed = self._discoverer, {*(session.subscribed or ())}
+        discoverer = self._discoverer
+        subscribed = {*(session.subscribed or ())}
         if discoverer is not None:
             discoverer.connected(session.began_ms or 0, resumed=link.client.session_present)
         new = [each for each in self._filters if each not in subscribed]
@@ -280,7 +287,8 @@ class MqttInput:
     async def _follow(self, receiver: Receiver, discoverer: Discoverer) -> None:
         """Bring the subscriptions up to date with the descriptions, and fetch the retained states that are new."""
         discoverer.is_due = False
-        former, self._filters = {*self._filters}, discoverer.filters
+        former = {*self._filters}
+        self._filters = discoverer.filters
         receiver.add(self._filters)
         unsubscribed = receiver.keep_only(self._filters)
         denied = self._denied | await receiver.added()
@@ -327,7 +335,8 @@ class MqttInput:
 
         async def done() -> None:
             await self._recorder.change_session(fetched=True)
-            self._interrupted_fetches, self._crowded = 0, receiver.crowded
+            self._interrupted_fetches = 0
+            self._crowded = receiver.crowded
             if not self._is_failure(self._denied) and self._short_connections < _TAKEOVER_CONNECTIONS:
                 self._succeeded()
 

@@ -164,7 +164,9 @@ async def _search(context: ConnectorContext, events: Iterable[Mapped]) -> dict[b
         wanted.setdefault(stream_id, set()).add(event.metadata)
     found = {}
     for stream_id, missing in wanted.items():
-        start, count, searched = None, 1, 0
+        start = None
+        count = 1
+        searched = 0
         with suppress(StreamNotFound, StreamTombstoned):
             while missing and searched < _SEARCHED_EVENTS:
                 page = await context.store.streams.read_page(stream_id, start, count, "backward")
@@ -174,5 +176,7 @@ async def _search(context: ConnectorContext, events: Iterable[Mapped]) -> dict[b
                         found[each.metadata_raw] = short_digest(each.data_raw)
                 if page.next is None:
                     break
-                start, count, searched = page.next, _PAGE_EVENTS, searched + count
+                start = page.next
+                count = _PAGE_EVENTS
+                searched = searched + count
     return found

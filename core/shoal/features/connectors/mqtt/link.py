@@ -95,7 +95,8 @@ class Link:
                 timer.cancel()
         if not received:
             raise connection_lost(hint)
-        messages, self.in_response = [], self._pongs < self._marked
+        messages = []
+        self.in_response = self._pongs < self._marked
         try:
             for packet in self._reader.feed(received):
                 if isinstance(packet, Message):

@@ -60,7 +60,8 @@ class Mapping:
                 check_filter(text, f"/{field}/{index}")
         self._limits = limits
         self.discovers = definition.discover
-        self._wanted, self._excluded = pattern_of(definition.topics), pattern_of(definition.exclude)
+        self._wanted = pattern_of(definition.topics)
+        self._excluded = pattern_of(definition.exclude)
         self._stream = Template(
             definition.stream_template or _BY_TOPIC, name, "/stream_template", with_fields=True
         )
@@ -101,7 +102,8 @@ class Mapping:
         data, content_type, value = data_of(message.payload, self._limits)
         if len(data) + len(metadata) > self._limits.event_bytes:
             raise InvalidRequest(f"the event would have more than {self._limits.event_bytes} bytes")
-        occurred_us, warning = None, fallback_of(message.payload, value)
+        occurred_us = None
+        warning = fallback_of(message.payload, value)
         if self._time_path and (time := value_at(value, self._time_path)) is not None:
             try:
                 occurred_us = time_of(time, self._zone, now_us)
@@ -162,7 +164,8 @@ class Mapping:
             raise InvalidRequest("the topic is not valid UTF-8") from None
         if not (discovered or self.is_own_topic(topic)) or self.excludes(topic):
             return None
-        stream_id, event_type = self._by_topic.fill(topic), self._type.fill(topic)
+        stream_id = self._by_topic.fill(topic)
+        event_type = self._type.fill(topic)
         check_writable_stream_id(stream_id, self._limits, "the stream id")
         check_event_type(event_type, self._limits, "the event type")
         return stream_id, event_type, msgspec.json.encode({"topic": topic})

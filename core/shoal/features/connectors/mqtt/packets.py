@@ -58,7 +58,8 @@ class PacketReader:
 
         A PUBLISH packet is returned as a `Message`, and any other packet as bytes.
         """
-        buffer, at = self._buffer, min(self._discard, len(received))
+        buffer = self._buffer
+        at = min(self._discard, len(received))
         buffer += received
         self._discard -= at
         packets: list[Message | bytes] = []
@@ -80,7 +81,8 @@ class PacketReader:
 
     def _message(self, flags: int, body: bytes, length: int) -> Message:
         at = 2 + int.from_bytes(body[:2])
-        topic, packet_id = body[2:at], 0
+        topic = body[2:at]
+        packet_id = 0
         if flags & 0b110:  # The QoS is above 0, so it must be 1, the highest that we subscribe with.
             packet_id = int.from_bytes(body[at : at + 2])
             at += 2
@@ -95,10 +97,12 @@ class PacketReader:
 
 
 def _subscription_ids(properties: bytes) -> tuple[int, ...]:
-    ids, at = [], 0
+    ids = []
+    at = 0
     with suppress(ExchangeFailed):  # A malformed property must not keep the message from being stored.
         while at < len(properties):
-            name, at = properties[at], at + 1
+            name = properties[at]
+            at = at + 1
             if name == _SUBSCRIPTION_ID:
                 number, at = variable_integer(properties, at) or (0, len(properties))
                 ids.append(number)

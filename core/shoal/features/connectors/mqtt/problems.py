@@ -30,7 +30,9 @@ class Problems:
     def __init__(self, context: ConnectorContext) -> None:
         self._context = context
         saved = msgspec.json.decode(context.saved, type=Counts | None) or Counts()
-        self.skipped, self._lost, self._refusals = saved.skipped, saved.lost, saved.refusals
+        self.skipped = saved.skipped
+        self._lost = saved.lost
+        self._refusals = saved.refusals
         self._unsaved = False
         self._warned_ms: list[int] = []
 
@@ -47,7 +49,8 @@ class Problems:
 
     def warn(self, topic: bytes, how: str) -> None:
         """Record that a message was stored in an unexpected way. `how` begins with "stored"."""
-        refusal, now_ms = self._refusal(topic, how), self._context.clock.monotonic_ms()
+        refusal = self._refusal(topic, how)
+        now_ms = self._context.clock.monotonic_ms()
         if self._add(refusal):
             # Many topics can take turns in the list, so limit the log lines and the writes.
             self._warned_ms = [each for each in self._warned_ms if now_ms - each < _QUIET_MS]

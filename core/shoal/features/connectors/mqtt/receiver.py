@@ -105,7 +105,10 @@ class Receiver:
         shows_retain: bool,
         changing: bool,
     ) -> None:
-        self._link, self._put, self._inbox, self._shows_retain = link, put, inbox, shows_retain
+        self._link = link
+        self._put = put
+        self._inbox = inbox
+        self._shows_retain = shows_retain
         has_ids = link.is_version_5 and getattr(
             link.client.broker_limits, "SubscriptionIdentifierAvailable", True
         )
@@ -219,7 +222,8 @@ class Receiver:
         need not be subscriptions of the session, but become so if the temporary connection fails.
         """
         self._missed_nothing = missed_nothing
-        self._newer, shared = {*(self._newer or ()), *(newer or ())}, True
+        self._newer = {*(self._newer or ()), *(newer or ())}
+        shared = True
         self.retained = set()
         try:
             if connect is not None:
@@ -233,7 +237,8 @@ class Receiver:
             await self.subscribe(filters, replay=True)
             await self.catch_up()
             self.crowded = shared and self._received - before > FEW_RETAINED
-        self._missed_nothing, self._newer = False, None
+        self._missed_nothing = False
+        self._newer = None
         await done()
 
     async def _fetch(

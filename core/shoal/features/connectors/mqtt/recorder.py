@@ -96,13 +96,16 @@ class Recorder:
     """
 
     def __init__(self, mapping: Mapping, context: ConnectorContext, *, sparing: bool) -> None:
-        self._mapping, self._context, self._store = mapping, context, context.store
+        self._mapping = mapping
+        self._context = context
+        self._store = context.store
         self._ids = EventIds(now_ms=context.clock.epoch_ms)
         self.problems = Problems(context)
         self._sparing = sparing
         self.heard_ms = 0
         self.retries = True
-        self._redeliveries, self._copies = Redeliveries({}), Copies(())
+        self._redeliveries = Redeliveries({})
+        self._copies = Copies(())
         self._resumed = self._has_new_id = False
         self._timed: set[int] = set()
 
@@ -152,9 +155,11 @@ class Recorder:
         `resumed` is true if the broker has resumed the previous MQTT session.
         """
         self._resumed, self._copies = resumed, Copies(filters, changing=self._mapping.discovers)
-        batch, base = await self._last_batch(), await self.session()
+        batch = await self._last_batch()
+        base = await self.session()
         self._redeliveries = Redeliveries(batch.value.recent if resumed else {})
-        session, now_ms = base.value, self._context.clock.epoch_ms()
+        session = base.value
+        now_ms = self._context.clock.epoch_ms()
         if not resumed and session.began_ms is not None:
             # The id of a batch begins with its time.
             since_ms = max(session.began_ms, self.heard_ms, int.from_bytes(batch.value.id[:6]))
@@ -224,7 +229,9 @@ class Recorder:
         self, messages: Sequence[Message], event_ids: Sequence[bytes]
     ) -> list[tuple[Message, Mapped | None]]:
         """Leave out repeats and copies, and pair each other message with its event, if it has one."""
-        store, history, now_us = self._store.name, self._store.history, self._context.clock.wall().epoch_us
+        store = self._store.name
+        history = self._store.history
+        now_us = self._context.clock.wall().epoch_us
         origin = origin_of(store, history).encode()
         pairs: list[tuple[Message, Mapped | None]] = []
         for message, event_id in zip(messages, event_ids, strict=True):
@@ -250,7 +257,8 @@ class Recorder:
 
     def _warn(self, message: Message, mapped: Mapped) -> None:
         """Report a fallback. A missing time field is one only on a topic that has not had the field."""
-        topic, warning = hash(message.topic), mapped.warning
+        topic = hash(message.topic)
+        warning = mapped.warning
         if mapped.event.occurred_us is not None and topic not in self._timed:
             if len(self._timed) < _TIMED_TOPICS:
                 self._timed.add(topic)

@@ -68,7 +68,8 @@ class Redeliveries:
         if 0 <= self._last_id - packet_id < _HALF_OF_IDS:
             self.recent.clear()
             content = _REUSED if packet_id == 1 else content
-        self._only_repeats, self._last_id = False, packet_id
+        self._only_repeats = False
+        self._last_id = packet_id
         self.recent[packet_id] = content
         self._batch_sizes[-1] += 1
         return False

@@ -60,12 +60,11 @@ async def carry_over(
             said = f"Its destination changed. {_BY_RECEIPT} Otherwise it sends all events again, from the beginning."
             return msgspec.json.encode(replace(saved, target_id="")), said
         return b"null", "Its destination changed, so it sends all events again, from the beginning."
-    reached, first_parked = saved.after, None
+    reached = saved.after
+    first_parked = None
     if not saved.restart and await store.subscriptions.exists(OUTPUT_PREFIX + name):
-        reached, first_parked = (
-            store.output_progress.reached(name),
-            await store.output_progress.first_parked(name),
-        )
+        reached = store.output_progress.reached(name)
+        first_parked = await store.output_progress.first_parked(name)
     changed = saved
     if new.start == "now" and (moved or former.start != "now"):
         since = reached if first_parked is None else min(reached, first_parked - 1)

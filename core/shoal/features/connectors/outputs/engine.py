@@ -61,7 +61,8 @@ class Output:
     def __init__(self, definition: OutputDefinition, context: ConnectorContext) -> None:
         self._definition = definition
         self._context = context
-        self._store, self._history = context.store, context.store.history
+        self._store = context.store
+        self._history = context.store.history
         self._place = Place(definition, context)
         self._url = _checked_url(definition, context)
         self._prepared = asyncio.Event()
@@ -113,7 +114,8 @@ class Output:
 
     async def status(self) -> Counts:
         """Count the events that are unsent, parked (refused by the target) or lost (removed before being sent)."""
-        subscriptions, name = self._store.subscriptions, OUTPUT_PREFIX + self._context.name
+        subscriptions = self._store.subscriptions
+        name = OUTPUT_PREFIX + self._context.name
         if not self._place.is_prepared or self._place.awaits_target:
             # The request that creates an output calls this method, and must not return until the output's subscription
             # exists. Without that subscription, retention could remove events that have not been sent.
@@ -150,7 +152,9 @@ class Output:
 
         Progress is saved while the next batch is being sent.
         """
-        activity, place, is_confirmed = self._context.activity, self._place, False
+        activity = self._context.activity
+        place = self._place
+        is_confirmed = False
         while self._history == self._store.history:
             rows = await feed.next(self._batch_events)
             if not rows:
@@ -159,7 +163,8 @@ class Output:
                     await self._confirm(keeper)
                 if activity.state != "running":
                     activity.succeeded()
-                self._failures, self._timeout_factor = 0, 1
+                self._failures = 0
+                self._timeout_factor = 1
                 await asyncio.sleep(LINGER_S)
                 is_confirmed = await _woken_within(feed, CONFIRM_S if keeper else None)
                 continue
@@ -174,7 +179,8 @@ class Output:
                     self._timeout_factor = min(MAX_TIMEOUT_FACTOR, 2 * self._timeout_factor)
                 await feed.saved()
                 raise
-            self._batch_events, self._failures = min(BATCH_EVENTS, 2 * self._batch_events), 0
+            self._batch_events = min(BATCH_EVENTS, 2 * self._batch_events)
+            self._failures = 0
             await place.note(keeper.last_receipt if keeper else {})
             if feed.is_replay(rows) and (accepted := {row[POSITION] for row in rows} - refused.keys()):
                 await place.next_round(min(accepted))
@@ -195,7 +201,8 @@ class Output:
         await feed.saved()
 
     async def _confirm(self, keeper: KeepsReceipts) -> None:
-        place, ledger = self._place, self._place.saved.ledger
+        place = self._place
+        ledger = self._place.saved.ledger
         async with asyncio.timeout(SEND_S):
             keeper.last_receipt = await keeper.confirm(ledger.sender, Progress(ledger.round, place.reached))
             while place.owed:  # The target is refilled, and this store's backups know only the former names.
@@ -234,7 +241,8 @@ class Output:
     def _log_refusals(self, refused: Mapping[int, str]) -> None:
         if refused and (now_ms := self._context.clock.monotonic_ms()) >= self._warn_after_ms:
             self._warn_after_ms = now_ms + WARN_EVERY_MS
-            name, reason = self._context.name, next(iter(refused.values()))
+            name = self._context.name
+            reason = next(iter(refused.values()))
             _log.warning(
                 "output %r is parking events that its destination refused (see `shoal output parked`): %s",
                 name,
@@ -302,7 +310,8 @@ def _origin(context: ConnectorContext) -> Origin:
 
 def _checked_url(definition: OutputDefinition, context: ConnectorContext) -> str:
     """Validate an output's definition, and return its URL with the `table` option added. Raises InvalidRequest."""
-    url, limits = definition.url, context.store.limits
+    url = definition.url
+    limits = context.store.limits
     if definition.stream_pattern is not None:
         check_text(definition.stream_pattern, limits.stream_id_bytes, "/stream_pattern")
     if definition.prefix is not None:

@@ -57,17 +57,20 @@ class Influxdb:
 
     def __init__(self, url: str, warn: Callable[[str], None]) -> None:
         self._warn = warn
-        server, query = server_of(url, "output"), url_options(url, ("db", "rp", "org", "bucket"))
+        server = server_of(url, "output")
+        query = url_options(url, ("db", "rp", "org", "bucket"))
         self._headers = {"Content-Type": "text/plain", "Content-Encoding": "gzip", "User-Agent": "shoal"}
         name = "bucket" if "org" in query else "db"
         if (path := unquote(urlsplit(url).path.strip("/"))) and query.setdefault(name, path) != path:
             raise ValueError(_FORMS)
         if query.keys() == {"org", "bucket"}:
-            route, authorization = "/api/v2/write", f"Token {server.password or server.user}"
+            route = "/api/v2/write"
+            authorization = f"Token {server.password or server.user}"
         elif query.keys() - {"rp"} == {"db"}:
             # The v1 API expects a token as the password. In a URL such as TOKEN@HOST, the token is parsed as the user.
             login = f"{server.user}:{server.password or server.user}"
-            route, authorization = "/write", f"Basic {b64encode(login.encode()).decode()}"
+            route = "/write"
+            authorization = f"Basic {b64encode(login.encode()).decode()}"
         else:
             raise ValueError(_FORMS)
         if not authorization.isprintable():
@@ -101,7 +104,8 @@ class Influxdb:
         If InfluxDB already has a field with a different type, the field is renamed and the points are sent again.
         """
         points, refused = await asyncio.to_thread(to_points, events)
-        waiting, conflicts = [points], 0
+        waiting = [points]
+        conflicts = 0
         while waiting:
             if not (points := waiting.pop()) or (reply := await self._refusal_of(points)) is None:
                 continue
@@ -162,7 +166,9 @@ class Influxdb:
 
     async def _count_too_old(self, points: list[Point]) -> int:
         """Search `points`, which are sorted by time, for the first that is not too old. Start with the newest."""
-        low, high, middle = 0, len(points), len(points) - 1
+        low = 0
+        high = len(points)
+        middle = len(points) - 1
         while low < high:
             reply = await self._refusal_of([points[middle]])
             low, high = (middle + 1, high) if reply and reply.too_old else (low, middle)

@@ -68,7 +68,8 @@ class Point(NamedTuple):
 
 def to_points(events: Sequence[Event]) -> tuple[list[Point], dict[int, str]]:
     """Convert events to points. Also return why an event could not be converted, keyed by its position."""
-    points, refused = [], {}
+    points = []
+    refused = {}
     for event in events:
         try:
             points.append(_point(event))

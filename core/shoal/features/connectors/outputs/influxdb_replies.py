@@ -78,7 +78,8 @@ class Reply(NamedTuple):
 
     def failure(self) -> Outage | Refused | WrongSetup:
         """Return the exception for a status other than 204. `Refused` means that the points are at fault."""
-        status, message = self.status, self.message
+        status = self.status
+        message = self.message
         if "retention policy not found" in message and not _POINT_ERRORS.search(message):
             return WrongSetup(f"{self.reason}; create the retention policy, or correct rp in the URL")
         # InfluxDB 3 reports a failure of its storage with the status 400.

@@ -90,7 +90,8 @@ class MqttBroker:
             while waiting and len(in_flight) < min(link.limit("ReceiveMaximum", _WINDOW), 1_000):
                 event = waiting.popleft()
                 try:
-                    topic, payload = self._topic(event), self._payload(event)
+                    topic = self._topic(event)
+                    payload = self._payload(event)
                 except (ValueError, TypeError, OverflowError, RecursionError) as error:
                     refused[event.position] = f"the event cannot be written as JSON: {error}"
                     continue
@@ -144,7 +145,8 @@ class MqttBroker:
 def _problem(topic: str, payload: bytes, link: Link) -> str | None:
     """Return why the MQTT broker would refuse this message and disconnect, or None if the message is acceptable."""
     topic_bytes = len(topic.encode())
-    size, limit = topic_bytes + len(payload) + 10, link.limit("MaximumPacketSize", 1 << 28)
+    size = topic_bytes + len(payload) + 10
+    limit = link.limit("MaximumPacketSize", 1 << 28)
     if size > limit:
         return f"the message has {size} bytes, but the broker accepts at most {limit}"
     if topic.count("/") >= _MAX_TOPIC_LEVELS or topic_bytes > 0xFFFF:

@@ -47,10 +47,12 @@ class OtherShoal:
     """An output that sends compressed batches to another shoal node, whose `/copies` route skips duplicate ids."""
 
     def __init__(self, url: str, origin: Origin) -> None:
-        server, parts = server_of(url, "output"), urlsplit(url)
+        server = server_of(url, "output")
+        parts = urlsplit(url)
         options = dict(parse_qsl(parts.query, keep_blank_values=True))
         self._ca_file = options.pop("ca", None)
-        store, token = unquote(parts.path).strip("/") or "main", server.password or server.user
+        store = unquote(parts.path).strip("/") or "main"
+        token = server.password or server.user
         if options or not re.fullmatch(r"[\w-][\w.-]*", store):
             raise ValueError(
                 "the URL must have the form shoal+https://TOKEN@HOST:PORT, and optionally /STORE and ?ca=FILE"
@@ -104,7 +106,8 @@ class OtherShoal:
         claim = self._claim(it.sender, Progress(it.round, events[-1].position)) if (it := self.ledger) else {}
         try:
             refused, _, saved = await self._post(events, claim)
-            self.last_receipt, self._given = saved or self.last_receipt, {**self._given, **saved}
+            self.last_receipt = saved or self.last_receipt
+            self._given = {**self._given, **saved}
         except Suspect as error:
             if len(events) == 1 and len(self._denied) < DENIED_STREAMS:
                 self._denied[events[0].stream_id] = str(error)

@@ -37,8 +37,11 @@ class Place:
     """Keeps an output's saved state and its subscription in step. A crash in any method only makes it run again."""
 
     def __init__(self, definition: OutputDefinition, context: ConnectorContext) -> None:
-        self._definition, self._context = definition, context
-        self._name, self._progress, head = context.name, context.store.output_progress, context.store.head
+        self._definition = definition
+        self._context = context
+        self._name = context.name
+        self._progress = context.store.output_progress
+        head = context.store.head
         initial = Saved(head if definition.start == "now" else 0, head, restart=True)
         self.saved = msgspec.json.decode(context.saved, type=Saved | None) or initial
         self.warnings = TargetWarnings(self.saved.warnings, context.activity, context.clock)
@@ -68,7 +71,9 @@ class Place:
 
     async def prepare(self) -> None:
         """Create the subscription that tracks the output's progress, if it is missing or outdated."""
-        definition, store, ledger = self._definition, self._context.store, self.saved.ledger
+        definition = self._definition
+        store = self._context.store
+        ledger = self.saved.ledger
         if definition.is_to_shoal:
             await store.copies.expect_echoes(definition.prefix or "")
             ledger = replace(

@@ -91,7 +91,8 @@ class Postgresql:
             remedy = fitting(f"Run: {command}", card="A shoal card cannot add it: use another node or target")
             raise WrongSetup(f"this node lacks the library asyncpg. {remedy}") from None
         tls = await asyncio.to_thread(self._tls_context)
-        user, database = quoted(self._server.user), quoted(self._database)
+        user = quoted(self._server.user)
+        database = quoted(self._database)
         with _translated_errors(
             {
                 DENIED: f"run GRANT CONNECT ON DATABASE {database} TO {user}",

@@ -39,7 +39,8 @@ def failure_of(error: Mapping[str, Any], remedies: Mapping[str, str]) -> Outage 
 
     `remedies` maps a SQLSTATE to its remedy in the step that failed. The result is `Suspect` if a row may be the cause.
     """
-    state, message = error["sqlstate"], f"PostgreSQL: {escape_controls(error['message'])}"
+    state = error["sqlstate"]
+    message = f"PostgreSQL: {escape_controls(error['message'])}"
     if error.get("server_source_function") == "exec_stmt_raise":  # A trigger can raise any SQLSTATE.
         return Suspect(f"{message}; a trigger or function of the table raised this, so change that")
     if remedy := remedies.get(state) or _REMEDIES.get(state):
@@ -65,7 +66,8 @@ def _is_encoding(error: Mapping[str, Any]) -> bool:
 
 
 def _remedy_for_row(error: Mapping[str, Any]) -> str:
-    state, routine = error["sqlstate"], error.get("server_source_function")
+    state = error["sqlstate"]
+    routine = error.get("server_source_function")
     causes = (
         (_is_encoding(error), _OTHER_ENCODING),
         (

@@ -84,7 +84,8 @@ class Table:
         parts = name.split(".")
         if len(parts) > 2 or not all(p.isprintable() and 0 < len(p.encode()) <= NAME_BYTES for p in parts):
             raise ValueError(f"write the table as NAME or SCHEMA.NAME, each with 1 to {NAME_BYTES} bytes")
-        self.schema, self.bare_name = parts[0] if len(parts) == 2 else None, parts[-1]
+        self.schema = parts[0] if len(parts) == 2 else None
+        self.bare_name = parts[-1]
         self.name = ".".join(map(quoted, parts))
 
     @property
@@ -118,7 +119,8 @@ def to_rows(events: Sequence[Event]) -> tuple[list[Row], dict[int, str]]:
 
     Also return a map from position to reason for events that PostgreSQL cannot store.
     """
-    rows, refused = [], {}
+    rows = []
+    refused = {}
     for event in events:
         try:
             rows.append(_row(event))
@@ -128,7 +130,9 @@ def to_rows(events: Sequence[Event]) -> tuple[list[Row], dict[int, str]]:
 
 
 def _row(event: Event) -> Row:
-    event_id, data, content_type = unpack(event.id_raw), event.data_raw, event.content_type or JSON
+    event_id = unpack(event.id_raw)
+    data = event.data_raw
+    content_type = event.content_type or JSON
     # Two stores can use the same event id and position, and so can one store before and after a restore. The row's
     # fingerprint therefore includes the event's data too.
     identity = f"{event.stream_id}\0{event_id}\0{event.position}\0{event.event_type}\0".encode()

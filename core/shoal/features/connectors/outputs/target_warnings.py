@@ -31,7 +31,8 @@ class TargetWarnings:
 
     def add(self, text: str) -> None:
         """Record that `text` applies today."""
-        text, days = self._activity.safe(text), self._recent()
+        text = self._activity.safe(text)
+        days = self._recent()
         if text not in days and len(days.keys() - {_MORE}) >= MAX_WARNINGS:
             text = _MORE
         if text not in days:

@@ -267,7 +267,8 @@ async def accept(call: Call, query: NoQuery) -> web.StreamResponse:
 
     With the responding node's own id, this ends its finding `history-forked` about backups, if it has one.
     """
-    sent, node = await call.decoded(MemberRequest), call.context.node
+    sent = await call.decoded(MemberRequest)
+    node = call.context.node
     if not (sent.node_id == node.info()["node_id"] and node.jobs.accept_fork()):
         await call.context.cluster.accept(sent.node_id)
     return _view(call)

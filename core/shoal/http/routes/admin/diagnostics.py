@@ -82,7 +82,9 @@ async def access(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def board(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with the size of the data, the wear of the disk, and the certificates in use."""
-    config, diagnostics, stats = call.context.config, call.context.diagnostics, call.context.node.stats()
+    config = call.context.config
+    diagnostics = call.context.diagnostics
+    stats = call.context.node.stats()
     databases = sum(size for name, size in stats.items() if name.startswith("database_bytes:"))
     journal = stats.get("journal_segments", 0) * config.storage.segment_bytes
     verified_us = call.context.node.jobs.verified_us

@@ -125,7 +125,8 @@ async def readyz(call: Call, query: Readiness) -> web.StreamResponse:
     if (unusable := await context.authenticator.file_error()) is not None:
         raise Unavailable(unusable.detail)
     info = context.node.info()
-    role, lag_ms = str(info["role"]), context.cluster.lag_ms
+    role = str(info["role"])
+    lag_ms = context.cluster.lag_ms
     if query.leader and role != "leader":
         raise NoLeader(f"this node is a {role}, not the leader", role=role)
     if query.lag_ms is not None and lag_ms > query.lag_ms:
@@ -190,9 +191,11 @@ async def health(call: Call, query: NoQuery) -> web.StreamResponse:
     clock = BoardClock(**context.node.info().get("clock", {}))
     found = await asyncio.to_thread(read_health, context.config.data_dir, time.time())
     view = context.cluster.view()
-    conflict, nats = view.get("conflict", ""), msgspec.convert(view.get("nats"), NatsReplicas | None)
+    conflict = view.get("conflict", "")
+    nats = msgspec.convert(view.get("nats"), NatsReplicas | None)
     findings = await collect(context, call.access, found)
-    problems, backup_us = as_problems(findings), context.node.jobs.backups.last_us
+    problems = as_problems(findings)
+    backup_us = context.node.jobs.backups.last_us
     level = "elevated" if found.level == "ok" and (problems or conflict) else found.level
     if any(each.kind == "damage" for each in findings):
         level = "critical"

@@ -63,7 +63,8 @@ async def list_tokens(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def create_token(call: Call, query: ChangeQuery) -> web.StreamResponse:
     """Create a token. A node without tokens refuses this, and a cluster needs a quorum."""
-    caller, context = _caller(call), call.context
+    caller = _caller(call)
+    context = call.context
     if (response := await _from_leader(call)) is not None:
         return response
     sent = await call.decoded(NewToken)
@@ -98,7 +99,8 @@ async def create_token(call: Call, query: ChangeQuery) -> web.StreamResponse:
 )
 async def revoke_token(call: Call, query: ChangeQuery) -> web.StreamResponse:
     """Revoke a token permanently, unless it is the last admin for all streams, not counting those of agents."""
-    caller, token_id = _caller(call), call.ids["token_id"]
+    caller = _caller(call)
+    token_id = call.ids["token_id"]
     if (response := await _from_leader(call)) is not None:
         return response
     before: list[Token] = []

@@ -187,13 +187,15 @@ ROUTES: Final = RouteTable()
 )
 async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
     """Append the events in the request body atomically."""
-    context, stream_id = call.context, call.stream_id
+    context = call.context
+    stream_id = call.stream_id
     raw = await call.body()
     content_type = call.request.headers.get("Content-Type")
     ids = context.event_ids(in_thread=len(raw) > LARGE_BYTES)
     events, body = await context.bodies.parse(_events, raw, content_type, context.limits, ids)
     del raw
-    store, path = call.store, call.request.raw_path.partition("?")[0]
+    store = call.store
+    path = call.request.raw_path.partition("?")[0]
     appending = _submit(store, stream_id, query, events, body, preconditions.expected_by_header(call), path)
     status, headers, result = await appending
     if call.media != JSON:
@@ -244,7 +246,9 @@ async def _outcome(
     appending: Awaitable[AppendedMany], store: LocalStore, write: Write, path: str, *, skip_known: bool
 ) -> _Outcome:
     appended = (await appending).results[0]
-    version, first, duplicate = int(appended), appended.first_version, appended.duplicate
+    version = int(appended)
+    first = appended.first_version
+    duplicate = appended.duplicate
     skipped = appended.skipped if skip_known else UNSET
     result = responses.Appended(write.stream_id, first, version, appended.position, duplicate, skipped)
     headers = {"ETag": f'"{version}"', "Content-Type": JSON, HISTORY: store.history, "Vary": "Accept"}
@@ -271,8 +275,10 @@ async def _outcome(
 )
 async def append_many(call: Call, query: AppendManyQuery) -> web.StreamResponse:
     """Append to several streams if the condition holds. Either all events are stored, or none."""
-    context, access = call.context, call.access
-    raw, content_type = await call.body(), call.request.headers.get("Content-Type")
+    context = call.context
+    access = call.access
+    raw = await call.body()
+    content_type = call.request.headers.get("Content-Type")
     ids = context.event_ids(in_thread=len(raw) > LARGE_BYTES)
     appended = await context.bodies.parse(_writes, raw, content_type, context.limits, ids, access)
     del raw
@@ -429,7 +435,9 @@ def _propose(sent: SentEvent | SentValue, new_id: bytes, limits: Limits) -> Prop
 
 def _new_event(sent: SentEvent | SentValue) -> NewEvent:
     """Convert an event on the slow path, used for binary payloads and CBOR. JSON values keep their original bytes."""
-    data, metadata, declared = sent.data, sent.metadata, sent.data_content_type
+    data = sent.data
+    metadata = sent.metadata
+    declared = sent.data_content_type
     if isinstance(metadata, Raw):
         raw = bodies.sent_metadata(metadata)
         metadata = None if raw is None else Raw(raw)

@@ -78,7 +78,8 @@ ROUTES: Final = RouteTable()
 )
 async def append_each(call: Call, query: NoQuery) -> web.StreamResponse:
     """Run independent appends. The status is 200 even if some of them fail."""
-    appends, store = await _read(call), call.store
+    appends = await _read(call)
+    store = call.store
     started = deque([(sent, _start(call, store, sent)) for sent in appends])
     outcomes = []
     try:

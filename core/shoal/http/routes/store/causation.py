@@ -156,14 +156,16 @@ async def cause(call: Call, query: CauseRead) -> web.StreamResponse:
 @ROUTES.add("GET", "/events/{event_id}/effects", "read", "Find the events that an event caused", _PAGE)
 async def effects(call: Call, query: EffectsRead) -> web.StreamResponse:
     """Respond with a page of the events that an event caused."""
-    read, limit = _causation(call, query.stream).effects_page, min(query.limit, MAX_EVENTS)
+    read = _causation(call, query.stream).effects_page
+    limit = min(query.limit, MAX_EVENTS)
     return _respond_with_page(call, await read(call.ids["event_id"], query.stream, query.after, limit))
 
 
 @ROUTES.add("GET", "/correlations/{id}", "read", "Find the events of a correlation", _PAGE, problems=())
 async def correlated(call: Call, query: CorrelationRead) -> web.StreamResponse:
     """Respond with a page of the events that have the given correlation id."""
-    read, limit = _causation(call).correlated_page, min(query.limit, MAX_EVENTS)
+    read = _causation(call).correlated_page
+    limit = min(query.limit, MAX_EVENTS)
     return _respond_with_page(call, await read(call.ids["id"], query.after, limit))
 
 

@@ -56,8 +56,10 @@ async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
     The output connectors of other stores use this route. The body may be compressed with gzip. An event that cannot be
     stored is named in the response, and does not stop the others.
     """
-    context, receipt = call.context, None
-    header, named = call.header(PROGRESS), call.header(RECEIPTS) or ""
+    context = call.context
+    receipt = None
+    header = call.header(PROGRESS)
+    named = call.header(RECEIPTS) or ""
     asked, given = (parse_ids(named), {}) if header is None else ([], parse_receipts(named))
     if header is not None and call.store.feature_level >= RECEIPTS_KEPT:
         receipt = parse_progress(header, call.access.token_id)
@@ -98,7 +100,8 @@ def _propose(sent: CopiedEvent, limits: Limits) -> TimedEvent:
             sent.event_type, from_base64(sent.data_base64), None, None, None, sent.data_content_type
         )
         checked = payload.prepare(binary, limits, b"")
-        data, content_type = checked.data, checked.content_type
+        data = checked.data
+        content_type = checked.content_type
     elif sent.data is UNSET:
         raise InvalidRequest("an event needs either `data` or `data_base64`")
     else:

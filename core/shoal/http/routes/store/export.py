@@ -137,7 +137,8 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
 
 
 async def _send_pages(call: Call, response: web.StreamResponse, source: Export, writer: Writer) -> None:
-    share, call.reads.patient = call.share, True
+    share = call.share
+    call.reads.patient = True
     # A page is encoded in a thread, so its memory is reserved for longer than its read. Its lines are copied twice.
     needed_bytes = 2 * call.reads.needed_bytes(STREAMED_PAGE_BYTES, None)
     async with aclosing(source.pages()) as pages:

@@ -132,7 +132,8 @@ async def _override_of(call: Call, stream_id: str) -> StreamOverride:
     title, group, _ = heading(
         stream_id, await home_assistant.completed(call.store, index.described(stream_id)), Override()
     )
-    override, other = index.overrides.get(stream_id, Override()), index.described(stream_id).continues
+    override = index.overrides.get(stream_id, Override())
+    other = index.described(stream_id).continues
     if override.continues and not call.access.allows(override.continues):
         override = msgspec.structs.replace(override, continues=None)
     continues = other if other and call.access.allows(other) else msgspec.UNSET

@@ -125,7 +125,8 @@ async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
 
 async def _read_or_forward(call: Call) -> tuple[SentRemoval, web.StreamResponse | None]:
     """Return the request, and the leader's response if it was forwarded. A named archive may exist only here."""
-    raw, content_type = await call.body(), call.request.headers.get("Content-Type")
+    raw = await call.body()
+    content_type = call.request.headers.get("Content-Type")
     sent = await call.context.bodies.parse(decode, raw, content_type, SentRemoval, call.context.limits)
     await call.check_bounds({"before": sent.before})
     return sent, await call.remove_at_leader(raw) if sent.force and sent.archive is None else None

@@ -253,7 +253,10 @@ async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: boo
 
 
 def _point(start_us: int, summary: Summary, increase: float | None, time_mean: float | None) -> SeriesPoint:
-    low, high, last, mean = summary.minimum, summary.maximum, summary.last, summary.mean
+    low = summary.minimum
+    high = summary.maximum
+    last = summary.last
+    mean = summary.mean
     return SeriesPoint(
         timestamp(start_us),
         start_us,
@@ -287,7 +290,11 @@ async def _series_of_streams(
     previous = requested.previous and query.since_us is not None
     found: list[SeriesPoints] = []
     coarse: list[tuple[str, int]] = []
-    sampled, without_value, points, lost, ignored = False, 0, 0, 0, 0
+    sampled = False
+    without_value = 0
+    points = 0
+    lost = 0
+    ignored = 0
     suggested: tuple[str, ...] = ()
     for name, each in zip(names, queries, strict=False):
         if name in damaged:

@@ -68,7 +68,8 @@ async def save(call: Call, query: NoQuery) -> web.StreamResponse:
     """Save the state at a version. Replaces a snapshot of the same version."""
     limits = call.context.limits
     check_writable_stream_id(call.stream_id, limits)
-    raw, content_type = await call.body(), call.request.headers.get("Content-Type")
+    raw = await call.body()
+    content_type = call.request.headers.get("Content-Type")
     payloads = await call.context.bodies.parse(_payloads, raw, content_type, limits)
     del raw
     store = call.store

@@ -49,7 +49,8 @@ async def show(call: Call, query: NoQuery) -> web.StreamResponse:
 )
 async def create(call: Call, query: NoQuery) -> web.StreamResponse:
     """Create a store. Also succeeds if it exists."""
-    context, name = call.context, call.store_name
+    context = call.context
+    name = call.store_name
     await call.refuse_body("a request to create a store")
     new = name not in context.node.stores
     await context.node.create_store(name)

@@ -264,7 +264,8 @@ async def counts(call: Call, query: ReadQuery) -> web.StreamResponse:
 
 async def _own_streams(call: Call, query: StreamListing, limit: int) -> StreamsPage:
     """Return a page of the streams that the token may read, merging one listing per token pattern if necessary."""
-    pattern, prefix = _listed(call, query), query.prefix or ""
+    pattern = _listed(call, query)
+    prefix = query.prefix or ""
     system = query.system or prefix.startswith("$") or call.access.names_system(pattern)
     read = partial(call.store.streams.list_page, prefix, after=query.after, count=limit, system=system)
     if pattern is not None or not call.access.patterns:

@@ -77,7 +77,8 @@ async def listing(call: Call, query: ReadQuery) -> web.StreamResponse:
 )
 async def all_stats(call: Call, query: ReadQuery) -> web.StreamResponse:
     """Respond with the progress of all subscriptions that the token may use."""
-    subscriptions, own = call.store.subscriptions, await own_names(call)
+    subscriptions = call.store.subscriptions
+    own = await own_names(call)
     return call.respond_with_data(
         AllStats([each for each in await subscriptions.all_stats() if each.name in own])
     )
@@ -162,7 +163,8 @@ async def pull(call: Call, query: NoQuery) -> web.StreamResponse:
 
 async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
     """Lease events, or return an empty list if the server shuts down first. Raises the errors of `cancellation.run`."""
-    count, key = call.page_limit(sent.count), call.header(PULL_ID) or ""
+    count = call.page_limit(sent.count)
+    key = call.header(PULL_ID) or ""
     busy = {"busy_streams": sent.busy_streams} if sent.busy_streams else {}
 
     # One coroutine does both the access check and the pull, so the subscription cannot be replaced between them.
@@ -257,7 +259,8 @@ async def ack(call: Call, query: NoQuery) -> web.StreamResponse:
 
 
 async def _acked(call: Call, sent: bodies.Acks) -> int:
-    subscriptions, name = await _own(call), call.subscription
+    subscriptions = await _own(call)
+    name = call.subscription
     if sent.leases is not UNSET:
         return await subscriptions.ack_leases(name, sent.leases)
     if sent.position is not UNSET:
@@ -481,7 +484,8 @@ async def _own(call: Call) -> LocalSubscriptions:
     Call this after reading the request body. Otherwise, while the body arrives, the subscription could be replaced by
     one that the token may not use. Raises Forbidden, NotFound.
     """
-    subscriptions, check = call.store.subscriptions, _check_of(call)
+    subscriptions = call.store.subscriptions
+    check = _check_of(call)
     if check is not None:
         check(await subscriptions.get(call.subscription))
     return subscriptions

@@ -57,8 +57,12 @@ class Command(Generic[S]):
         command_id: str | int | UUID | None,
         clock: Clock = _CLOCK,
     ) -> None:
-        self._store, self._fold, self._stream_id, self._clock = store, fold, plain_text(stream_id), clock
-        self._streams, self._run = fold.calls.streams, fold.calls.run
+        self._store = store
+        self._fold = fold
+        self._stream_id = plain_text(stream_id)
+        self._clock = clock
+        self._streams = fold.calls.streams
+        self._run = fold.calls.run
         self._id = str(command_id) if isinstance(command_id, (UUID, int)) else plain_text(command_id)
         self._seen = False
         check_writable_stream_id(self._stream_id, UNLIMITED)
@@ -77,7 +81,8 @@ class Command(Generic[S]):
     ) -> Appended:
         """Decide until an append succeeds, or until conflicts have lasted for `timeout_ms`."""
         check_range("timeout_ms", timeout_ms, 0, MAX_VERSION)
-        deadline_ms, conflicts = self._clock.monotonic_ms() + timeout_ms, 0
+        deadline_ms = self._clock.monotonic_ms() + timeout_ms
+        conflicts = 0
         outcome = await self._attempt(decision)
         while not isinstance(outcome, Appended) and self._clock.monotonic_ms() < deadline_ms:
             conflicts += 1
@@ -150,7 +155,8 @@ class Command(Generic[S]):
         """Apply the events' stored form to a copy of the state. An event that fails here would fail every load."""
         fold = self._fold
         matches = compile_query(fold.source) if isinstance(fold.source, Query) else None
-        trial, now_us = copy_of(fold.state), self._clock.epoch_ms() * 1_000
+        trial = copy_of(fold.state)
+        now_us = self._clock.epoch_ms() * 1_000
         for number, new in enumerate(events, 1):
             stored = prepare(new, UNLIMITED, number.to_bytes(16), refuse_if_unreadable)
             event = Event(
@@ -171,7 +177,9 @@ class Command(Generic[S]):
                 apply(trial, event, "the provisional version")
 
     async def _append(self, events: list[NewEvent]) -> Appended:
-        fold, streams, stream_id = self._fold, self._streams, self._stream_id
+        fold = self._fold
+        streams = self._streams
+        stream_id = self._stream_id
         query = fold.source if isinstance(fold.source, Query) else None
         if not events:
             version = fold.version if query is None else await self._run(streams.get_version(stream_id))

@@ -29,7 +29,8 @@ _OF_THE_MOMENT: Final = (date, time, UUID)
 @lru_cache(maxsize=256)
 def definition_of(cls: type) -> dict[str, str]:
     """Return the further metadata of this class's snapshots. It is the same in every process."""
-    defaults, layout = {repr(_default(None, cls))}, set[str]()
+    defaults = {repr(_default(None, cls))}
+    layout: set[str] = set()
     for path, each in _classes(cls, "", ()):
         defaults |= {f"{path}{name}={_default(*default)}" for name, default in _declared(each).items()}
         if issubclass(each, Enum):  # A member is stored by its value, which `auto()` takes from its place.
@@ -51,7 +52,8 @@ def _classes(hint: Any, path: str, outer: tuple[Any, ...]) -> Iterator[tuple[str
     """Yield each class within a type, with its path. Unlike a kind, this looks behind aliases and generic bases."""
     if hint is None or hint in outer:
         return
-    cls, outer = get_origin(hint) or hint, (*outer, hint)
+    cls = get_origin(hint) or hint
+    outer = (*outer, hint)
     given = [each for base in (hint, *getattr(cls, "__orig_bases__", ())) for each in get_args(base)]
     for each in (*given, getattr(cls, "__supertype__", None), getattr(cls, "__value__", None)):
         yield from _classes(each, path, outer)

@@ -76,8 +76,10 @@ class Fold(Generic[S]):
     def __init__(self, calls: Calls, source: str | Query, cls: type[S], *, allow_removed: bool) -> None:
         if not (hasattr(cls, "__mro__") and hasattr(cls, "apply")):
             raise TypeError(f"the state must be a class with a method `apply(event)`, not {cls!r:.80}")
-        self.calls, self.source = calls, source
-        self._cls, self._allow_removed = cls, allow_removed
+        self.calls = calls
+        self.source = source
+        self._cls = cls
+        self._allow_removed = allow_removed
         self._begin()
         self._kind = kind_for(self.state)
         self._begins_at = 0
@@ -86,14 +88,16 @@ class Fold(Generic[S]):
 
     def _begin(self, state: S | None = None, version: int = NO_STREAM) -> None:
         self.state = initial(self._cls) if state is None else unshared(state)
-        self.version, self.position = version, 0
+        self.version = version
+        self.position = 0
         self.skips_events = version > 0 or isinstance(self.source, Query)
         """Whether the stream may have readable events that `watch` did not get."""
         # Until a stream has a snapshot, retention may remove the events that the state needs. That early snapshot
         # does not postpone the regular ones, on which a program may rely when it scavenges.
         regular = version if version + 1 >= SNAPSHOT_EVERY else NO_STREAM
         self._snapshot_due = 0 if state is None else regular + SNAPSHOT_EVERY
-        self._began_at, self._is_whole = version, True
+        self._began_at = version
+        self._is_whole = True
 
     async def catch_up(self) -> S:
         """Apply the events that the state lacks, and return it. Raises BeginningRemoved and EventsLost."""
@@ -115,7 +119,8 @@ class Fold(Generic[S]):
 
     async def _load_stream(self, stream_id: str) -> None:
         """Start from a snapshot of this class, or else from the first event, or else from one of an earlier class."""
-        run, snapshots = self.calls.run, self.calls.snapshots
+        run = self.calls.run
+        snapshots = self.calls.snapshots
         saved: list[Snapshot] = []
         if self._kind is not None:
             with suppress(NotFound):
@@ -217,7 +222,8 @@ class Fold(Generic[S]):
             self.watch(page.events)
             self._apply(page.events[1:] if first == self.version else page.events)
             if page.events:
-                self.version, self.position = page.events[-1].version, page.events[-1].position
+                self.version = page.events[-1].version
+                self.position = page.events[-1].position
             start = page.next
         return True
 
@@ -261,7 +267,9 @@ class Fold(Generic[S]):
                     )
 
     async def _save(self, stream_id: str) -> None:
-        run, snapshots, cls = self.calls.run, self.calls.snapshots, self._cls
+        run = self.calls.run
+        snapshots = self.calls.snapshots
+        cls = self._cls
         earlier = await run(snapshots.list(stream_id))
         if any(each.version > self._began_at and self._own(each) is not None for each in earlier):
             return  # Another call was faster.

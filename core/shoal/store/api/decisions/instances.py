@@ -83,7 +83,8 @@ def _is_class_var(cls: type, name: str) -> bool:
     for owner in cls.__mro__:
         with suppress(NameError):  # Python 3.14 evaluates the annotations only now.
             if name in (hints := get_annotations(owner)):
-                module, words = sys.modules.get(owner.__module__), re.findall(r"\w+", str(hints[name]))
+                module = sys.modules.get(owner.__module__)
+                words = re.findall(r"\w+", str(hints[name]))
                 return any(word == "ClassVar" or getattr(module, word, None) is ClassVar for word in words)
     return False
 

@@ -46,7 +46,8 @@ def kind_for(initial: State) -> str | None:
 
     The name of the module is left out, because it changes when a script is imported.
     """
-    revision, cls = getattr(initial, "snapshot_revision", None), type(initial)
+    revision = getattr(initial, "snapshot_revision", None)
+    cls = type(initial)
     return None if revision is None else f"{cls.__name__}/{revision}({_listed_fields(cls)})"
 
 
@@ -102,7 +103,8 @@ def differences(value: Any, copy: Any, path: str, seen: set[int]) -> Iterator[st
         if id(value) in seen:
             yield f"{path} is shared with another field, but would be read back as a copy"
         seen.add(id(value))
-    parts, copied = parts_of(value), parts_of(copy)
+    parts = parts_of(value)
+    copied = parts_of(copy)
     if not parts and not copied and value != copy:
         yield f"{path} would be read back with another value"
     for name, part in parts.items():

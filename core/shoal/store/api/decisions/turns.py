@@ -22,7 +22,9 @@ class Turn:
     def __init__(self, store: object, stream_id: str, source: str | Query) -> None:
         # Decisions with the same query conflict in whichever streams they append.
         self._queues = [stream_id, (repr(source),)] if isinstance(source, Query) else [stream_id]
-        self._store_id, self._held, self.is_open = id(store), list[asyncio.Lock](), True
+        self._store_id = id(store)
+        self._held = list[asyncio.Lock]()
+        self.is_open = True
         self._loop: asyncio.AbstractEventLoop | None = None
         if (outer := _LATEST.get()) is not None and outer.is_open:
             self._queues = []  # A decision that has a turn calls `decide`, which must not wait for its own caller.

@@ -34,12 +34,14 @@ async def slow(bench: Bench) -> list[Row]:
         for node in lab.nodes:
             await node.set_disk_faults(DiskFaults(sync_delay_ms=_SYNC_DELAY_MS))
         await asyncio.sleep(_PAUSE_S)
-        leader, term = await _leader(lab), await lab.term()
+        leader = await _leader(lab)
+        term = await lab.term()
         began = time.monotonic()
         stalls = await _stall_periodically(lab, (leader + 1) % len(lab.nodes), bench.sizes.slow_disk_s)
         ended = time.monotonic()
         elections = lab.elections_since(term)
-    acknowledged, longest_s = watched.acknowledged(began, ended), watched.longest_outage(began, ended)
+    acknowledged = watched.acknowledged(began, ended)
+    longest_s = watched.longest_outage(began, ended)
     return [slow_row(elections, ended - began, stalls, acknowledged, longest_s)]
 
 
@@ -53,7 +55,8 @@ def slow_row(elections: int, seconds: float, stalls: int, acknowledged: int, lon
 
 async def _stall_periodically(lab: LabCluster, follower: int, seconds: float) -> int:
     """Stall the follower's disk in the middle of each minute, at least once. Returns the number of stalls."""
-    end, stalls = time.monotonic() + seconds, 0
+    end = time.monotonic() + seconds
+    stalls = 0
     while (left := end - time.monotonic()) > 0:
         turn = min(_MINUTE_S, left)
         await _watch_terms(lab, turn / 2)

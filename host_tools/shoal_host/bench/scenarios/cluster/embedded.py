@@ -170,7 +170,8 @@ async def measure_reads(store: LocalStore, peer: Peer) -> Reads:
 @asynccontextmanager
 async def embedded_member(places: list[Place]) -> AsyncIterator[tuple[ClusterNode, LocalStore]]:
     """Run the first member in this process and the others as `shoald`."""
-    own, others = places[0], places[1:]
+    own = places[0]
+    others = places[1:]
     values = {
         "data_dir": str(own.data_dir),
         "node_id": own.node_id,
@@ -199,7 +200,8 @@ async def embedded_member(places: list[Place]) -> AsyncIterator[tuple[ClusterNod
 
 async def take_role(member: ClusterNode, places: list[Place], side: Side) -> None:
     """Transfer the leadership until the embedded member has the role `side`. Raises TimeoutError."""
-    own, urls = places[0].node_id, {place.node_id: place.url for place in places}
+    own = places[0].node_id
+    urls = {place.node_id: place.url for place in places}
     wanted = own if side == "leader" else places[1].node_id
     async with asyncio.timeout(_TIMEOUT_S):
         while (leader := member.node.driver.core.leader) is None or (leader == own) != (side == "leader"):

@@ -33,7 +33,8 @@ def binary() -> str | None:
 async def servers(bench: Bench) -> AsyncIterator[list[int]]:
     """Run three members, and yield their client ports. Raises JobFailed."""
     ports = free_ports(2 * NODES)
-    clients, peers = ports[:NODES], ports[NODES:]
+    clients = ports[:NODES]
+    peers = ports[NODES:]
     everyone = ",".join(f"e{number}=http://127.0.0.1:{port}" for number, port in enumerate(peers))
     async with AsyncExitStack() as stack:
         directory = stack.enter_context(bench.scratch("etcd"))

@@ -127,7 +127,8 @@ async def _cpu_row(cluster: LocalCluster, servers: NatsServers, seconds: float, 
         (sum(process.cpu_times()[:2]) - earlier) * 1e6 / (sent.requests * batch)
         for process, earlier in zip(nodes + brokers, before, strict=True)
     ]
-    nodes_us, servers_us = used_us[: len(nodes)], used_us[len(nodes) :]
+    nodes_us = used_us[: len(nodes)]
+    servers_us = used_us[len(nodes) :]
     what = f"JetStream, 64 outputs feed three nodes, {batch} per request: CPU time of the busiest node"
     pairs = [(max(nodes_us), max(sum(servers_us), 1e-3))]
     details = {"nodes_us": nodes_us, "servers_us": servers_us, "events_per_s": sent.rate * batch}
@@ -147,12 +148,14 @@ async def killed(bench: Bench) -> list[Row]:
 
 async def new_node(bench: Bench) -> list[Row]:
     """Measure how long a new node takes to become ready when JetStream already holds a large store."""
-    large, pairs = await bench.large(), []
+    large = await bench.large()
+    pairs = []
     async with AsyncExitStack() as stack:
         directory = stack.enter_context(bench.scratch("jetstream-new-node"))
         async with shoald(large.data_dir) as source:
             await call(backup.Saved, backup.save, str(directory), source.port)
-        servers, file = await stack.enter_async_context(nats.running(bench)), str(directory / "backup")
+        servers = await stack.enter_async_context(nats.running(bench))
+        file = str(directory / "backup")
         await first_line_after_s("-m", "shoal_host.cli", "restore", file, "--nats", ",".join(servers.urls))
         for place in await shoal_nodes.places(directory):
             copy = await bench.run_job(backup.Saved, download, servers.urls[0])

@@ -62,7 +62,8 @@ async def publisher(port: int) -> AsyncIterator[Append]:
 
     await _make_stream(port)
     async with await nats.connect(f"nats://127.0.0.1:{port}") as client:
-        jetstream, numbers = client.jetstream(timeout=_READY_S), count()
+        jetstream = client.jetstream(timeout=_READY_S)
+        numbers = count()
         yield lambda: jetstream.publish(f"{_STREAM}.plain", payload_json(next(numbers)))
 
 
@@ -114,7 +115,8 @@ def _writer(jetstream: Any, subject: str) -> Append:
 
     async def append() -> None:
         nonlocal last
-        data, headers = payload_json(next(numbers)), {_EXPECTED: str(last)}
+        data = payload_json(next(numbers))
+        headers = {_EXPECTED: str(last)}
         while True:
             try:
                 ack = await jetstream.publish(subject, data, headers=headers)

@@ -84,7 +84,8 @@ async def _append(
     store: RemoteStore, stream_id: str, ack_log: AckLog, number: int, stop: asyncio.Event
 ) -> None:
     """Append events until `stop` is set. After an error, switch to a new stream: the old one's version is unknown."""
-    append, turn = writer(store, stream_id), 0
+    append = writer(store, stream_id)
+    turn = 0
     while not stop.is_set():
         began = time.monotonic()
         try:

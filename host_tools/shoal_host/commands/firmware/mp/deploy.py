@@ -72,7 +72,8 @@ def deploy(
     settings = load_settings(mp_dir, name)
     program = read_program(app_dir, compiled=False)  # validate before interrupting the device
     warnings = confirm_application(app_dir)
-    compiled, retries = False, 0
+    compiled = False
+    retries = 0
     with warning_of(warnings, as_json=as_json), steps(quiet=as_json or port is None) as step:
         if port and not folder:
             step("connecting")
@@ -132,7 +133,9 @@ def image(
     in .uf2, the image is in the UF2 format. The image contains the device's key. Writing the image to a device erases
     the device's event log.
     """
-    settings, geometry, is_uf2 = load_settings(mp_dir, name), BOARDS[board], file.suffix.lower() == ".uf2"
+    settings = load_settings(mp_dir, name)
+    geometry = BOARDS[board]
+    is_uf2 = file.suffix.lower() == ".uf2"
     warnings = confirm_application(app_dir)
     with warning_of(warnings, as_json=as_json), steps(quiet=as_json) as step:
         step("building the file system")

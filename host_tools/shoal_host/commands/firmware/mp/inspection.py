@@ -43,7 +43,8 @@ def list_(target: Target, *, as_json: bool) -> None:
             errors[what] = error
             return None
 
-    ports, devices = attempt("ports", serial_ports), attempt("devices", lambda: registered_devices(target))
+    ports = attempt("ports", serial_ports)
+    devices = attempt("devices", lambda: registered_devices(target))
     reasons = {what: "; ".join(filter(None, (str(error), advice(error)))) for what, error in errors.items()}
     if as_json:
         print_json({"ports": ports, "devices": devices, "errors": reasons})

@@ -135,7 +135,8 @@ def _wifi(ssid: str) -> Wifi:
 
 
 def _show(settings: Settings, file: Path, *, as_json: bool) -> None:
-    name, loopback = settings.name, has_loopback(settings.urls)
+    name = settings.name
+    loopback = has_loopback(settings.urls)
     if as_json:
         print_json(
             {

@@ -136,7 +136,8 @@ class Catalogue:
         changes = Changes(
             {each: self._sources.get(each, []) for each in self._changed}, self._filters_changed
         )
-        self._changed, self._filters_changed = set(), False
+        self._changed = set()
+        self._filters_changed = False
         return changes
 
     def _read_description(self, source: str, payload: bytes) -> list[str]:

@@ -112,7 +112,8 @@ def parse(source: str, payload: bytes) -> Parsed | None:
         # The entity moves to another discovery topic. Its publisher empties this one afterwards.
         return None
     device = _expanded(root.get("device"))
-    identifier, device_name = _identifier(device), as_text(device.get("name"))
+    identifier = _identifier(device)
+    device_name = as_text(device.get("name"))
     by_topic: dict[str, dict[str, FieldDescription]] = {}
     refusals = []
     for platform, entity in _entities(source.split("/")[1], root):
@@ -206,7 +207,8 @@ def _state_template(platform: str, entity: dict[str, Any]) -> Any:
 
 
 def _state(platform: str, entity: dict[str, Any], device_name: str | None, template: Any) -> FieldDescription:
-    label, quantity = as_text(entity.get("name")), as_text(entity.get("device_class"))
+    label = as_text(entity.get("name"))
+    quantity = as_text(entity.get("device_class"))
     # Older publishers put the device's name in front of the entity's.
     if (
         label
@@ -235,7 +237,8 @@ def _state(platform: str, entity: dict[str, Any], device_name: str | None, templ
             for word in _STATE_WORDS[platform]
         }
         return FieldDescription(label, words={key: word for key, word in states.items() if key})
-    state_class, unit = entity.get("state_class"), as_text(entity.get("unit_of_measurement"))
+    state_class = entity.get("state_class")
+    unit = as_text(entity.get("unit_of_measurement"))
     if quantity == "power" and unit in ("Wh", "kWh"):  # Z-Wave JS UI has called its energy meters so
         quantity = "energy"
     return FieldDescription(

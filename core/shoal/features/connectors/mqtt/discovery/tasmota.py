@@ -63,7 +63,9 @@ _STATE: Final[dict[FieldPath, FieldDescription]] = {
 def parse(_source: str, payload: bytes) -> Parsed:
     """Read a device's discovery message. Raises ValueError."""
     config = object_in(payload)
-    pattern, own, prefixes = config.get("ft"), config.get("t"), as_list(config.get("tp"))
+    pattern = config.get("ft")
+    own = config.get("t")
+    prefixes = as_list(config.get("tp"))
     if len(prefixes) < 3 or any(
         type(each) is not str or len(each) > 200 for each in (pattern, own, prefixes[2])
     ):

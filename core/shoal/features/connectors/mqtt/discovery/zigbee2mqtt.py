@@ -32,7 +32,8 @@ _FIELD_BYTES: Final = 1 << 20
 _COMMAS: Final = 600_000
 """Limits the memory for the entries of a list. A real one has a comma in every 20 bytes or so."""
 _DEPTH: Final = 4
-_PUBLISHED, _SETTABLE = 1, 2
+_PUBLISHED = 1
+_SETTABLE = 2
 _COUNTERS: Final = frozenset({"energy", "produced_energy", "water_consumed", "precipitation"})
 _NO_COUNTER: Final = re.compile("yesterday|last|previous|balance|remain")
 _OPENINGS: Final = {"OPEN": "open", "OPENED": "open", "CLOSE": "closed", "CLOSED": "closed"}
@@ -117,7 +118,8 @@ def _device(base: str, entry: msgspec.Raw) -> StreamDescription | None:
 def _fields(exposes: Any, steps: FieldPath, kind: Any, depth: int) -> Iterator[tuple[str, FieldDescription]]:
     """Yield the published properties. `kind` is the type of the entry that has them as its features."""
     for expose in map(as_object, as_list(exposes) if depth else ()):
-        key, access = expose.get("property"), expose.get("access")
+        key = expose.get("property")
+        access = expose.get("access")
         path = (*steps, key) if type(key) is str and key else steps
         if "features" in expose:
             # Only a composite puts its features into an object of their own.
@@ -133,7 +135,8 @@ def _field(expose: dict[str, Any], kind: Any, *, is_settable: bool) -> FieldDesc
     unit = as_text(expose.get("unit"))
     is_binary = expose.get("type") == "binary"
     on, off = (as_state(expose.get(key)) if is_binary else None for key in ("value_on", "value_off"))
-    quantity, words = "temperature" if name == "local_temperature" else name, None
+    quantity = "temperature" if name == "local_temperature" else name
+    words = None
     if name == "state" and kind in _SWITCHES:
         quantity = "switch"
     elif name == "state" and kind == "lock" and on and off:
