@@ -161,10 +161,10 @@ def _decompress_block(block: bytes, window: bytes, max_bytes: int) -> bytes:
 def _compress_block(raw: bytes) -> bytes:
     out = bytearray()
     seen: dict[bytes, int] = {}
-    # LZ4 requires the last match to begin at least 12 bytes before the block's end, and to end at least 5 bytes before
-    # the block's end.
     anchor = 0
     at = 0
+    # LZ4 requires the last match to begin at least 12 bytes before the block's end, and to end at least 5 bytes before
+    # the block's end.
     last_start = len(raw) - 12
     last_end = len(raw) - 5
     while at <= last_start:

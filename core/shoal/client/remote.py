@@ -136,8 +136,8 @@ class RemoteStore(AsyncOnly):
         newer = {"exact": "true" if exact else "false"}
         if until is not None:
             newer["until"] = str(as_sent(parse_timestamp(until, "until")))
-        # The state may contain bytes, which JSON cannot tell from text.
         path = f"{stream_path(stream_id)}/aggregate"
+        # The state may contain bytes, which JSON cannot tell from text.
         accept = {"Accept": CBOR}
         request = partial(Request, "GET", path, consistency=consistency, headers=accept)
         try:

@@ -183,8 +183,8 @@ class HttpTransport:
         """Record the history id of a response, and forget the positions of any other history."""
         if history and self.latest_history not in {"", history}:
             _log.warning("the store was restored or replaced: connect again for calls that name a position")
-            # Spans of the earlier history may still add to the earlier queue.
             self.seen_position = 0
+            # Spans of the earlier history may still add to the earlier queue.
             self.appended = deque(maxlen=self.appended.maxlen)
         self.history, self.latest_history = self.history or history, history or self.latest_history
 

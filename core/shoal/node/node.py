@@ -148,8 +148,8 @@ class Node:
             self._reserve,
             config.data_dir,
             self.helper,
-            wanted_bytes=config.storage.reserve_bytes,
-            needed_bytes=config.storage.segment_bytes,
+            reserve_bytes=config.storage.reserve_bytes,
+            segment_bytes=config.storage.segment_bytes,
             refuse=self._refuse_appends,
             failed=self.fail,
         )

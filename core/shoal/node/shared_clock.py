@@ -89,6 +89,7 @@ class SharedClock:
         if own.quality == "ntp":
             self._known = self._local_time(own.epoch_us, from_operator=False)
             return own
+        # To the rest of the node, "ntp" only means that the time can be trusted.
         return WallReading(self._known.offset_us + self.monotonic_ms() * 1000, "ntp")
 
     def set_time(self, time_us: int) -> None:
@@ -119,15 +120,15 @@ class SharedClock:
         now_ms = self.monotonic_ms()
         # Round the age up, so that a clock reading never seems fresher after being passed from node to node.
         age_s = -((known.since_ms - now_ms) // 1000)
-        source = (
-            "ntp"
-            if own.quality == "ntp"
-            else "peer"
-            if known.hops
-            else "told"
-            if known.from_operator
-            else "held"
-        )
+        if own.quality == "ntp":
+            source = "ntp"
+        elif known.hops:
+            source = "peer"
+        elif known.from_operator:
+            source = "told"
+        else:
+            # This node has lost NTP, and continues from its last synchronised time.
+            source = "held"
         time_us = known.offset_us + now_ms * 1000
         return TimeMessage(time_us, source, known.known_by, known.from_operator, age_s, known.hops)
 
@@ -170,7 +171,9 @@ class SharedClock:
         if known is None:
             return
         if known.from_operator and (before is None or before.offset_us != known.offset_us):
+            # The times of events distrust a clock that jumps, unless an operator has caused the jump.
             self.event_time.allow(self.wall(), self.monotonic_ms())
+        # Peers repeat their reports all the time, so only a new origin, or a new setting, is saved and logged.
         is_other = before is None or (before.known_by, before.from_operator) != (
             known.known_by,
             known.from_operator,

@@ -20,8 +20,7 @@ from shoal.types import LOST_MARK
 
 _TIPS: Final = 8
 """How many possible values of the chain are followed at once."""
-_FIRST_US = -62_135_596_800 * 10**6
-_LAST_US = 253_402_300_799 * 10**6
+_FIRST_US, _LAST_US = -62_135_596_800 * 10**6, 253_402_300_799 * 10**6
 """The years 1 to 9999, which a `datetime` can hold."""
 _decode_json: Final = msgspec.json.Decoder(msgspec.Raw).decode
 

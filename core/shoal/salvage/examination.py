@@ -1,4 +1,8 @@
-"""Decides what one store held when its file was last written, from the file, the backups and the journal."""
+"""Decides what one store held when its file was last written, from the file, the backups and the journal.
+
+The SQL works on the scratch tables that `shoal.salvage.evidence` describes. Above all, `candidate` has every copy of an
+event that was found, and `kept` has the events of the new store. A kept event without a candidate is lost.
+"""
 
 from __future__ import annotations
 
@@ -33,6 +37,12 @@ Step = Callable[[str, int], Callable[[], None]]
 WITHHELD: Final = "withheld"
 """A store's `meta` key. It says that placeholders may stand for deleted events, so no backup may replace them."""
 _SETTINGS: Final = ("policies", "roll_up_ms", "roll_up_removals", CORRECTIONS, WITHHELD)
+_SNAPSHOT_DATA: Final = 3
+_SNAPSHOT_METADATA: Final = slice(5, 7)
+"""The columns of a snapshot's metadata and of its type. A private document has its secrets there."""
+_SUBSCRIPTION_CHECKPOINT: Final = 6
+_REMOVED_POSITION: Final = 2
+_IMPLAUSIBLE_COUNT: Final = 2**61
 _PARTS: Final = {
     "snapshot": "Some snapshots, alarms, connectors or records of devices",
     "subscription": "Some subscriptions",
@@ -81,16 +91,15 @@ class Examination:
                 # A backup leaves secrets out, but the file or the journal may have them.
                 own = documents.get((row[0], row[1]))
                 source = FoundIn.BACKUP
-                if own is not None and own[3] == row[3]:
-                    whole = (*row[:5], *own[5:7])
+                if own is not None and own[_SNAPSHOT_DATA] == row[_SNAPSHOT_DATA]:
+                    whole = (*row[: _SNAPSHOT_METADATA.start], *own[_SNAPSHOT_METADATA])
                     self.evidence.add(table, FoundIn.TREE, (*whole, row_digest(whole)))
             if not self.evidence.add(table, source, row):
                 self.losses.report.dropped.append(f"A row of the table {table} is altered in the backup.")
         newest = chain[0]
         name = self._store.name
-        if (
-            not newest.whole
-        ):  # Only a stream that still has its row in this backup is known not to be deleted.
+        if not newest.whole:
+            # Only a stream that still has its row in this backup is known not to be deleted.
             for tree in (*EVENT_TREES, *COPIED, "stream", "deletion", "reclaim"):
                 self.evidence.gaps[tree].append(Gap(tree, 0, None, None, "the backup is damaged"))
             for table, row in newest.rows(name, "stream"):
@@ -117,14 +126,15 @@ class Examination:
         for _, (name, *_) in evidence.others("snapshot"):
             evidence.claim("stream", 0, name, "snapshot")
         add_logged_names(evidence, self._directory, store)
-        # A backup that is ahead of the file gives only events, because the journal is replayed from the file's entry.
+        # The file is up to date through this entry, which may be later than the last that its meta table names.
         file_index = (
             max(store.applied_index if store.meta else 0, self._directory.catalog_index) or MAX_VERSION
         )
-        limit = store.applied_index if store.meta else file_index
+        # A backup that is ahead of the file gives only events, because the journal is replayed from the file's entry.
+        replay_after = store.applied_index if store.meta else file_index
         # So does one from before an earlier salvage, which may have moved the ends of streams.
         salvaged = max((each or {}).get(RECHAINED, 0) for each in (store.meta, self._directory.catalog))
-        earlier = [each for each in backups if each.same_history and salvaged <= each.index <= limit]
+        earlier = [each for each in backups if each.same_history and salvaged <= each.index <= replay_after]
         self._add_backups(earlier, [each for each in backups if each not in earlier])
         reached = Matcher(evidence, self.names).match(self._directory, store)
         newest = next(iter(earlier), None)
@@ -211,6 +221,7 @@ class Examination:
             tick = self._step(f"reading {backup.file.path.name}", backup.stores[self._key])
             add_rows(evidence, self.names, backup, self._key, position, tick)
         if WITHHELD in meta or not meta:
+            # A placeholder may stand for a deleted event, which a backup must not bring back.
             evidence.execute(
                 "DELETE FROM candidate AS c WHERE source = ? AND EXISTS "
                 "(SELECT 1 FROM candidate WHERE position = c.position AND metadata_type = ? AND source != c.source)",
@@ -252,7 +263,7 @@ class Examination:
             max(int((meta or {}).get("epoch_us", 0)), last_us or 0),
             max(
                 int((meta or {}).get("deleted_ids", 0)),
-                one("SELECT max(total) FROM deletion WHERE total < ?", 2**61) or 0,
+                one("SELECT max(total) FROM deletion WHERE total < ?", _IMPLAUSIBLE_COUNT) or 0,
             ),
         )
         self._find_start(meta, reached, heads_known=counted >= end)
@@ -281,9 +292,11 @@ class Examination:
             "x.position = i.position AND x.stream = i.stream) ORDER BY position DESC",
             stated,
         )
-        marks = [values[6] for _, values in self.evidence.others("subscription")]
-        marks += [values[2] for _, values in self.evidence.others("removed")]
-        end = int(max(stated, counted, verified, listed_twice or 0, *marks))
+        named_positions = [
+            values[_SUBSCRIPTION_CHECKPOINT] for _, values in self.evidence.others("subscription")
+        ]
+        named_positions += [values[_REMOVED_POSITION] for _, values in self.evidence.others("removed")]
+        end = int(max(stated, counted, verified, listed_twice or 0, *named_positions))
         following = "SELECT 1 FROM by_type WHERE position = ?1 UNION SELECT 1 FROM by_id WHERE position = ?1"
         while (not trusted or end > stated) and one(following, end + 1):
             end += 1
@@ -294,10 +307,10 @@ class Examination:
         report = self.losses.report
         end = self.state.position
         index = int((meta or {}).get("applied_index", self._store.created_index - 1))
-        current = meta is not None and meta.get("position") == self.state.position
+        is_meta_current = meta is not None and meta.get("position") == self.state.position
         self.settings = {key: value for key, value in (meta or {}).items() if key in _SETTINGS}
-        if current:
-            self.start = Start(index, index, 0, heads_known)
+        if is_meta_current:
+            self.start = Start(after=index, meta_after=index, heads_known=heads_known)
             return
         if meta is None or not directory.covers(index):
             self.settings.pop("policies", None)  # an outdated policy could remove events that must stay
@@ -317,7 +330,14 @@ class Examination:
         else:  # the replay then reports the entries that are not in the journal as lost
             after = index
             exact = False
-        self.start = Start(after, index, directory.catalog_index, heads_known, exact, meta_current=False)
+        self.start = Start(
+            after=after,
+            meta_after=index,
+            probably=directory.catalog_index,
+            heads_known=heads_known,
+            exact=exact,
+            meta_current=False,
+        )
         if not exact:
             self.losses.new_history = True
             report.unknown.append(f"The last position is not recorded, so events may be lost after {end}.")

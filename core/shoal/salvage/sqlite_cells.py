@@ -10,15 +10,8 @@ import struct
 from collections.abc import Iterator, Sequence
 from typing import Any, Final, NamedTuple
 
-INDEX_INNER = 2
-TABLE_INNER = 5
-INDEX_LEAF = 10
-TABLE_LEAF = 13
-NULL = 1
-INTEGER = 2
-REAL = 4
-TEXT = 8
-BLOB = 16
+INDEX_INNER, TABLE_INNER, INDEX_LEAF, TABLE_LEAF = 2, 5, 10, 13
+NULL, INTEGER, REAL, TEXT, BLOB = 1, 2, 4, 8, 16
 """SQLite's storage classes, as bits of a mask."""
 
 FILE_HEADER_BYTES: Final = 100

@@ -14,9 +14,7 @@ from shoal.salvage.sources import RawFile, read_around_errors
 from shoal.salvage.sqlite_cells import FILE_HEADER_BYTES
 from shoal.salvage.sqlite_wal import PAGE_SIZES, Wal, logged_pages
 
-ROOT_PAGE = 1
-FREE_PAGE = 2
-CHILD_PAGE = 5
+ROOT_PAGE, FREE_PAGE, CHILD_PAGE = 1, 2, 5
 """Types of entries in the pointer map. Types 3 and 4 are overflow pages."""
 
 _MAGIC: Final = b"SQLite format 3\0"

@@ -38,6 +38,8 @@ from shoal.salvage.sqlite_wal import Wal, read_wal
 
 _MOST_LEVELS: Final = 20
 """SQLite does not read deeper trees either."""
+_FIRST_MAPPED_PAGE: Final = 3
+"""In a file with a pointer map, page 2 is that map, and this page is always the root of a tree."""
 _KINDS: Final = (INDEX_INNER, TABLE_INNER, INDEX_LEAF, TABLE_LEAF)
 _RANKS: Final = {type(None): 0, int: 1, float: 1, str: 2, bytes: 3}
 
@@ -175,20 +177,22 @@ class SqliteFile:
         self._auto_vacuum = layout.auto_vacuum
         version = self._pager.user_version
         expected = {name for name, tree in self._known.items() if tree.since <= version}
-        listed = len(rows) == len(items) > 0
-        if version and expected >= stated.keys() and (not listed or len(rows) >= len(expected)):
+        is_schema_whole = len(rows) == len(items) > 0
+        if version and expected >= stated.keys() and (not is_schema_whole or len(rows) >= len(expected)):
             self.schema = version
         differing = sum(layout.roots.get(name, root) != root for name, root in stated.items())
+        # A few roots that differ from the usual layout are damage. More than a quarter mean another layout.
         predicted = layout.roots if 4 * differing <= len(stated) else {}
         roots = {}
-        mapped = self._use_of(3)[0] == ROOT_PAGE  # Noise in the pointer map must not deny that a tree exists.
+        # Noise in the pointer map must not deny that a tree exists.
+        mapped = self._use_of(_FIRST_MAPPED_PAGE)[0] == ROOT_PAGE
         for name in self._known:
             root = predicted.get(name) or stated.get(name, 0)
             use = self._use_of(root)[0] if mapped else 0
-            unknown = self.schema is None and not use and not (listed and len(rows) == len(stated))
-            if name in stated or use == ROOT_PAGE or unknown or (self.schema and name in expected):
+            may_exist = self.schema is None and not use and not (is_schema_whole and len(rows) == len(stated))
+            if name in stated or use == ROOT_PAGE or may_exist or (self.schema and name in expected):
                 roots[name] = root
-        if self._pager.has_header and (roots != stated or not listed or self.schema is None):
+        if self._pager.has_header and (roots != stated or not is_schema_whole or self.schema is None):
             self.problems.append("the file's schema is damaged")
         return roots
 
@@ -201,7 +205,7 @@ class SqliteFile:
             )
 
         def evidence(layout: Layout) -> int:
-            mapped = (self._pager.map_entry(3)[0] == ROOT_PAGE) == layout.auto_vacuum
+            mapped = (self._pager.map_entry(_FIRST_MAPPED_PAGE)[0] == ROOT_PAGE) == layout.auto_vacuum
             return mapped + sum(self._evidence(name, root) for name, root in layout.roots.items())
 
         most = max(map(agreement, layouts))
@@ -421,6 +425,8 @@ def _keys_in_order(shape: Shape, page: Page, bounds: Gap, keys: list[Values | No
                 return keys
     except TypeError:
         pass  # A key is missing, or the keys have different types, which Python does not compare.
+    # This is patience sorting. Of the ascending sequences with n + 1 keys so far, the one that ends lowest ends with
+    # the key `tails[n]`, at the place `ends[n]`. `previous` leads from each place to the one before it in its sequence.
     tails: list[Any] = []
     ends: list[int] = []
     previous: dict[int, int] = {}

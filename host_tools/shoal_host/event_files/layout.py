@@ -1,4 +1,14 @@
-"""Finds a table's header row, which may have title lines above it and rows of units below it."""
+"""Finds a table's header row, which may have title lines above it and rows of units below it.
+
+    Logger,Barn               a title line
+    Serial,12345              another, although it is as wide as the table
+    Time,Temperature          the header
+    UTC,°C                    a row of units
+    2026-01-10 10:00,4.5      the first row of data
+
+`_headers` yields each line that could be the header, `_best` chooses one, and `_unit_rows` counts the units below it.
+A *value* is a number, a date or a time. A line is left out only on clear signs, because it could be data.
+"""
 
 from __future__ import annotations
 
@@ -250,6 +260,7 @@ def _headers(sample: list[str], form: TableOptions) -> Iterator[_Header]:
                 continue
             header = _Header(at, separator, names, list(rows))
             first_match = first_match or header
+            # The first line with the user's columns counts. So does a later one, if the first looks like a title.
             is_named = bool(form.literal_names) and (
                 first_match.at == at
                 or (not header.has_values and (first_match.has_values or not first_match.fitting))
@@ -282,16 +293,20 @@ def _follows_titles(header: _Header, above: list[list[str]], *, after_gap: bool)
         return False
     if not above:
         return header.fitting >= min(header.at, 2, len(header.below))
+    # In `Time,Temperature` above `UTC,°C`, the first line is the header, and not a title.
     could_be_units = len(above[0]) == len(names) and all(map(_UNIT.fullmatch, filter(None, names[1:])))
     if len(values) != len(names) or could_be_units:
         return False
     as_wide = [row for row in (fitted(row, names) for row in above) if len(row) == len(names)]
     times = [at for at, name in enumerate(names) if _TIME_NAME.search(name) and TIME.match(values[at])]
     if times:
+        # A line above with a time in the column of times would be data.
         return not any(TIME.match(row[at]) for row in as_wide for at in times)
     only_values = all(map(VALUE.match, filter(None, values)))
     if as_wide:
+        # Lines such as `Serial,12345` are titles if the rows of data have no words.
         return only_values and all(not VALUE.match(row[0]) and any(map(VALUE.match, row)) for row in as_wide)
+    # A line such as `Exported: 2026,by,Barn` is a title if an empty line follows it.
     has_details = bool(re.search(r"[\d:]", "".join(above[0])))
     return only_values or _unit_rows(header, TableOptions()) > 0 or (after_gap and has_details)
 
@@ -335,6 +350,7 @@ def _unit_rows(header: _Header, form: TableOptions) -> int:
 
 
 def _has_units(row: list[str], header: _Header, form: TableOptions) -> bool:
+    """Return whether a row below the header has units, as `UTC,°C` has, and not failed readings, as in `NAN,NAN`."""
     names = header.names
     row = fitted(row, names)
     times = [find_columns(name, names)[0] for name in form.time_columns]
@@ -347,7 +363,7 @@ def _has_units(row: list[str], header: _Header, form: TableOptions) -> bool:
         return _has_units_beside_time(row, " ".join(row[at] for at in times), numbers, header.first_values)
     words = [row[at] for at in numbers or range(len(row)) if row[at]]
     others = [cell for at, cell in enumerate(row) if at not in numbers]
-    # ambiguous: a "-" cell occurs in rows of units and in rows of data.
+    # A "-" occurs both in rows of units and in rows of data.
     if all(map(NO_READING.fullmatch, words)):
         return bool(others) and not any(others) and set(words) == {"-"}
     return (any if numbers else all)(_UNIT.fullmatch(word) for word in words if word != "-")
@@ -358,12 +374,14 @@ def _has_units_beside_time(row: list[str], time: str, numbers: set[int], values:
 
     `time` is the text in the row's time columns, and may be empty.
     """
+    # Two digits are the sign of a real time, except in the name of a zone or a format, such as UTC+01:00 or ISO 8601.
     if VALUE.fullmatch(time.strip()) or re.search(
         r"\d\d", re.sub(r"[+\u2212-]\d\d?:?\d\d\b|(UTC|GMT) ?.[\d:]+|8601|1970|24 ?h", "", time)
     ):
         return False
     if zones_in(time) or _TIME_UNIT.search(time) or any(map(_UNIT.fullmatch, set(time.split()) - {"-"})):
         return True
+    # In a column of texts, a word such as "m" may be data. In a column of numbers, any single word is a unit.
     texts = {
         at for at, cell in enumerate(values) if cell and not (VALUE.match(cell) or NO_READING.fullmatch(cell))
     }

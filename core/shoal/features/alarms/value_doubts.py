@@ -22,7 +22,7 @@ class Unreadable(NamedTuple):
     """A value that says nothing about the condition."""
 
     order: tuple[int, int]
-    """The time and the position of its event. Only a later value ends the problem."""
+    """The time and the position of its event. A value that is dated earlier does not end the problem."""
     problem: str
 
 

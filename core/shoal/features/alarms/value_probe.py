@@ -63,7 +63,7 @@ class ValueProbe(EventProbe[ValueCondition]):
 
         self._doubts = Doubts()
         self._searched_for_text: set[str] = set()
-        """The streams whose past was searched for the text of `equals`. Each is searched once."""
+        """The streams whose past was searched for the text of `equals`, and need not be searched again."""
         self._warned_of: str | None = None
         """The stream that `warning` is about, as `Doubts.warning` returns it."""
 
@@ -82,7 +82,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         self.warning, self._warned_of = self._doubts.warning(self._condition.field, scanning=self.scanning)
 
     def _scan_again(self, reworded: Collection[str]) -> None:
-        """Read these streams again, because the alarm's word may now stand for a state that they are already in."""
+        """Read these streams again, because their states have new names, such as "wet", which `equals` may match."""
         for stream_id in reworded:
             self._timelines.pop(stream_id, None)
         if self._doubts.stream_with_value in reworded:
@@ -109,6 +109,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         remaining = SEARCHED_EVENTS
 
         def take(event: Event) -> int | None:
+            """Return `EARLIEST_US` to read further back, or None to stop."""
             nonlocal remaining
             remaining -= 1
             value = self._fields.value(event, self._condition.field)
@@ -158,7 +159,8 @@ class ValueProbe(EventProbe[ValueCondition]):
         batch: list[tuple[Event, Value]] = []
         while after < head:
             events, after = await self._read_values(after)
-            await self.sensors.follow_names()  # one of the events may be the first of a namesake
+            # An event may be the first of a sensor that has the same title as another, and needs telling apart.
+            await self.sensors.follow_names()
             for event, value in events:
                 if batch and self._ends_batch(batch[-1][0], event, len(batch)):
                     await self._evaluate_batch(batch)
@@ -207,6 +209,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         if event.lost:  # a placeholder is selected whatever the type, and is not a sign of a misspelt field
             return None
         self._doubts.has_events = True
+        # The empty tuple stands for an object or an array.
         if (value := self._fields.value(event, self._condition.field)) not in {None, ()}:
             self.sensors.add(event)
         self.sensors.heard(event.stream_id)
@@ -251,7 +254,7 @@ class ValueProbe(EventProbe[ValueCondition]):
             self._observe(stream_id, timeline.latest, held_ms, age, is_past=True)
 
     async def _evaluate_event(self, event: Event, value: Value) -> None:
-        """Add a new event to its timeline. It is observed if it is the newest, and else can only move a wait."""
+        """Add a new event to its timeline. A late one can only change how long the condition has held."""
         stream_id = event.stream_id
         now = self._clock.wall()
         time_us = time_of(event, now)
@@ -264,7 +267,7 @@ class ValueProbe(EventProbe[ValueCondition]):
                 self._cache_timeline(stream_id, Timeline())
         timeline = self._timelines[stream_id]
         timeline.follow_clock(time_us, now.epoch_us)
-        # An event that was not backdated counts as the newest reading, even if the clock was set back.
+        # An event that was not backdated is the newest, so it ends an earlier problem even if the clock was set back.
         if live:
             self._doubts.unreadable.pop(stream_id, None)
         if (reading := self._reading(event, value, time_us, timeline)) is None:
@@ -308,6 +311,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         problem = why_incomparable(value) if compared is None else None
         is_usable = compared is not None and self.sensors.accept(stream_id, value, time_us, wording)
         if compared is not None and not compared[0]:
+            # The condition does not hold, but that is doubtful if the sensor has never announced such a state.
             problem = unannounced(self._condition, value, wording)
             # An unusable value can begin an incident, but not end one.
             if not is_usable:

@@ -51,7 +51,7 @@ class Progress(NamedTuple):
 
 
 def contradicts(batch: Batch, mark: HighWaterMark) -> bool:
-    """Return whether the batch conflicts with the stored records, by having a different CRC for the last one."""
+    """Return whether the batch has a different CRC for the last stored record."""
     return _crcs(batch).get(mark.hwm, mark.crc) != mark.crc
 
 
@@ -75,7 +75,9 @@ def advance(
     """Compare a device's batch with the records already received, and return what to store.
 
     The result has the new records, notices such as `device.gap`, and the updated high-water marks. It is None if no
-    record is new, or if the batch conflicts with the stored records.
+    record is new, or if the batch `contradicts` the stored records.
+
+    A device whose flash no longer fits the stored records takes a new log id, and names the former one as `parent`.
     """
     mark = marks.of(log)
     records = [record for record in batch.records if record.seq > mark.hwm]
@@ -90,6 +92,7 @@ def advance(
         notices.append(Notice("device.diverged", facts))
     if batch.first > covered + 1:
         notices.append(Notice("device.gap", {"log": log, "first": covered + 1, "last": batch.first - 1}))
+    # One device never returns to a former log. If an older log advances, two devices probably share a name and a key.
     alternates = mark in marks.logs[1:]
     if alternates and (conflict_ms is None or abs(now_ms - conflict_ms) >= CONFLICT_PAUSE_MS):
         conflict_ms = now_ms

@@ -439,8 +439,8 @@ class _Refusal(asyncio.Protocol):
     """Ends a connection beyond the limit with 503. An `EventSource` gets no response, so that it tries again."""
 
     def __init__(self, server: Connections, transport: asyncio.BaseTransport) -> None:
-        # uvloop's transport implements WriteTransport without subclassing it.
         self._server = server
+        # uvloop's transport implements WriteTransport without subclassing it.
         self._transport = cast("asyncio.WriteTransport", transport)
         self._timer = asyncio.get_running_loop().call_later(_LINGER_S, self.respond)
         transport.set_protocol(self)

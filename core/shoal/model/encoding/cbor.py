@@ -29,22 +29,14 @@ MAX_DIGITS: Final = 4300
 LEAST_INTEGER: Final = 1 - 10 ** (MAX_DIGITS - 1)
 GREATEST_INTEGER: Final = 10**MAX_DIGITS - 1
 
-_BYTES = 2
-_TEXT = 3
-_ARRAY = 4
-_MAP = 5
-_TAG = 6
-_OTHER = 7
+_BYTES, _TEXT, _ARRAY, _MAP, _TAG, _OTHER = 2, 3, 4, 5, 6, 7
 _INDEFINITE = 31
-_POSITIVE = 2
-_NEGATIVE = 3
-_DECIMAL = 4
+_POSITIVE, _NEGATIVE, _DECIMAL = 2, 3, 4
 _PAIR = 0x82
 """The first byte of an array with two items."""
 _GREATEST_EXPONENT = 1_000_000_000
 _SMALL = bytes(range(24))
-_MANY = 16
-_MOST = 64 * 1024
+_MANY, _MOST = 16, 64 * 1024
 """A bulk read starts after `_MANY` consecutive small integers, and reads at most `_MOST` bytes at a time."""
 _LITERALS = {20: False, 21: True, 22: None}
 _FLOATS = {25: (">e", 2), 26: (">f", 4), 27: (">d", 8)}

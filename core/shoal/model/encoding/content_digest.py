@@ -22,11 +22,9 @@ DIGEST_BYTES = 16
 
 _encode = msgspec.msgpack.Encoder(order="sorted").encode
 _decode_json = msgspec.json.decode
-_BIG = 1
-_EXACT = 2
+_BIG, _EXACT = 1, 2
 """The msgpack extension codes for an integer beyond 64 bits, and for a number that a double cannot represent."""
-_INT64_MIN = -(1 << 63)
-_UINT64_MAX = (1 << 64) - 1
+_INT64_MIN, _UINT64_MAX = -(1 << 63), (1 << 64) - 1
 _ANY_DEPTH = Limits(depth=1 << 30)
 _Canonical = tuple[str | None, Any]
 

@@ -30,7 +30,7 @@ class FreeSpace:
 
     `refuse` is called with a DiskFull error when appends must stop, and with None when they may resume. Appends resume
     once the node can allocate its file of reserved disk space (see `Reserve`). If no such file is configured, they
-    resume once `needed_bytes` are free.
+    resume once `segment_bytes` are free.
     """
 
     def __init__(
@@ -39,15 +39,15 @@ class FreeSpace:
         data_dir: Path,
         worker: Worker,
         *,
-        wanted_bytes: int,
-        needed_bytes: int,
+        reserve_bytes: int,
+        segment_bytes: int,
         refuse: Callable[[DiskFull | None], None],
         failed: Callable[[BaseException], None],
     ) -> None:
         self._reserve = reserve
         self._worker = worker
-        self._wanted_bytes = wanted_bytes
-        self._needed_bytes = needed_bytes
+        self._reserve_bytes = reserve_bytes
+        self._segment_bytes = segment_bytes
         self._refuse = refuse
         self._failed = failed
         self._loop = asyncio.get_running_loop()
@@ -56,7 +56,8 @@ class FreeSpace:
         self._timer: asyncio.TimerHandle | None = None
         self.full: DiskFull | None = None
         """The reason why appends are refused, or None while they are accepted."""
-        wanted = wanted_bytes * 3 // 2 or needed_bytes
+        # Half as much as the reserve must stay free beside it (see `Reserve.floor_bytes`).
+        wanted = reserve_bytes * 3 // 2 or segment_bytes
         self._why = DiskFull(
             f"the disk is full: once {wanted:,} bytes are free at {data_dir}, appends resume automatically"
         )
@@ -65,9 +66,9 @@ class FreeSpace:
     def appends_need_bytes(self) -> int:
         """The free disk space needed to keep accepting appends, besides the reserve file.
 
-        Returns 0 if appends are already being refused.
+        That is the databases' room to grow, and two segments of the journal. It is 0 while appends are refused.
         """
-        return 0 if self.full is not None else self._wanted_bytes // 2 + 2 * self._needed_bytes
+        return 0 if self.full is not None else self._reserve_bytes // 2 + 2 * self._segment_bytes
 
     def keep(self) -> None:
         """Reserve disk space by allocating a file in the background.
@@ -108,14 +109,15 @@ class FreeSpace:
             self._timer.cancel()
 
     def _hold(self) -> bool:
+        """Try to allocate the reserve, and return whether there is room for appends. Runs on the worker."""
         reserve = self._reserve
-        if not self._wanted_bytes:
-            return self.full is None or reserve.free_bytes >= self._needed_bytes
+        if not self._reserve_bytes:
+            return self.full is None or reserve.free_bytes >= self._segment_bytes
         # Once a removal has released the reserve, the journal has begun its segment, and only the reserve counts.
         if (
             self._journal_waits
             and reserve.held
-            and reserve.free_bytes < self._needed_bytes + reserve.floor_bytes
+            and reserve.free_bytes < self._segment_bytes + reserve.floor_bytes
         ):
             return False
         self._journal_waits = False

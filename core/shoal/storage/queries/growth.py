@@ -39,31 +39,31 @@ _EVENT: Final = """
 
 
 class SampledEvent(NamedTuple):
-    """An event of about `bytes` in the database, and the state of its stream.
-
-    `share` is the stream's part of the store's events from this event on. The stream holds `stream_events`, of which
-    the oldest was recorded at `oldest_us`, and `later_events` are this one and its successors.
-    """
+    """An event, and the state of its stream."""
 
     stream_id: str
     version: int
     bytes: int
+    """About how much space the event takes in the database."""
     share: float
+    """The stream's part of the store's events, from this event on."""
     is_last: bool
     stream_events: int
+    """How many readable events the stream has."""
     oldest_us: int
+    """When the first of those was recorded."""
     later_events: int
+    """How many events the stream has from this one on."""
 
 
 class LargeStream(NamedTuple):
-    """A stream of large events: its latest events, and how many it had gained at each of some times.
-
-    `is_cut` says that events of this stream have been removed.
-    """
+    """A stream of large events."""
 
     latest: list[SampledEvent]
     counts: list[tuple[int, int]]
+    """Pairs of a time in milliseconds, and the events that the stream had gained by then since the earliest time."""
     is_cut: bool
+    """Whether events of this stream have been removed."""
 
 
 @reads(no_payloads)

@@ -4,7 +4,7 @@ The newest events are served from memory, so callers pass bounds that say which 
 field order of `shoal.types.Event`.
 
 A query's decorator `reads` declares which events its result depends on. On a damaged file, that decides whether the
-result can be trusted (see `shoal.storage.extents`). Its argument gets the result, followed by the query's arguments.
+result can be trusted (see `shoal.storage.extents`). It takes a function of the result and the query's arguments.
 """
 
 from shoal.storage.filters import version_after

@@ -24,7 +24,7 @@ from shoal.store.common.ports import NearLimit
 from shoal.types import LOST_MARK, RetentionPolicy, StreamInfo
 
 PAGE_STREAMS: Final = 2_000
-"""How many streams one query looks at. Appends wait for the writer thread meanwhile."""
+"""How many streams one query looks at. It runs on the writer's thread, so appends wait meanwhile."""
 
 MATCHES_PATTERN: Final = (
     f"s.name GLOB :glob AND (substr(s.name, 1, 1) = '{SYSTEM_PREFIX}') = :system AND NOT s.tombstoned"
@@ -35,7 +35,7 @@ _MAY_BE_LARGE: Final = (
     f"(SELECT total(bytes) >= :bytes OR count(*) <= s.version / {BLOCK} - s.visible_from / {BLOCK} "  # noqa: S608 - a constant
     f"FROM stream_size WHERE stream = s.id AND block >= s.visible_from / {BLOCK})"
 )
-"""The blocks' sizes include removed events, and a block without a size is estimated, so this is only an upper bound."""
+"""Holds if the sizes of the stream's blocks reach `:bytes`, or one is missing. They still include removed events."""
 
 
 class _Page(NamedTuple):
@@ -138,7 +138,7 @@ def misdated_streams(
     """Return a page of the streams in which an expired event follows a newer one, and the position to continue after.
 
     Retention removes only the beginning of a stream, so the newer event holds the expired one back. `near_limits`
-    cannot see that. This reads only those blocks of the time index that may have events before `before_us`.
+    cannot see that. This skips the blocks in which the time index shows no event before `before_us`.
     """
     last = connection.execute("SELECT max(position) FROM event").get or 0
     if not after:

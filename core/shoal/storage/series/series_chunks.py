@@ -180,6 +180,7 @@ def _read_fields(
     fields: Sequence[Fields],
 ) -> list[Read]:
     """Return a chunk for each of `fields`. `rows` has those events at `positions` that belong to the series."""
+    # The hash of the last event later shows whether the summary still belongs to this file.
     anchor = positions[-1] if positions else 0
     chunk = Chunk(
         covered.start,

@@ -330,8 +330,8 @@ class PullingConsumer(Consumer):
         self._acks.idle()
 
     async def _pull(self, most: int, busy_streams: Sequence[str]) -> tuple[list[Delivered], int]:
-        # A pull that names busy streams does not wait, because they may be free at any moment.
         count = min(most, self._sizer.count)
+        # A pull that names busy streams does not wait, because they may be free at any moment.
         wait_ms = 0 if busy_streams else WAIT_MS
         pull = partial(self._subscriptions.pull, self.name, count, wait_ms, self.consumer)
         if busy_streams:

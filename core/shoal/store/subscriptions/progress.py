@@ -56,7 +56,7 @@ class Progress:
         self._dispatchers = dispatchers
         """A live view of the running dispatchers. It is empty on a follower."""
         self._counts: dict[str, _Deliveries] = {}
-        """The deliveries of dispatchers that have ended. With them, a counter never falls while the node runs."""
+        """The deliveries of dispatchers that were discarded for being idle, so that this resets no counter."""
         self._lags: dict[str, Lag] = {}
         """The cached counts of unprocessed events. Use `lag_of`, which brings one up to date."""
         self._retries = Retries(context)
@@ -78,6 +78,7 @@ class Progress:
     def keep_counts(self, name: str) -> None:
         """Keep the counters and the position of a dispatcher that is about to be discarded."""
         self._counts[name] = self._delivered(name)
+        # The cached lag takes over how far the dispatcher has come, which may be beyond the checkpoint.
         self.lag_of(state_of(self._context, name))
 
     def delivery_of(self, name: str) -> Delivery | None:

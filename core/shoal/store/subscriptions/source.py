@@ -35,11 +35,15 @@ class EventCursor:
         self._wakeups = wakeups
         self._selector = selector
         self._reached = after
+        """Each matching event up to this position was returned, or is in `_ahead`."""
         self._ahead: deque[Row] = deque()
         self._deletes = context.memory.deletes
+        """The store's count of deletions when the buffer was filled."""
         self._received: list[Row] | None = None
+        """The events that were appended while the cursor listened. It is None while the cursor reads instead."""
         self._received_bytes = 0
         self._missed_after: int | None = None
+        """The position of the last received event, once `_received` has overflowed."""
         self._wake: Callable[[], None] = _ignore
 
     @property
@@ -76,6 +80,7 @@ class EventCursor:
             self._ahead.clear()
         while not self._ahead and self._reached < memory.state.position:
             self._deletes = memory.deletes
+            # The database has the events up to `memory.base`, and memory has the later ones.
             if self._reached < memory.base:
                 await self._read(count)
             else:
@@ -105,6 +110,7 @@ class EventCursor:
         context = self._context
         selector = self._selector
         high = context.memory.base
+        # Memory may forget a deletion that is committed during the read, although the read does not see it.
         readable = context.memory.readable_now()
         limit = max(count, AHEAD_ROWS) if selector.residual is None else RESIDUAL_ROWS
         bounds = Bounds(
@@ -132,6 +138,7 @@ class EventCursor:
         received = self._received
         if received is None or self._missed_after is not None:
             return
+        # A row is offered once for each route that it has, such as two of the selected tags.
         if (received and received[-1][POSITION] == row[POSITION]) or not self._selector.matches(row):
             return
         if len(received) >= RECEIVED_ROWS or self._received_bytes > AHEAD_BYTES:
@@ -192,5 +199,5 @@ def _matching_of_stream(
     low = max(version or 0, head.visible_from)
     rows = queries.stream_rows(connection, stream_id, low, head.version, bounds)
     within = [row for row in rows if row[POSITION] <= bounds.high]
-    full = len(within) == len(rows) and rows and rows[-1][VERSION] < head.version
-    return within, rows[-1][POSITION] if full else bounds.high
+    may_have_more = len(within) == len(rows) and rows and rows[-1][VERSION] < head.version
+    return within, rows[-1][POSITION] if may_have_more else bounds.high

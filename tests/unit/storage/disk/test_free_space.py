@@ -39,8 +39,8 @@ class Disk:
             Reserve(self.files, directory, reserve_bytes),
             directory,
             self.worker,
-            wanted_bytes=reserve_bytes,
-            needed_bytes=SIZE,
+            reserve_bytes=reserve_bytes,
+            segment_bytes=SIZE,
             refuse=self.reported.append,
             failed=self._failed,
         )

@@ -172,8 +172,8 @@ class Discoverer:
         self.live = set()
         self._caught_up = False
         if not resumed or session_began_ms != self._began_ms:
-            # A broker that has lost the session has probably lost its retained messages too, which removes nothing.
             self._began_ms = session_began_ms
+            # A broker that has lost the session has probably lost its retained messages too, which removes nothing.
             self._retained = set()
 
     async def read(self, messages: Sequence[Message]) -> list[Message]:

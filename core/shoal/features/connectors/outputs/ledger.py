@@ -4,8 +4,8 @@ Suppose that an output has sent its events through position 900, and its target 
 target's receipt now says 700, so the output continues after 700. That is right only if the receipt still means what it
 meant when it was written. Three things can change its meaning:
 
-- The output goes back, or unparks events that a receipt has passed over. It then begins a new *round*.
-- This store is restored, so that positions stand for other events. The output then takes a new *name*.
+- The output goes back, or unparks events that a receipt has passed over. It begins a new *round*, under a new name.
+- This store is restored, so that positions stand for other events. The output then takes an unrelated name.
 - A copy of this store's disk writes under the same name. Each *run*, which lasts until the output or its node restarts,
   therefore takes a fencing token. A run that finds a token that it does not know takes a new name too.
 
@@ -32,6 +32,7 @@ class Entry(NamedTuple):
     """A receipt that a target has saved in one round."""
 
     receipt_id: str
+    """The id of the access token that wrote it, a dot, and the output's name."""
     round: int
     """The entry applies only if the target's receipt is of this round or a later one."""
     limit: int | None = None
@@ -50,7 +51,7 @@ class Ledger(msgspec.Struct, frozen=True):
     history: str = ""
     """The history id that this store had when it drew the name."""
     round: int = 0
-    """The current round. It only rises."""
+    """The current round. Under one name, it never falls."""
     entries: tuple[Entry, ...] = ()
     """The last `MAX_ASKED` receipts, oldest first. Only those of the current round have no limit."""
     ahead: dict[str, int] = {}
@@ -83,6 +84,7 @@ class Ledger(msgspec.Struct, frozen=True):
         ahead = {}
         for receipt_id, receipt in receipts.items():
             is_of_this_history = f".{self.sender[:_STEM]}" in receipt_id
+            # The rounds of a former history have ended, so the position that is reached now plays no part.
             if not is_of_this_history and self.held({receipt_id: receipt}, 0) != receipt.position:
                 ahead[receipt_id] = receipt.position
         return replace(self, ahead=ahead)
