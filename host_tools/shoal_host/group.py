@@ -47,7 +47,7 @@ COMMANDS: Final = {
     "input": "sensors.connectors:input_",
     "keys": "firmware.keys:keys",
     "lab": "development.lab:lab",
-    "manual": "start.manual:manual",
+    "manual": "development.manual:manual",
     "mp": "firmware.mp.mp:mp",
     "ota": "firmware.ota:ota",
     "output": "sensors.connectors:output",
@@ -89,7 +89,6 @@ SECTIONS: Final = {
         "read": "Show the events of a stream.",
         "tail": "Show the latest events, and new ones until Ctrl-C.",
         "status": "Show the state of a node, and what needs attention.",
-        "manual": "Read the manual, without a network.",
     },
     "Sensors, alarms and other systems": {
         "input": "Store the messages of an MQTT broker as events.",
@@ -143,6 +142,7 @@ SECTIONS: Final = {
         "bench": "Measure how fast shoal is on this machine.",
         "lab": "Test a cluster under faults, or your own boards.",
         "completion": "Complete commands with the Tab key.",
+        "manual": "Read the manual, without a network.",
     },
 }
 """The commands and summaries that `shoal --help` lists. They are kept here so that help imports no command module."""
@@ -231,5 +231,6 @@ def main() -> None:
     """Work with shoal, an event store for small boards.
 
     Commands talk to the node at --url or SHOAL_URL (default: http://127.0.0.1:4589), with the
-    access token in SHOAL_TOKEN. `shoal COMMAND --help` shows options and examples.
+    access token in SHOAL_TOKEN. `shoal COMMAND --help` shows options and examples, and `shoal manual`
+    has the guides.
     """

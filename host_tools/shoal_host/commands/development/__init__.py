@@ -1,4 +1,4 @@
-"""The group "Development": the benchmark, the lab and shell completion.
+"""The group "Development": the benchmark, the lab, shell completion and the manual.
 
-The work is in `shoal_host.bench` and `lab`.
+The work is in `shoal_host.bench`, `lab` and `manual`.
 """

@@ -1,1 +1,1 @@
-"""The group "Start here": start a node, append and read events, and show its status or the manual."""
+"""The group "Start here": start a node, append and read events, and show its status."""

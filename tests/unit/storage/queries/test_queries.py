@@ -10,6 +10,7 @@ from hypothesis import strategies as st
 from shoal.base.wildcard import compile_wildcard
 from shoal.model.reads.query import compile_query
 from shoal.model.time.timestamps import Span
+from shoal.storage.filters import glob, glob_literal
 from shoal.storage.queries import places, queries
 from shoal.storage.tables.database import open_connection
 from shoal.storage.tables.schema import STORE_MIGRATIONS, migrate
@@ -217,9 +218,9 @@ def test_version_after_returns_the_first_version_past_a_position(connection):
 
 @given(st.text("ab*?[]^-!", max_size=6), st.text("ab*?[]^-!", max_size=6))
 def test_sqlite_globs_match_the_same_text_as_wildcards(connection, pattern, text):
-    matched = connection.execute("SELECT ? GLOB ?", (text, queries.glob(pattern))).fetchone()[0]
+    matched = connection.execute("SELECT ? GLOB ?", (text, glob(pattern))).fetchone()[0]
     assert bool(matched) == compile_wildcard(pattern)(text)
-    literal = connection.execute("SELECT ? GLOB ?", (text, queries.glob_literal(pattern))).fetchone()[0]
+    literal = connection.execute("SELECT ? GLOB ?", (text, glob_literal(pattern))).fetchone()[0]
     assert bool(literal) == (pattern == text)
 
 
