@@ -140,7 +140,7 @@ def test_readme_has_three_commands_that_the_makefile_has() -> None:
 def wrong_citations(text: str) -> Iterator[str]:
     """Yields what `text` cites and the manual lacks: a page, an anchor, or a heading in quotes before its page."""
     text = re.sub(r'"\s*\n\s*f?"', "", text)  # A message may continue in the next string.
-    text = re.sub(r"`shoal manual (\w+/[\w-]+)`", r"docs/\1.md", text)
+    text = re.sub(r"`shoal manual (\w+/[\w-]+)`", r"docs/\g<1>.md", text)
     for heading, name, anchor in re.findall(r"(?:'([^'\n]+)' in )?\bdocs/([\w/-]+\.md)(?:#([\w-]+))?", text):
         page = DOCS / name
         if not page.exists():
