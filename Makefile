@@ -124,7 +124,7 @@ firmware-test: $(SLOW)  ## Build real images and test them in an emulator. .ci/p
 	$(BIN)/pytest tests/firmware -m 'not soak' --timeout=900 --durations=10 $(ARGS)
 
 .PHONY: quick-firmware-test
-quick-firmware-test: $(SLOW)  ## The same, but it boots only the dead card and an update that falls back.
+quick-firmware-test: $(SLOW)  ## The same, but it boots only a dead card and its replacement.
 	$(BIN)/pytest tests/firmware -m 'not soak and not boots' --timeout=900 --durations=10 $(ARGS)
 
 .PHONY: service-test

@@ -60,13 +60,21 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci"))
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
     """Use 1.5 workers per core, because tests spend a third of their time waiting for disks and processes.
 
-    Slow tests wait half of their time, so they get two.
     Use no workers when output goes to the terminal (`-s`), because a worker has no terminal.
     """
     if config.getoption("capture") == "no":
         return 0
-    per_core = 2 if config.getoption("markexpr").startswith("slow") else 1.5
-    return ceil(per_core * len(os.sched_getaffinity(0)))
+    return ceil(1.5 * len(os.sched_getaffinity(0)))
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    """Give each worker its own session if OWN_SESSIONS=1. That is not the default, because it delays Ctrl-C.
+
+    Many kernels share the CPU equally among sessions ("autogroups" in sched(7)). The lab, the benchmark and `shoal up`
+    start each node in its own, so one such node would get as much time as all other tests together.
+    """
+    if hasattr(config, "workerinput") and os.environ.pop("OWN_SESSIONS", "") == "1":
+        os.setsid()
 
 
 @pytest.hookimpl(wrapper=True)

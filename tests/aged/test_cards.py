@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import pytest
+
 from tests.support.aged.boards import NotYet, expect, replace_directory
 from tests.support.aged.checks import check, check_outsiders, lead, settle
 from tests.support.waiting import anything, eventually_sync
@@ -17,6 +19,7 @@ def until_reported(cluster, board, text):
     eventually_sync(attempt, anything, ignoring=NotYet)
 
 
+@pytest.mark.soak(reason="about 40 s of CPU time on a slow machine")
 def test_a_copied_card_is_reported_renamed_and_added(cluster):
     original, copy = cluster["board-3"], cluster.blank_board("board-5")
     original.stop()
@@ -33,6 +36,7 @@ def test_a_copied_card_is_reported_renamed_and_added(cluster):
     check_outsiders(cluster)
 
 
+@pytest.mark.soak(reason="about 40 s of CPU time on a slow machine")
 def test_an_old_copy_from_before_a_replacement_is_put_back(cluster):
     board = cluster["board-3"]
     board.stop()

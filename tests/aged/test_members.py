@@ -56,6 +56,7 @@ def test_the_removed_founder_is_refused_with_its_data_and_added_without_it(clust
     check_outsiders(cluster)
 
 
+@pytest.mark.soak(reason="about 70 s of CPU time on a slow machine")
 def test_a_witness_replaces_a_member_and_lets_the_leader_fail(cluster):
     cluster.add(cluster.new_board("board-5"), "witness")
     check(cluster)
@@ -90,6 +91,7 @@ def test_a_learner_is_added_by_its_address_restarted_and_promoted(cluster):
     check_outsiders(cluster)
 
 
+@pytest.mark.soak(reason="about 35 s of CPU time on a slow machine")
 def test_a_new_node_loses_its_power_while_it_catches_up_and_the_leader_changes(cluster):
     board = cluster.new_board("board-5")
     cluster.start(board)
@@ -105,6 +107,7 @@ def test_a_new_node_loses_its_power_while_it_catches_up_and_the_leader_changes(c
     check_outsiders(cluster)
 
 
+@pytest.mark.soak(reason="about 50 s of CPU time on a slow machine")
 def test_two_nodes_are_added_at_once_and_repeated_steps_change_nothing(cluster):
     boards = [cluster.new_board(name) for name in ("board-5", "board-6")]
     cluster.start(*boards)
@@ -143,6 +146,7 @@ def test_a_member_returns_after_all_the_others_were_replaced(cluster):
     check_outsiders(cluster)
 
 
+@pytest.mark.soak(reason="about 40 s of CPU time on a slow machine")
 def test_a_member_returns_after_the_leader_got_a_new_card(cluster):
     cluster.add(cluster.new_board("board-5"))
     settle(cluster)
@@ -170,6 +174,7 @@ def test_a_member_that_missed_a_replacement_is_needed_to_elect_the_next_leader(c
     check(cluster)
 
 
+@pytest.mark.soak(reason="about 35 s of CPU time on a slow machine")
 def test_a_member_that_was_removed_while_it_was_off_is_told_so_and_added_again(cluster):
     board = cluster["board-3"]
     board.stop()

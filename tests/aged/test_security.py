@@ -6,6 +6,8 @@ import json
 import shutil
 from contextlib import contextmanager
 
+import pytest
+
 from shoal_host.local.cluster_layout import free_port
 from tests.support.aged.boards import NotYet, expect
 from tests.support.aged.checks import check, check_outsiders, lead, settle
@@ -105,6 +107,7 @@ def test_a_member_enrols_a_node_under_the_name_of_the_removed_founder(cluster):
     check_outsiders(cluster)
 
 
+@pytest.mark.soak(reason="about 35 s of CPU time on a slow machine")
 def test_the_keys_of_running_members_are_replaced_while_another_is_off(cluster):
     cluster["board-3"].stop()
     leader, follower = cluster["board-4"], cluster["board-2"]

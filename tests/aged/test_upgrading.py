@@ -15,6 +15,7 @@ OF_LOWER_LEVELS = tuple(kind for kind in EARLIER if LEVELS[kind.rpartition("-")[
 
 
 @pytest.mark.aged(kinds=EARLIER)
+@pytest.mark.soak(reason="about 45 s of CPU time on a slow machine")
 def test_a_rolling_update_is_taken_back_after_a_node_was_replaced(cluster):
     previous = cluster["board-4"].release
     for name in ("board-2", "board-4", "board-3"):

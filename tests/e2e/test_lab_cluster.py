@@ -110,8 +110,8 @@ def test_all_founders_are_replaced_from_complete_and_from_compacted_journals(tmp
     assert {each["copied"] for each in replaced if each["later_leader"]} == {False, True}
 
 
-@pytest.mark.slow
 @pytest.mark.timeout(600)
+@pytest.mark.soak(reason="about 35 s of CPU time on a slow machine")
 def test_a_new_node_that_never_votes_fails_the_run(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     send = LabNode.send
 

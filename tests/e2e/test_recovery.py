@@ -222,7 +222,7 @@ def continue_from_backups(site, advice):
         ("a", old_image, continue_from_backups),
         ("abc", bad_page, replace_member),
         ("abc", damaged_journal, replace_member),
-        ("abc", old_image, continue_from_backups),
+        pytest.param("abc", old_image, continue_from_backups, marks=pytest.mark.soak),
     ],
 )
 def test_the_printed_commands_keep_all_that_any_copy_has_held(tmp_path, names, fault, follow):

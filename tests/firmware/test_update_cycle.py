@@ -1,7 +1,6 @@
 """Tests firmware updates of a real image in QEMU, with RAUC and U-Boot.
 
 Each test continues from the state that the previous test left.
-Those without the mark `boots` also work without the others.
 """
 
 from __future__ import annotations
@@ -33,6 +32,8 @@ from shoal_host.image.system_files import add_file
 from tests.support.fixtures.bundles import small_bundle
 from tests.support.fixtures.firmware import LAYOUT, RELEASE
 from tests.support.processes.emulated_board import EmulatedBoard, patiently, shoal_command
+
+pytestmark = pytest.mark.boots
 
 PROGRAM = """
 import os, time, markupsafe._speedups
@@ -115,7 +116,6 @@ def test_wrong_bundles_are_refused_and_change_nothing(board: EmulatedBoard, tmp_
     assert (state(board), untouched()) == before
 
 
-@pytest.mark.boots
 def test_the_old_slot_boots_when_the_power_is_cut_while_the_other_is_written(
     board: EmulatedBoard, bundle: Path, figure
 ) -> None:
@@ -136,7 +136,6 @@ def test_the_old_slot_boots_when_the_power_is_cut_while_the_other_is_written(
     assert ("interrupted" in failure.reason, failure.banned) == (True, False)
 
 
-@pytest.mark.boots
 def test_an_update_under_load_keeps_all_events_and_the_program(
     board: EmulatedBoard, bundle: Path, tmp_path: Path, figure
 ) -> None:
@@ -166,7 +165,6 @@ def test_an_update_under_load_keeps_all_events_and_the_program(
     assert board.ssh("ls /data/app-data; ps -o user | grep -c app; true") == "0\n"
 
 
-@pytest.mark.boots
 def test_the_board_rolls_back_on_request(board: EmulatedBoard) -> None:
     with pytest.raises(InvalidRequest, match="restarted meanwhile"):
         with_client(board, lambda client: client.change("POST", "/rollback", boot_id="an earlier one"))

@@ -13,6 +13,7 @@ import pytest
 import shoal
 from shoal.errors import DataDirLocked, InvalidRequest, ShuttingDown, StreamTombstoned, WrongExpectedVersion
 from shoal.model.machine.commands import DeleteSnapshots
+from shoal.node import erasure
 from shoal.types import ANY_VERSION, NO_STREAM, NewEvent
 
 
@@ -81,7 +82,9 @@ async def test_a_closed_store_raises_shutting_down(tmp_path):
 
 
 @pytest.mark.slow
-async def test_no_argument_puts_an_unreadable_entry_into_the_journal(tmp_path):
+async def test_no_argument_puts_an_unreadable_entry_into_the_journal(tmp_path, monkeypatch):
+    # An erasure would drop the entries that the copy must replay.
+    monkeypatch.setattr(erasure, "GATHER_S", 1_000)
     async with shoal.open(data_dir=tmp_path / "running") as store:
         for name in ("soft", "hard", "kept"):
             await store.streams.append(name, NO_STREAM, [NewEvent("e", 1)])
