@@ -59,6 +59,7 @@ def read(kind: Any, data: Any) -> Any:
 
 
 def _read_parts(kind: Any, data: Any, refusal: Exception) -> Any:
+    """Read `data` part by part. `refusal` is the error from reading it whole, which is raised if it has no parts."""
     origin = get_origin(kind) or kind
     arguments = get_args(kind)
     plain = _decode_exactly(data) if isinstance(data, Raw) else data
@@ -116,6 +117,7 @@ def _read_record(kind: Any, data: Any) -> Any:
     config = getattr(cls, "__struct_config__", None)
     if _is_array_like(cls):
         items = _split(data, list)
+        # Surplus items get numbers as keys, so that they count as unknown fields.
         members = dict(zip([*fields, *range(len(items))], items, strict=False))
     else:
         members = _split(data, dict)
@@ -204,6 +206,7 @@ def _read_union(kinds: Sequence[Any], data: Any, plain: Any, refusal: Exception)
         known = {
             each: len(plain.keys() & fields) for each in kinds if (fields := _fields_of(each)) is not None
         }
+        # Keep the classes that know the most keys. They must know at least one, unless the object is empty.
         most = max(bool(plain), *known.values())
         kinds = [each for each in kinds if known.get(each, most) == most]
     fits = []
@@ -214,6 +217,7 @@ def _read_union(kinds: Sequence[Any], data: Any, plain: Any, refusal: Exception)
         except MISFITS as error:
             errors.append(error)
     if not fits:
+        # Prefer an error from inside a member, because it names the place that is wrong.
         deeper = [error for error in errors if _AT in str(error) or "required field" in str(error)]
         raise [
             *deeper,
@@ -223,6 +227,7 @@ def _read_union(kinds: Sequence[Any], data: Any, plain: Any, refusal: Exception)
         ][0]
     if len(fits) > 1:
         stored = _shape_of(plain)
+        # The best fit loses the fewest stored paths. Among equals, it adds the fewest of its own.
         distances = [(len(stored - shape), len(shape - stored)) for shape in map(_shape_of, fits)]
         fits = [fit for fit, distance in zip(fits, distances, strict=True) if distance == min(distances)]
     if any(other != fits[0] for other in fits[1:]):

@@ -41,6 +41,7 @@ class Minutes:
         self._stream_id = stream_id
         self._readings: list[Reading] = []
         self._minute = self._first = self._last = -1
+        """The minute of `_readings`, counted from 1970, and the versions of the first and the last of them."""
         self._occurred_us: int | None = None
 
     def add(self, event: Event) -> NewEvent | None:
@@ -82,6 +83,7 @@ class Minutes:
         digest = blake2b(f"{self._first} {self._stream_id}".encode(), digest_size=10).digest()
         milliseconds = self._minute * MINUTE_US // 1000 % 2**48
         number = milliseconds << 80 | int.from_bytes(digest)
+        # Overwrite the four bits of the UUID's version with 7, and the two bits of its variant with binary 10.
         number = number & ~(0xF << 76) | 7 << 76
         number = number & ~(3 << 62) | 2 << 62
         return unpack(number.to_bytes(16))

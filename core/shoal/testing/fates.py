@@ -97,6 +97,8 @@ def _rebuild(
     Data beyond the resulting file size is dropped. Gaps left by lost writes read as zeros.
     """
     content = bytearray(durable)
+    # `cached` is the size that the program saw, and `size` the one that survives. No write survives at or beyond the
+    # offset `ceiling`.
     cached = size = len(durable)
     ceiling: int | None = None
     changes = 0

@@ -92,6 +92,7 @@ def check_order(history: History) -> list[str]:
         if positions != sorted(positions):
             found.append(f"positions of stream {stream_id} do not grow with its versions")
         twice = sum(event.stream_id == stream_id for event in history.final) - len(events)
+        # If an event id is stored twice, `check_unique` reports that instead.
         if twice and len(history.by_id) == len(history.final):
             found.append(f"stream {stream_id} has {twice} events with the version of another event")
     found += _gaps(history)
@@ -166,6 +167,7 @@ def check_linearizable(history: History) -> list[str]:
     ]
     points = [point for point in points if point.low <= point.high]
     for earlier, later in _contradictions(points):
+        # `check_order` reports the contradictions between two stored events.
         if earlier.reported or later.reported:
             found.append(
                 f"{earlier.operation}{_describe_report(earlier)} was complete before {later.operation} began"
@@ -227,7 +229,9 @@ class _Point:
     high: float
     invoked_us: int
     completed_us: float
+    """It is infinite for an append that was never acknowledged, which may have taken effect at any later time."""
     reported: str = ""
+    """The head or version that a read or a conflict reported, in words. It is empty for a stored event."""
 
 
 def _events(history: History) -> list[_Point]:
@@ -300,6 +304,7 @@ def _gaps(history: History) -> Iterator[str]:
         for event in operation.events
         if history.may_be_deleted(event)
     }
+    # An event with an unknown outcome may have been stored and then deleted. Each can explain one missing position.
     unsure = sum(
         sent.acked is None and not sent.refused and event_id not in history.by_id
         for event_id, sent in history.sent.items()

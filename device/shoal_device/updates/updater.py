@@ -64,12 +64,18 @@ class Updater:
         self._gate = gate
         self._lock = asyncio.Lock()
         self._to_write: tuple[Pending, Path, bool] | None = None
+        """The update that is queued or being written, its bundle, and whether to restart afterwards."""
         self._restarting = self._engine_works = False
         self._percent = 0
         self._waiting_for = ""
         self._steady: tuple[object, float] | None = None
+        """The store's service status, and the uptime since which all checks have passed with that status.
+
+        A restart of the store changes its status, so the time begins again. It is None after a failed check.
+        """
         self._app = AppCheck()
         self._app_before = "unknown" if steps.record.pending is None else steps.record.pending.app
+        """The state of the user's program before the update. With "stopped", the program is not checked."""
 
     def status(self) -> UpdateStatus:
         """The state of updates."""

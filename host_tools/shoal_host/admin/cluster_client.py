@@ -29,6 +29,7 @@ MAX_ATTEMPTS: Final = 20
 QUERY_ROUNDS: Final = 3
 
 View = dict[str, Any]
+"""The cluster as one node sees it: the body of its response to `GET /v1/cluster`."""
 T = TypeVar("T")
 
 
@@ -58,7 +59,9 @@ class ClusterClient:
         self._exchange = exchange
         self._tls = all_tls(self.urls)
         self._turns: dict[str, asyncio.Lock] = {}
+        """A lock for each URL that has responded. A request holds it until its response, but at most for `TURN_S`."""
         self._known_id: str | None = None
+        """The id of the first chosen cluster that has accepted the token. Once it is set, it does not change."""
 
     def device(self, url: str) -> DeviceClient:
         """Return a client for the agent that runs on the board at `url`."""
@@ -186,6 +189,7 @@ class ClusterClient:
     ) -> list[NodeResponse]:
         """Query nodes at once. Those that are late get the long limits, unless another node has lost them too."""
         first = await asyncio.gather(*(self._query(url, limits) for url in urls))
+        # The informant is any node that has responded. It is asked whether the late ones are still alive.
         informant = next((each.url for each in (*earlier, *first) if each.view), None)
         again = {
             each.url: asyncio.create_task(self._query(each.url, timeouts.LONG))
@@ -291,6 +295,7 @@ class ClusterClient:
                     raise
                 last = error
             unreached = unreached + 1 if isinstance(last, Unreachable) else 0
+            # A node that has missed even the long limits is not tried again. Any other moves to the end of the list.
             is_dead = timeouts.is_late(last) and limits == timeouts.LONG
             urls = urls[1:] if is_dead else [*urls[1:], urls[0]]
             await asyncio.sleep(RETRY_DELAY_S)

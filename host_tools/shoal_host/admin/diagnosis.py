@@ -123,6 +123,7 @@ def _without_unproven_removals(responses: Sequence[NodeResponse], best: View) ->
     A node of an earlier release believes any peer that refuses it. And while the cluster has no leader, the data of a
     removed node may be the only copy left.
     """
+    # The margin is how many more voters may fail. It is negative without a quorum.
     leads = best["role"] == "leader" and best["quorum"]["margin"] >= 0
     members = {member["id"] for member in best["members"]}
 
@@ -242,6 +243,7 @@ def _remedy(error: ShoalError | None) -> str:
 
 
 def _was_wiped(view: View, name: str) -> bool:
+    """Return whether a node of this name runs without data. `met` lists the nodes seen that are not members."""
     return any(peer["empty"] and peer["id"] == name for peer in view["met"])
 
 

@@ -47,6 +47,7 @@ async def report(client: ClusterClient, board: str, before: Sequence[ShownToken]
 
 
 async def _tokens_after(client: ClusterClient, board: str, own: Sequence[ShownToken]) -> list[ShownToken]:
+    """Wait up to `ATTEMPTS` times for `own` to be revoked. Return the tokens that any other member still lists."""
     urls = [
         each.url
         for each in await client.query_members()

@@ -59,6 +59,8 @@ def system_settings(file: SettingsFile, board: BoardTable, base: Path) -> Provis
     for key, hosts in (("hosts", board.hosts), ("ntp_servers", file.ntp_servers)):
         with as_config_error(key):
             for host in hosts:
+                # Both calls only validate. A host of digits and dots must be a valid address, and cannot pass as a
+                # name.
                 (ip_address if host.replace(".", "").isdecimal() else general_name)(host)
     numbers: dict[str, Any] = {"watchdog_s": file.watchdog_s, "reading_interval_s": file.reading_interval_s}
     return Provisioning(
@@ -156,6 +158,7 @@ def _ssh_keys(entry: str, base: Path) -> list[str]:
         )
     keys = [line.strip() for line in text.splitlines() if line.strip() and not line.startswith("#")]
     try:
+        # The empty text fails to load, so a file without any key is refused too.
         for key in keys or [""]:
             load_ssh_public_key(key.encode())
     except (ValueError, UnsupportedAlgorithm, NotImplementedError) as error:
@@ -168,8 +171,10 @@ def _ssh_keys(entry: str, base: Path) -> list[str]:
 def _wifi(wifi: WifiTable) -> Wifi:
     if not 0 < len(wifi.ssid.encode()) <= _SSID_BYTES_MAX:
         raise ConfigError("wifi.ssid", f"a network name must be 1 to {_SSID_BYTES_MAX} bytes long")
+    # The code of the United Kingdom is GB.
     if not re.fullmatch(r"[A-Za-z]{2}", wifi.country) or wifi.country.upper() == "UK":
         raise ConfigError("wifi.country", "write a two-letter country code (ISO 3166), such as DE, GB or US")
+    # 64 hexadecimal digits are the pre-shared key itself, and an empty password means an open network.
     if re.fullmatch(r"[0-9a-fA-F]{64}|", wifi.password):
         return Wifi(wifi.ssid, wifi.country.upper(), wifi.password.lower() or None)
     if not re.fullmatch(rb".{8,63}", wifi.password.encode()):

@@ -123,6 +123,7 @@ class ClusterKeys:
         """Return the hashed record of the cluster's initial admin token, creating the token file if necessary."""
         text = _read_or_create(self.token_file, make_token("admin")[0])
         with as_config_error(str(self.token_file)):
+            # The file has only the token's text. Making a token from the same random bytes gives its record.
             secret = bytes.fromhex(text.rpartition("_")[2])
             again, token = make_token("admin", name="shoal provision", random_bytes=lambda _: secret)
             if again != text or not secret:

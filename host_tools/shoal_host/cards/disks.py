@@ -12,6 +12,7 @@ from shoal.firmware.layout import SECTOR
 
 _LARGE_BYTES: Final = 256 * 2**30
 _SYSTEM: Final = {"/", "/boot", "/boot/efi", "/boot/firmware", "/home", "/usr", "/var"}
+"""The mount points that show that a disk holds this computer's operating system."""
 
 
 class Disk(NamedTuple):
@@ -77,6 +78,7 @@ def _in_use(root: Path, entry: Path) -> str | None:
     parts = [entry, *(file.parent for file in entry.glob("*/partition"))]
     numbers = {_text(part / "dev") for part in parts}
     names = {f"/dev/{part.name}" for part in parts}
+    # Field 2 of a line is the device number, field 4 the mount point, and the last but one the device's name.
     mounts = [
         line.split(" ")
         for line in os.fsdecode((root / "proc/self/mountinfo").read_bytes()).split("\n")

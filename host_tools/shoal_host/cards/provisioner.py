@@ -58,7 +58,9 @@ class Provisioner:
         inventory = self.keys.inventory()
         self._founders = inventory.founders
         self._made = inventory.cards
+        """The cards that earlier commands have written for this cluster, by node id."""
         self._starts_over = False
+        """Whether the cards begin a new cluster, so that the next call of `written` drops the earlier inventory."""
 
     def select(self, node_ids: Sequence[str], count: int) -> list[BoardTable]:
         """Return the settings of `count` boards.
@@ -96,6 +98,7 @@ class Provisioner:
             )
             self._made = {}
             self._starts_over = True
+        # Only a founder's first card bootstraps the cluster. Any other gets `bootstrap_expect` 0, and so joins it.
         founding = set(self._founders).difference(self._made)
         checked = [
             self._checked(board, len(self._founders) if board.node_id in founding else 0) for board in boards
@@ -138,6 +141,7 @@ class Provisioner:
                     files | self._https(board, records), pending.tokens, ensure_key(self.keys.backup_key_file)
                 )
             )
+            # This raises if a record does not fit into its block, before anything is written to the card.
             records.pieces()
         return records
 
@@ -172,6 +176,8 @@ class Provisioner:
         else:
             records = self._checked(board, 1)
         records = self._with_keys(board, records)
+        # Drop the SSH keys that the card had. They are compared without their comments, by the Base64 part, which
+        # begins with AAAA.
         former = {
             word
             for key in (previous.ssh_keys if previous else ())
@@ -245,6 +251,7 @@ class Provisioner:
         settings = store_settings(
             replace(system, shoald=shoald), Path("/data"), Path("/keys"), {*files, "discovery-secret"}
         )
+        # This raises ConfigError for settings that the node would refuse.
         load(settings, {}, None)
         url = self._url_of(board, https=self._file.https)
         # With HTTPS, advertise the board's configured address. By default a node would advertise its DHCP address,

@@ -20,6 +20,7 @@ NO_READING: Final = re.compile(
 
 _SIGNS: Final = {"point": ".", "comma": ","}
 _THOUSANDS: Final = re.compile(r"-?[1-9][0-9]{0,2}\.[0-9]{3}")
+"""Matches a number such as 1.500, whose point may separate either decimals or thousands."""
 _NUMBERS: Final = {
     decimal: re.compile(
         rf"-?(0|[1-9][0-9]*|[1-9][0-9]{{0,2}}(?P<between>[{between}' \u2019\xa0\u202f])"
@@ -81,6 +82,7 @@ def number_reader(
         if not number.fullmatch(text):
             if not text or NO_READING.fullmatch(text):
                 return None
+            # Rewrite the forms that JSON lacks: .5 becomes 0.5, -.5 becomes -0.5, and +5 becomes 5.
             text = re.sub(r"^\+(?=[0-9])", "", short.sub(r"\g<1>0", text.replace(MINUS, "-")))
             if not number.fullmatch(text):
                 text = without_thousands(text)

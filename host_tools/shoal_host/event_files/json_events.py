@@ -35,7 +35,9 @@ _TEXT_OR_NOT_FINITE: Final = re.compile(
     rf'(?P<text>"{STRING_CONTENT}"?)(?P<colon>\s*:)?|(?<![\w.+-])[-+]?(?:nan|inf|infinity)\b'.encode(),
     re.IGNORECASE,
 )
+"""Matches NaN or an infinity, or else a whole string, so that such words in a string stay. `colon` marks a key."""
 _NAMES_COUNTED: Final = 20
+"""The most field names that get their own count of missing readings. Further names share one count."""
 
 
 class _WholeEvent(msgspec.Struct, forbid_unknown_fields=True):
@@ -166,6 +168,7 @@ def _printed_events(document: bytes, number: int, warn: Callable[[str], None]) -
             "give `shoal read` a larger --count, or use `shoal export`"
         )
     numbered = list(enumerate(page.events, 1))
+    # Falling positions show that the page was read backward.
     if all(newer > older for newer, older in pairwise(positions)):
         numbered.reverse()
     for index, raw in numbered:

@@ -37,13 +37,17 @@ class Lines:
         # True if NUL bytes came directly before the last line returned. The start of that line may be missing.
         self.follows_zeros = False
         self._last_has_end = True
+        """It becomes false if the source ends without a line break."""
         self._ended = False
         self._read = getattr(source, "read1", source.read)
         self._ready: deque[bytes] = deque()
+        """The complete lines that have been read, but not yet returned."""
         self._rest = bytearray()
+        """The beginning of the line that follows them."""
         self._began = False
         self._in_pieces = False
         self._after_return = False
+        """Whether the previous chunk ended with a carriage return."""
 
     def __iter__(self) -> Self:
         return self

@@ -22,6 +22,7 @@ from shoal_host.event_files.csv_export import LOST_COLUMN, OWN_COLUMNS, EventTab
 
 _GROUP_CELLS: Final = 500_000
 _GROUP_BYTES: Final = 8 * 1024 * 1024
+"""A row group is built in memory, and ends at this size or at `_GROUP_CELLS` cells."""
 _OWN_TYPES: Final = {"time": pa.timestamp("us", "UTC"), "version": pa.int64()}
 _NUMBER: Final = re.compile(r"-?(0|[1-9][0-9]*)(\.[0-9]+)?([eE][+-]?[0-9]{1,3})?")
 _INTEGERS: Final = frozenset({"int", "long", "long double"})
@@ -77,6 +78,7 @@ def _kind(value: object) -> str:
     An integer beyond the safe range is `long` if it has 64 bits and otherwise `huge`, with `double` added if a double
     holds it nevertheless.
     """
+    # `MAX_VERSION` is 2**53 - 1. A double holds every integer up to there exactly.
     if type(value) is int and abs(value) > MAX_VERSION:
         size = "long" if -(2**63) <= value < 2**63 else "huge"
         return f"{size} double" if abs(value) < 2**1023 and float(value) == value else size

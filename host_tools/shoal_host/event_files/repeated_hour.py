@@ -92,6 +92,9 @@ def _disambiguated(
     adjusted rows, or None if there is no unique assignment.
     """
     times = [row.since_epoch for row in held]
+    # A file lists its rows oldest first (rising) or newest first. A turn is the index of a row that steps against that
+    # direction: 02:00, 02:30, 02:00, 02:30 rises with a turn at 2. The clock change explains at most one turn, and the
+    # rows `before` and `after` the hour must agree with the direction.
     turns = {
         rising: [at for at, (a, b) in enumerate(pairwise(times), 1) if (b < a if rising else b > a)]
         for rising in (True, False)
@@ -112,6 +115,7 @@ def _disambiguated(
         turn = len(held) // 2
     else:
         return None
+    # `fold=1` is the second occurrence of the hour. In a rising file it begins at the turn, and otherwise ends there.
     rows = [
         row._replace(when=row.when.replace(fold=int((at >= turn) == rising))) for at, row in enumerate(held)
     ]

@@ -24,12 +24,15 @@ RUN_ROWS: Final = 24
 """How many consecutive rows must have equal values, if their times do not show that they are the same rows."""
 _ZONE_STEP_US: Final = 15 * 60 * 10**6
 _ZONES_APART_US: Final = 14 * 3600 * 10**6
+"""Another --time-zone is taken to explain a shift of at most this much, if it is a multiple of `_ZONE_STEP_US`."""
 _PART_OF_TIME: Final = re.compile(r"\d\d?:\d\d|\d{1,4}([-./])\w{1,3}\1\d{1,4}\b|^1\d{9}(\d{3})*(\.\d+)?$")
+"""Matches a time of day (8:15), a date (01-Mar-2026) or a Unix time (1772352900)."""
 _NUMBER_READERS: Final = [
     number_reader(sign, lambda _: None, with_commas_between=False) for sign in ("point", "comma")
 ]
 
 _Values = frozenset[tuple[str, str]]
+"""The (column name, value) pairs of a row, without times and missing readings."""
 
 
 class _Reading(NamedTuple):
@@ -59,8 +62,10 @@ class Repeats:
         self._recent: deque[_Reading] = deque(maxlen=self._length)
         self._by_time: dict[_Reading, Event] = {}
         self._by_run: dict[tuple[_Values, ...], tuple[_Reading, Event]] = {}
+        """Maps the values of a run, which is `_length` consecutive stored events, to its last reading and event."""
         self._found: dict[str, Repeat] = {}
         self._claimed: set[str] = set()
+        """The ids of the stored events that the import recognises by itself, and so does not store again."""
         self._ids: set[str] = set()
         self._values: set[_Values] = set()
         runs: dict[int, tuple[tuple[_Values, ...], _Reading, Event]] = {}

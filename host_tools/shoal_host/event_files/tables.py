@@ -43,6 +43,7 @@ _HALF_DAY_NAME: Final = re.compile(r"a\.?m\W*_?p\.?m|meridie|period", re.IGNOREC
 _HISTORY: Final = ["entity_id", "state", "last_changed"]
 """The first columns of Home Assistant's history. Only the rows of thermostats and the like have further cells."""
 _TOTALS_ROWS: Final = 10
+"""The most rows that are held back because they look like totals. If another row follows, they count as data."""
 _LIMITS: Final = Limits()
 _encode = msgspec.json.encode
 _Value = TypeVar("_Value")
@@ -118,6 +119,7 @@ def _open(
     if len(table.times) > len(form.time_columns):
         lines.warn(f"times are read from the columns {table.named(table.times)} together")
     headings = [header.cells]
+    # These rows are not stored, but the ids of the later rows depend on them (see `Record.is_units`).
     once_stored = []
     for at, units in enumerate(islice(rows, len(layout.unit_rows) + layout.has_dashes)):
         lines.warn(f"left out line {units.line}, a row of units: {shown(layout.separator.join(units.cells))}")
@@ -208,6 +210,7 @@ def _complete(rows: Iterator[_Row], lines: Lines, table: _Table, headings: list[
     A row counts as truncated if it has too few cells, and is either the last row or next to NUL bytes. A power cut can
     leave NUL bytes in a file.
     """
+    # A row with too few cells waits here, because only what follows it shows whether it was truncated.
     short = None
     for row in rows:
         if short is not None and not lines.follows_zeros:
@@ -273,6 +276,7 @@ class _Table:
         self._form = form
         self._warn = warn
         self._with_text: set[int] = set()
+        """The indexes of the number columns whose text cells have already caused a warning."""
         time_format = form.time_format and checked_format(form.time_format)
         self.times = self._find_time_columns(time_format, layout.first_row)
         self._check_time_is_whole(time_format, layout.first_row)
@@ -405,6 +409,7 @@ class _Table:
         except ValueError as error:
             raise _BadCell(
                 f"line {line}, column {self.named(columns)}: {shown(text)} {error}",
+                # Of several columns, name the one at the edge of the row, where `_events` allows for a truncated cell.
                 column=1 if 0 in columns else max(columns) + 1,
             ) from error
 
@@ -427,6 +432,7 @@ class _Table:
             dates, clocks = ([at for at in found if at in named] for found in (dates, clocks))
         if len(dates) != 1 or len(clocks) != 1 or not set(named) <= {*dates, *clocks}:
             return named
+        # The cells are joined in this order, which must be that of the format.
         return clocks + dates if hour.start() == 0 else dates + clocks
 
     def _check_time_is_whole(self, time_format: str | None, first_row: list[str]) -> None:
@@ -439,6 +445,7 @@ class _Table:
         is_date = (
             time_format is not None and not re.search(r"^[^%]*$|%[HIXc]", time_format) and ":" not in time
         )
+        # A time that ends in 8:15 may belong to either half of the day, whereas one that ends in 20:15 cannot.
         is_ambiguous = re.search(r"(?<![\d:+-])(0?[1-9]|1[0-2]):\d\d[\d:.]*$", time)
         for at, cell in cells.items():
             name = self.names[at]

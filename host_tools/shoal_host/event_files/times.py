@@ -40,12 +40,14 @@ _ZONE_IN_HEADING: Final = re.compile(
     r"|(?<![A-Za-z])(?:(?i:UTC|GMT|Zulu)|(?<=[(\[])(?:Z|UT)(?=[)\]]))(?![A-Za-z]| ?[+-]\d| (?i:plus|minus))"
     rf"|(?<![A-Za-z])(?P<name>{_ABBREVIATION}(?:/{_ABBREVIATION})?)(?![A-Za-z])"
 )
+"""Its four lines match a region (Europe/Berlin), an offset (UTC+1), UTC itself, and abbreviations (CET/CEST)."""
 _DIGITS: Final = {"Y": 4, "j": 3, "f": 0} | dict.fromkeys("ymdHIMS", 2)
 """Maps each numeric strptime directive to its number of digits. `%f` maps to 0 because its length varies."""
 _ADJACENT: Final = re.compile(rf"(?:%[{''.join(_DIGITS)}]){{2,}}")
 _ZONE_IN_FORMAT: Final = re.compile(
     rf"(%[^zZ])|\s*\(?(?:%[zZ]|[+-]\d\d:?\d\d|(?:{'|'.join([*UNIVERSAL, *ZONE_HOURS])})(?![A-Za-z]))\)?"
 )
+"""Matches a zone in a format. Any other directive matches as group 1, so that it can be kept."""
 
 
 @cache
@@ -64,6 +66,7 @@ def checked_format(form: str) -> str:
     form = re.sub(r"%-?(.)", lambda found: _SHORTHANDS.get(f"%{found[1]}", f"%{found[1]}"), form)
     # Remove the zone from the format, because strptime ignores zone names. Each cell's zone is parsed separately.
     whole, form = form, _ZONE_IN_FORMAT.sub(lambda found: found[1] or "", form)
+    # Write a time whose parts all differ, and read it back, to see which parts the format loses.
     evening = datetime(2026, 11, 23, 20, 15, 45, tzinfo=UTC)
     # Python 3.15 refuses a day without a year in its own words, so such a format is tried with a wrong year.
     year, directive = ("", "") if re.search("%[YyGcx]", form) else (" 1900", " %Y")
@@ -116,6 +119,7 @@ def time_reader(form: str | None, zone: tzinfo | None, heading: str) -> ReadTime
         if local is None:
             raise ValueError("has no offset from UTC: name the zone, as in --time-zone Europe/Berlin")
         first, second = _offsets(when, local)
+        # The offset rises in an hour that the clocks skip, and falls in one that they repeat.
         if first < second:
             raise ValueError(
                 f"never came in {local}, where clocks skipped that hour: if the logger's clock "
@@ -211,6 +215,7 @@ def _with_all_digits(text: str, form: str) -> str | None:
     for group, run in reversed(list(enumerate(runs, 1))):
         digits = sum(_DIGITS[letter] for letter in run[1::2])
         missing = digits - len(found[group])
+        # These are the most zeros that may be missing. For `%H%M%S`, 81500 is 08:15:00, but 1500 might mean 15:00.
         if missing > {"%H%M": 3, "%I%M": 1, "%H%M%S": 1, "%I%M%S": 1}.get(run, 0):
             raise ValueError(
                 f"has fewer than {digits} digits for {run}, so it is ambiguous: add the leading zeros"

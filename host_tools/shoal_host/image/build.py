@@ -148,6 +148,7 @@ def _base_system(
 
 
 def _make_root(base: Path, release: Release, overlay: Path | None, python: Path, root: Path) -> None:
+    # The files are hard links into the cache, so they must be replaced, as `add_file` does, and never overwritten.
     shutil.copytree(base / "root", root, symlinks=True, copy_function=os.link)
     for package in _PACKAGES:
         add_directory(root, Path(str(files(package))), f"{SITE_PACKAGES}/{package}")

@@ -87,6 +87,7 @@ def decode_tree(blob: bytes) -> DeviceTree:
         magic, size, at, strings_at, reservations_at, *_ = _HEADER.unpack_from(blob)
         if magic == _MAGIC and size <= len(blob):
             end = reservations_at
+            # Each reservation is an address and a size of 8 bytes each. An entry of zeros ends the list.
             while any(struct.unpack_from(">2Q", blob, end)):
                 end += 16
             return DeviceTree(_decode_nodes(blob, at, strings_at), blob[reservations_at : end + 16])
@@ -96,6 +97,7 @@ def decode_tree(blob: bytes) -> DeviceTree:
 
 
 def _decode_nodes(blob: bytes, at: int, strings_at: int) -> Node:
+    # The first node only holds the tree's root, whose name is empty.
     open_nodes = [Node()]
     while (token := struct.unpack_from(">I", blob, at)[0]) != _END:
         at += 4
@@ -112,6 +114,7 @@ def _decode_nodes(blob: bytes, at: int, strings_at: int) -> Node:
             open_nodes.pop()
         elif token != _NOP:
             raise ValueError(f"the device tree has the unknown token {token}")
+        # Each token begins at a multiple of four bytes.
         at += -at % 4
     return open_nodes[0].children[""]
 

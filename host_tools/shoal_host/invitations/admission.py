@@ -75,6 +75,7 @@ def next_step(view: View, name: str, key_hash: str, old: str | None, *, added: b
     if any(met["id"] == name and met.get("key_hash", key_hash) == key_hash for met in view["met"]):
         return Next("add", f"adding {name} to the cluster")
     member = member_of(view, name)
+    # If the new node takes over the old one's name, `member` is still the old one until the new one is `added`.
     if member is None or (old == name and not added):
         return Next("wait", f"waiting for {name} to connect to the members' peer ports (usually TCP 4590)")
     if member["role"] == "learner" and not is_down(member):

@@ -168,11 +168,14 @@ class _Inviter:
         self._client = client
         self._admin = admin
         self._welcome = Welcome({}, b"")
+        """The response to the new board's next request, from which it also learns the progress."""
         self._advice = ""
         self._view: View = {}
         self._key_hash = ""
+        """The hash of the new board's key. It is empty until that board says that it is starting its node."""
         self._added = False
         self._confirmed = asyncio.Event()
+        """It is set when the new board says that it has joined."""
 
     def check(self, join: Join) -> None:
         if not join.stage:
@@ -247,6 +250,7 @@ class _Inviter:
         for store in await self._client.listed("/v1/info", "stores"):
             for noun in ("input", "output", "alarm"):
                 for each in await self._client.listed(f"/v1/stores/{store}/{noun}s", f"{noun}s"):
+                    # Only an alarm of the kind `problem` is listed with this key.
                     has_alarm |= "problem" in each
                     for warning in local_urls(store, noun, each):
                         note(one_line(warning))
@@ -268,6 +272,7 @@ class _Inviter:
         """Wait until the board's node runs as a member and has a leader. Raises ShoalError."""
         if self._request.board is None:
             return await self._look()
+        # `started` is the last time at which the node did not yet run as a member. `ELECTION_S` counts from there.
         started = began = time.monotonic()
         while started - began < START_S:
             try:

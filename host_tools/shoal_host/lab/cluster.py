@@ -67,6 +67,7 @@ class LabNode:
         self._disk = FaultFile(faults)
         self.token: str | None = None
         self.may_stop_when_full = False
+        """Whether an exit because of a full disk is expected, and so is not reported to `died`."""
         self._options = ["--faults", str(faults), *options]
         self._died = died
         self._session = session
@@ -75,6 +76,7 @@ class LabNode:
         self._exit_expected = False
         self._log = place.data_dir.with_name(f"{place.node_id}.log")
         self._image = place.data_dir.with_name(f"{place.node_id}.image")
+        """The copy of the data directory that `take_image` makes and `roll_back` puts back."""
 
     @property
     def node_id(self) -> str:

@@ -21,9 +21,11 @@ class Injector:
         self._replacer = replacer
         self._log = log
         self._stalls = 0
+        """The number of disk stalls so far. A node stalls once whenever `DiskFaults.stall` changes."""
         self.last = ""
         """The latest fault and its place."""
         self._active: list[tuple[Fault, int]] = []
+        """The faults of nodes that `end` must revert, each with the index of its node."""
         self._faulty_servers: list[NatsServer] = []
 
     async def pause_leader(self, seconds: float) -> None:
@@ -54,6 +56,7 @@ class Injector:
             target = await self._leader_or_free_node(taken) if fault.target is None else fault.target
             if fault.kind == "rollback":
                 await self._cluster.until_serving("the fault before a rollback")
+                # If the target is the leader, take the next node.
                 target = (target + (target == await self._cluster.leader())) % len(self._cluster.nodes)
             await self._begin(fault, target)
             self._active.append((fault, target))

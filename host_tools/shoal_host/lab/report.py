@@ -142,6 +142,7 @@ def _longest_outage(acks_us: Sequence[int], faults: Sequence[FaultRecord]) -> tu
         return 0, ""
     marks = sorted([faults[0].begin_us, *acks_us, faults[-1].over_us])
     begin_us, end_us = max(pairwise(marks), key=lambda gap: gap[1] - gap[0])
+    # The key is the time for which a fault and its recovery overlap the gap.
     worst = max(faults, key=lambda record: min(end_us, record.over_us) - max(begin_us, record.begin_us))
     return end_us - begin_us, worst.node and f"{worst.fault} at {worst.node}"
 

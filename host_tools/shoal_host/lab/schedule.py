@@ -111,6 +111,7 @@ def make_schedule(
     Raises ConfigError if the run is too short to include every kind.
     """
     rng = random.Random(seed)  # noqa: S311 - the same seed must give the same run
+    # This is each kind's share of the run. Limiting the episodes to it lets every kind occur at least once.
     shortest = (seconds - _WARM_UP_S) / len(kinds)
     # A replacement, a rollback and a restart take as long as they need, so they set no lower limit.
     needed_s = 3.0 * max(1, len(set(kinds) - {*_ALONE, "restart"})) + _WARM_UP_S
@@ -118,6 +119,7 @@ def make_schedule(
         needed = needed_s / 60
         raise ConfigError("--minutes", f"{len(kinds)} kinds of faults need at least {needed:.2g} minutes")
     episodes: list[Episode] = []
+    # The bag holds the kinds that have not yet occurred in this round, in random order.
     bag: list[Kind] = []
     begin_s = _WARM_UP_S
     while True:
@@ -160,6 +162,7 @@ def _replacement(rng: random.Random, nodes: int, *, jetstream: bool) -> Fault:
         return Fault("replace", 0, successor=rng.choice(("new name", "old name")))
     # Two members have no quorum once one is killed, and a full cluster has no room for another member.
     removed_first = rng.random() < 0.5 or not 2 < nodes < MEMBERS_MAX
+    # "new name" is listed twice, so half of the successors get a new name.
     successor = rng.choice(("new name", *get_args(Successor)))
     return Fault("replace", rng.choice((0, None)), successor=successor, removed_first=removed_first)
 

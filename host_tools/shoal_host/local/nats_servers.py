@@ -24,6 +24,7 @@ from shoal_host.local.children import tied_to_parent
 from shoal_host.local.cluster_layout import NATS_DIR, Place, free_ports, jetstream_options
 
 _OLDEST: Final = (2, 14, 3)
+"""The oldest version of `nats-server` that is accepted."""
 _READY_S: Final = 60.0
 _STOP_S: Final = 10.0
 _POLL_S: Final = 0.02
@@ -177,6 +178,7 @@ class NatsServers:
     @classmethod
     def for_nodes(cls, data_dir: Path) -> Self:
         """Return three servers for the nodes below `data_dir`. Raises ConfigError if NATS or its client is missing."""
+        # The import raises ConfigError if the NATS client is not installed.
         import_module("shoal.jetstream")
         require_server()
         return cls(data_dir / NATS_DIR)

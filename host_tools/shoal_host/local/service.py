@@ -62,6 +62,7 @@ _UNIT_DIR: Final = Path("/etc/systemd/system")
 _SHIPPED_UNITS: Final = Path(__file__).with_name("units")
 _HEADER: Final = "# `shoal service install` replaces this file. Make your changes with `systemctl edit`.\n"
 _ACCOUNT: Final = f'u shoal - "shoal event store" {DATA_DIR}'
+"""A line for systemd-sysusers: the user shoal, with an automatic id, a description and a home directory."""
 _ANY_TO_LOOPBACK: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104 - only compared
 _COMMAND_TIMEOUT_S: Final = 120
 _RELEASED_DIRECTIVES: Final = {
@@ -125,6 +126,7 @@ def installed_config(system: System) -> Config:
     """Return the settings of the installed node, with the path of its data on `system`. Raises Failure, ConfigError."""
     _refuse_foreign_units(system)
     config = _config(system, _read(system.path(SETTINGS)))
+    # A relative path in the settings starts at `DATA_DIR`. Joining leaves an absolute path as it is.
     data_dir = system.path(DATA_DIR / config.data_dir)
     if not (system.path(_UNIT_DIR / NODE).exists() and data_dir.is_dir()):
         raise Failure(

@@ -69,6 +69,7 @@ class _Rollout:
     watch_s: float
     plan: Plan
     version: int
+    """The version of the plan's stream, which the next write of the plan expects."""
     progress_log: ProgressLog = field(default_factory=lambda: ProgressLog("rollout"))
 
     async def run(self, *, resume: bool) -> Plan:
@@ -122,6 +123,7 @@ class _Rollout:
         return self.plan
 
     async def _take_over(self, restart: Restart, *, resume: bool) -> None:
+        """Wait until the restart that an earlier command recorded has happened, or `TAKE_OVER_S` has passed."""
         async for _ in polls(TAKE_OVER_S):
             status = (await self._healthy()).devices.get(restart.board)
             if status is None:
@@ -195,6 +197,8 @@ class _Rollout:
         await self._record(
             restart=Restart(step.board, board.status.system.boot_id, failure_count(board.status))
         )
+        # The cluster may have changed meanwhile, and after `REQUEST_S` a process that takes over no longer allows for
+        # this request. In both cases, leave the decision to the next step.
         if self._decide(await self._healthy())[0] == step and time.time() - begun_s < REQUEST_S:
             await board.restart(
                 "/rollback" if self.goal.back_to else "/reboot", self.goal.firmware_for(board.status)
@@ -226,4 +230,5 @@ def _app_began_to_fail(earlier: DeviceStatus, later: DeviceStatus) -> bool:
 
 
 def _processes(status: DeviceStatus) -> tuple[object, ...]:
+    """Return a value that changes whenever the board, its store or its agent restarts."""
     return status.system.boot_id, status.system.services.get("store"), status.system.services.get("agent")

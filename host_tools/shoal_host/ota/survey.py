@@ -47,6 +47,7 @@ async def survey(cluster: ClusterClient) -> Survey:
     responses = await asyncio.gather(*(device_status(cluster, url) for url in urls.values()))
     states = dict(zip(urls, responses, strict=True))
     earlier = max(own.values(), key=lambda view: (view["term"], view["role"] == "leader"))
+    # Ask the leader again, so that the members' progress is newer than the commit index that they must have reached.
     leader = await cluster.view(urls[earlier["node_id"]])
     if leader["role"] != "leader":
         raise NoLeader("no leader of the cluster responds")
@@ -82,6 +83,7 @@ def problem_of(
     if member["match_index"] < committed:
         return "has not caught up"
     if not isinstance(device, DeviceStatus):
+        # NotFound means that the member does not run the firmware image, which is no fault.
         return "" if isinstance(device, NotFound) else f"does not report its firmware ({device})"
     if device.update is not None and device.update.phase in {"installing", "trying"}:
         return f"is {device.update.phase} a version"

@@ -36,10 +36,12 @@ class PlugTest:
         self._say = say
         self._copies = [Copy(name, url) for name, url in urls.items()]
         self._lost: dict[str, set[str]] = {name: set() for name in urls}
+        """For each node id, the ids of the acknowledged events that its copy lacks or has changed."""
         self._urls = deque(urls.values())
         self._ledger = Ledger()
         self._outages: list[Outage] = []
         self._outage: Outage | None = None
+        """The outage in progress, which is also the last of `_outages`."""
         self._latencies_s: list[float] = []
         self._sent = 0
         self._began_s = self._acknowledged_s = now_s()
@@ -110,6 +112,7 @@ class PlugTest:
                     return
             self._urls.rotate(-1)
             await asyncio.sleep(_RETRY_S)
+            # The time of an outage does not count towards the latency of an append.
             if self._outage is not None:
                 asked_s = self._now_s()
         before_s, self._acknowledged_s = self._acknowledged_s, self._now_s()
@@ -130,6 +133,7 @@ class PlugTest:
         self._outage.error = str(error)
 
     async def _was_down(self, nodes: HttpNodes, url: str, since_s: float) -> bool:
+        """Return whether the node has restarted since the time `since_s`, or does not respond."""
         try:
             return (await nodes.process(url)).uptime_s < self._now_s() - since_s
         except ShoalError:

@@ -41,6 +41,7 @@ HEADS_CACHED = 10_000
 STREAM_CHANGES_REMEMBERED = 5_000
 DELETES_REMEMBERED = 1_000
 _NEVER = 2**63 - 1
+"""The first readable version of a stream that was deleted permanently. It is greater than every real version."""
 _id_of = itemgetter(EVENT_ID)
 _data_of = itemgetter(DATA)
 _metadata_of = itemgetter(METADATA)
@@ -92,6 +93,7 @@ class StoreMemory:
         self._deleted: dict[str, int] = {}
         """For each stream whose deletion is not yet committed to SQLite, the log index of its latest delete."""
         self._hidden: dict[str, int] = {}
+        """The first readable version of each stream in `_deleted`. The two always have the same keys."""
         self.deletes = 0
         """The number of deletes applied since the node started. Removing a stream's oldest events also counts."""
         self.last_deleted: deque[str] = deque(maxlen=DELETES_REMEMBERED)
@@ -99,9 +101,11 @@ class StoreMemory:
         self.stream_changes: dict[str, bool] | None = None
         """Whether each stream that was created or deleted exists now. None while nobody follows these changes."""
         self._cuts: list[tuple[int, Removed]] = []
+        """The log index of each uncommitted removal of a stream's oldest events, and its part of `removed`."""
         self.removed = NOTHING_REMOVED
         """The types and tags of events whose removal is not yet committed to SQLite. Append conditions need them."""
         self._roll_ups: dict[str, list[tuple[int, RollUpsChanged | None]]] = {}
+        """Each stream's uncommitted changes to roll-ups, with their log indexes. None stands for a delete."""
         self.revisions: dict[str, int] = {}
         """Maps each document that was saved since the node started to its latest revision (shoal.store.documents)."""
 
@@ -209,6 +213,7 @@ class StoreMemory:
         """
         if self.greatest_uuid is not None:
             ids = map(_id_of, self.tail.between(0, position, backward=False))
+            # An id that is a UUID is stored as bytes, and any other id as text.
             self.greatest_uuid = max([self.greatest_uuid, *[each for each in ids if type(each) is bytes]])
         self.tail.forget(position)
         self._pinned_heads = 0

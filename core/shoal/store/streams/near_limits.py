@@ -38,6 +38,7 @@ class _Known(NamedTuple):
     """As of `position` and `deletes`, only `names` exceed a limit, until events at `horizon_us` expire."""
 
     basis: tuple[object, ...]
+    """What the search depended on, such as the policy's limits. If any of it changes, all streams are searched."""
     horizon_us: int | None
     position: int
     deletes: int
@@ -86,10 +87,12 @@ class NearLimits:
         ahead_us = 1_000 * min(AHEAD_MS, (policy.max_age_ms or 0) // AHEAD_FRACTION)
         horizon_us = None if before_us is None else before_us + ahead_us
         now = _Known(basis, horizon_us, memory.state.position, memory.deletes, [])
+        # These are the streams to search. None stands for all that match the pattern.
         names = None
         known = self._known.get(policy.name)
         if known is not None and known.basis == basis and (before_us or 0) <= (known.horizon_us or 0):
             names = await self._possible(known)
+            # The streams that are left out were checked only up to the earlier horizon, so it must not move.
             now = now if names is None else now._replace(horizon_us=known.horizon_us)
         is_expired = None if before_us is None else expiry_test(before_us, context.clock_state())
         judge = partial(self._judge, policy, is_expired, least_of)
@@ -137,6 +140,7 @@ class NearLimits:
         """Test whether a stream has enough events beyond a limit. This runs on the writer thread."""
         queries = self._context.queries
         stream_id, first, last, may_be_large, may_be_old = near
+        # Both are versions. Removal would take the events before `end`, and is due if that reaches `enough`.
         enough = first + least_of(last + 1 - first)
         end = 0 if policy.max_count is None else last + 1 - policy.max_count
         # Removal by age stops at the first event that has not expired, so two events rule out most streams.

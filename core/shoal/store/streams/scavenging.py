@@ -45,6 +45,7 @@ async def first_retained(context: StoreContext, stream_id: str, head: Head, befo
     A lost event counts as having happened with the next event that survived, so its placeholder stays as long.
     """
     count = 1
+    # These are the versions of the latest run of consecutive placeholders.
     gap = range(0)
     at: int | None = head.visible_from
     while at is not None:
@@ -185,7 +186,9 @@ class _Removal:
         self._archived = self._announced = self.first
         """The versions below these are in the archives, and recorded as lost to subscriptions."""
         self._step_events = rolling_up.STEP_EVENTS
+        """The most events that the next step reads. A step is one command that replaces events by their roll-ups."""
         self._gain_bytes = 0
+        """How much more the steps so far have freed than written. On a full disk, a step must leave this positive."""
 
     async def run(self, end: int, policy: RetentionPolicy | None, *, limited: bool) -> None:
         """Remove the events before version `end`. If `limited` is true, stop early when `BATCHES_MS` has passed.
@@ -351,6 +354,7 @@ async def _remove_range(
     while at < end:
         stop = min(end, at + width)
         part: Removable = await context.read_applied(context.queries.removable, stream_id, at, stop - 1)
+        # A command lists the types and tags of the events that it removes. If they do not fit, try a shorter range.
         if part.names_bytes > NAMES_BYTES and stop - at > 1:
             width = max(1, width // 8)
             continue

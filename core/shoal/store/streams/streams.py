@@ -106,6 +106,7 @@ from shoal.types import (
 )
 
 EVENT_OVERHEAD = 128
+"""The bytes that are added for each event when the size of a queued command in memory is estimated."""
 
 
 _APPEND_EVENTS = telemetry.STREAM_WRITE | {telemetry.APPEND_ENDED}
@@ -122,6 +123,7 @@ class LocalStreams(Streams):
         self.roll_up_reports = RollUpReports(context)
         self.losses = Losses(context)
         self.on_hard_delete: Callable[[str], Awaitable[None]] | None = None
+        """Removes the descriptions of a stream that was deleted permanently. `shoal.store.local` sets it."""
 
     async def append(
         self,
@@ -284,6 +286,7 @@ class LocalStreams(Streams):
         """
         context = self._context
         size, timed = self._check_writes(writes)
+        # `is not False` also sends invalid values, such as 0 and None, through the checks.
         if timed or reuse_ids or condition is not None or skip_known is not False:
             command = self._with_options(writes, condition, reuse_ids, skip_known=skip_known)
         else:
@@ -410,6 +413,7 @@ class LocalStreams(Streams):
         await context.read_barrier(None)
         await check_bounds(self, {"before": before}, "local")
         head = await stream_reads.live_head(context, stream_id)
+        # `before_us` is set only if the call removes roll-ups instead of events.
         if before_us is not None:
             count, size = await remove_roll_ups(context, stream_id, head, before_us, dry_run=dry_run)
             return Scavenged(stream_id, head.visible_from, 0, size, 0, dry_run, roll_ups=count)

@@ -69,10 +69,13 @@ class Dispatcher:
         self._timer: Timer | None = None
         self._timer_ms: int | None = None
         self._end_error: ShoalError | None = None
+        """The error that calls get once the dispatcher has stopped. It is None while the dispatcher runs."""
         self._logged_overdue = False
         self._logged_overtaken = False
         self._blocked_wanted = False
+        """Whether the streams that parked events block must be looked up before the next delivery."""
         self._parking_wanted = False
+        """Whether those streams were looked up, but their events that await delivery have yet to be parked."""
         self._revision = 0
         """A counter of changes. It increases whenever events are settled or the subscription is modified."""
         through = context.memory.state.position if resumed else 0
@@ -213,6 +216,7 @@ class Dispatcher:
         self._set_timer()
 
     async def _take(self, call: OpenCall, count: int, wait_ms: int | None) -> list[Delivered]:
+        """Lease up to `count` events, and wait for the first. If `wait_ms` is None, the wait has no time limit."""
         deadline_ms = None if wait_ms is None else self._context.now_ms() + wait_ms
         while True:
             self._require_running()
@@ -227,6 +231,7 @@ class Dispatcher:
                 return []
 
     async def _repeat(self, call: OpenCall, key: str) -> list[Delivered]:
+        """Answer a repeated pull from the events that the earlier pull with this `key` has leased."""
         async with self._lock:
             batch = [] if call.left else await self._batches.again(call.consumer, key)
         self._require_running()
@@ -471,6 +476,7 @@ class Dispatcher:
         return skipped
 
     async def _settle(self, *, is_progress: bool = True) -> int:
+        """Wait until the acks and nacks are replicated, unless they may be postponed. Return the checkpoint."""
         delivery = self.delivery
         if is_progress and delivery.unreplicated:
             self.activity.progress_ms = self._context.now_ms()

@@ -28,8 +28,10 @@ BLOCK_EVENTS: Final = 5_000
 A search that cannot use an index also stops after this many positions.
 """
 INDEXED_POSITIONS: Final = 1_000_000
+"""The most positions that one search covers if it can use the index of a stream, of types or of tags."""
 PAYLOAD_ROWS: Final = 1_000
 PAYLOAD_BYTES: Final = 1024 * 1024
+"""With `PAYLOAD_ROWS`, the limit of one search if the selector must inspect payloads (`Selector.residual`)."""
 NEWEST_PAYLOADS: Final = 20
 """The most payloads that `count_newest` decodes. The limit is low because that method blocks the event loop."""
 
@@ -63,6 +65,7 @@ class Lag:
         self._searched_through = 0
         self._blocks: list[_Block] = []
         self._deletes = 0
+        """Counts the calls of `invalidate`. If it changes during a search, the result is already outdated."""
         self._lock = asyncio.Lock()
 
     def is_for(self, state: SubscriptionState) -> bool:
@@ -90,6 +93,7 @@ class Lag:
         self._settled = settled
         self.settled_through = max(self.settled_through, settled_through)
         self._searched_through = max(self._searched_through, self.settled_through)
+        # Drop the leading blocks that are fully settled, and stop just before the first event that may not be.
         while self._blocks:
             first = self._blocks[0]
             if first.high > self.settled_through and first.matches:

@@ -100,6 +100,7 @@ class LocalSubscriptions(Subscriptions):
         memory = context.memory
         streams.losses.delivery_of = self.progress.delivery_of
         self._resumed = set(memory.subscriptions)
+        """The subscriptions that a previous leader or process may have served, until they get a dispatcher here."""
         memory.feed = self
 
     # -- decided changes: shoal.store.state.memory.Feed ------------------------------------------------
@@ -280,6 +281,7 @@ class LocalSubscriptions(Subscriptions):
         return result.state.subscription, removed
 
     def _find(self, key: tuple[str, ...]) -> SubscriptionState:
+        """Return the subscription for `key`, which is (name,) or (type, name). A type of None matches any type."""
         requests.check_key(key)
         state = state_of(self._context, key[-1])
         if len(key) == 2 and key[0] not in (None, state.definition.type):

@@ -70,9 +70,12 @@ class Export:
         self._selection = selection
         self._consistency = consistency
         self._whole_streams = not selection.types and selection.since is None and selection.until is None
+        """Whether no filter leaves out events within a stream, so that a gap in its versions proves a removal."""
         self._may_lack_beginnings = True
+        """Whether to check for removed events when a stream's first exported version is not 0."""
         self._history: str | None = None
         self._last_versions = LastVersions()
+        """The last version that has been exported of each stream."""
         self._listed_at_start = SavedListing()
 
     async def start(self, progress: Callable[[int], object] = lambda _count: None) -> Header:

@@ -41,6 +41,7 @@ REFUSALS: Final = 1_000
 
 _BATCH_STREAMS: Final = Limits().writes_per_append
 _OF_ONE_STREAM: Final = (EventIdReused, EventDeleted, StreamTombstoned, InvalidRequest)
+"""The errors that a single stream can cause, so that the other streams of a batch may still be accepted."""
 _ABOUT_TIME: Final = ("time_quality", "clock", "time_ms")
 """A node derives this metadata from a microcontroller's present clock, so it changes when a record is sent again."""
 
@@ -84,10 +85,12 @@ class Import:
         self._reuse_ids = reuse_ids
         self._skip_known = True
         self._beginning: Beginning | None = None
+        """The `Beginning` that was just read. It belongs to the next event, which may be in the next batch."""
         self._recreated_from: dict[str, int] = {}
         """Maps the id of each archived stream that was deleted and recreated to its first version after recreation."""
         self._batch: dict[str, list[Event]] = {}
         self._lines: dict[tuple[str, int], int] = {}
+        """Maps the (stream id, version) of each item that is being imported to its line number in the file."""
 
     async def run(self, reader: Reader, progress: Callable[[], object] = lambda: None) -> None:
         """Import one file, and call `progress` after each batch. Raises DamagedFile and the errors of an append."""
@@ -164,6 +167,7 @@ class Import:
             return
         known = page and await self._find(stream_id, first.event_id)
         if page is None or (known and page.begins_at is None and page.events[0].version == known.version):
+            # The stream begins with `first` in this store, so the file must make up for any earlier events.
             reason = _why_uncovered(beginning) if first.version != recreated_from else None
         elif known:
             # The import may go ahead: the store already has the events before `first`, or a snapshot of them.
@@ -217,6 +221,7 @@ class Import:
 
     async def _append_to(self, stream_id: str, events: list[Event]) -> None:
         """Append those of `events` that are not stored yet. If they are rejected, add the stream to `refused`."""
+        # This identifies the deletion whose event ids may be reused. The node names it in EventDeleted.
         deletion = None
         while events and stream_id not in self.refused:
             try:

@@ -148,6 +148,7 @@ async def reading_ms(directory: str, readings: int, release: str | None) -> list
             async with session.get(f"{old.url}/v1/latest", raise_for_status=False) as response:
                 nodes += [old] if response.ok else []
         for node in nodes:
+            # The first node is the baseline, so it gets only the input.
             for path, body in [*settings.items()][: 1 if node is nodes[0] else None]:
                 await (await session.put(f"{node.url}/v1/{path}", json=body)).read()
         async with asyncio.timeout(60):

@@ -22,6 +22,7 @@ if TYPE_CHECKING:
 
 _POLL_S: Final = 0.2
 _WITHOUT_SECRET: Final = {"discovery.methods": "mdns"}
+"""The settings to fall back on if no secret is given. Multicast announcements cannot be checked without it."""
 
 
 @click.command(

@@ -89,6 +89,7 @@ async def _run_checks(config: str | None, target: Target) -> list[Check]:
         rows += await _nats(settings)
     async with open_cluster(target) as client:
         responses = await client.query_members(of_any_cluster=True)
+        # The responses of the given URLs come first, followed by those of the members that they have named.
         for given in responses[: len(client.urls)]:
             is_silent = timeouts.is_late(given.error)
             rows += (
@@ -213,6 +214,7 @@ async def _check_node(client: ClusterClient, url: str) -> list[Check]:
     rows.append(_disk(health))
     if health.get("conflict"):
         rows.append(_row("identity", of_text("identity-conflict", "critical", health["conflict"])))
+    # The step "disk" has already reported low space.
     rows += _rows("health", (each for each in in_health(health) if each.kind != "disk-low"))
     rows += await check_clock(client, url, reply.headers.get("Date", ""), sent_s)
     try:
@@ -351,6 +353,7 @@ async def _peer_ports(identity: TlsIdentity, found: Sequence[View], seeds: Seque
         for member in view["members"]
         for address in member["addresses"]
     }
+    # A seed's node id is not known, so "" stands for it.
     ports |= {("", seed) for seed in seeds if seed not in {address for _, address in ports}}
     return list(await asyncio.gather(*(_probe(identity, *port) for port in sorted(ports))))
 

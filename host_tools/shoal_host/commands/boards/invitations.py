@@ -84,6 +84,7 @@ def invite(
     load({"node_id": name, "listen": listen}, {}, None)  # checks both before anything is changed
     source = click.get_current_context().get_parameter_source("url")
     has_service = data_dir is None and is_root() and SETTINGS.exists()
+    # Without URLs, the command uses the node on this machine. Its service takes precedence over SHOAL_URL.
     if source is ParameterSource.DEFAULT or (source is ParameterSource.ENVIRONMENT and has_service):
         target = replace(target, urls=())
     board = None if data_dir is None and target.urls else find_board(data_dir)

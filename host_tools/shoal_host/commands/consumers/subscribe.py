@@ -215,6 +215,7 @@ async def _tag_selector(store: Store, name: str, tags: tuple[str, ...], *, as_js
         if not as_json:
             note("shoal: only events with all of these tags are delivered; with --any-tag one is enough")
         return {"all": list(tags)}
+    # A selector that is a plain list means any of the tags.
     if found.type == "tags" and found.selector == sorted(set(tags)):
         if not as_json:
             note(

@@ -41,6 +41,7 @@ from shoal_host.terminal.output import note, print_result
 from shoal_host.terminal.progress import ProgressBar
 
 BEAT_S: Final = 3.0
+"""How often the nodes are told that a long round still advances. A round is one update of the directory."""
 MOST_REMEMBERED: Final = 100
 
 
@@ -67,6 +68,7 @@ async def download(client: ClusterClient, params: dict[str, str]) -> AsyncGenera
     except (Timeout, Unreachable) as error:
         # A node that stops in order to repair itself cannot be asked any more, but its last line has the error.
         _, has_error, problem = end.rpartition(b'\n{"error":')
+        # The slice removes the closing brace and the line end.
         if damage := error_of(500, problem[:-2]).detail if has_error else await reported_damage(client):
             raise DatabaseCorrupt(f"the backup broke off, and nothing was kept: {damage}") from error
         raise
@@ -127,6 +129,7 @@ class _Rounds:
         )
         self._bar: ProgressBar | None = None
         self._has_worked = self._has_moved = False
+        """Whether any round has brought the directory up to date, and whether data has moved since the last beat."""
         self._failure: str | None = None
         """The error of the latest round, which is empty after a success."""
 
@@ -159,6 +162,7 @@ class _Rounds:
             raise OSError(
                 f"{path} has lost its backups: mount its disk. For a new disk, start this command again"
             )
+        # `_failure` is None only until the first round ends.
         if self._failure is None and _key(path) in _remembered() and not lines_in(path):
             _warn(f"warning: {path} had backups, and now has none. Check that its disk is mounted")
 
@@ -208,6 +212,7 @@ async def keep(
 
 
 def _memory() -> Path:
+    """Return the file that lists the directories that have had backups, by which an unmounted disk is noticed."""
     home = os.environ.get("XDG_STATE_HOME") or os.path.expanduser("~/.local/state")  # noqa: PTH111 - never raises
     return Path(home, "shoal/backup-directories")
 

@@ -34,6 +34,7 @@ from shoal_host.terminal.signals import run_until_signalled
 
 _SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
 _OMITTED: Final = (("override", " (edited tiles)"), ("snapshot", ""), ("tombstone", " (hard deletes)"))
+"""The noun for each thing that an export may lack, and a text to add. The plural is its key in the node's counts."""
 
 
 class _Written(NamedTuple):

@@ -44,6 +44,7 @@ _ON_AN_EARLIER_CARD: Final = (
     "on a new card, the USB disk for backups: approve it with `shoal device disk`",
     "on a new card, your program: run `shoal app push`",
 )
+"""What to set again if the card runs an earlier release, whose result has no `set_again`."""
 
 
 @click.command(
@@ -163,6 +164,7 @@ def restore(
     paths, later = chosen_files(files, until)
     folder = paths[0].resolve().parent
     sealed = chosen_secrets(folder, (later or folder).resolve(), key_file)
+    # Otherwise take the last neighbouring folder whose history descends from the restored one.
     later = later or next((each.path for each in reversed(relatives_of(folder)[1])), None)
     if later and _has_forked(later, folder):
         note(one_line(advise(ForkRestored(later))))
@@ -254,6 +256,7 @@ def chosen_files(files: tuple[Path, ...], until_us: int | None) -> tuple[list[Pa
 
 
 def _has_forked(later: Path, restored: Path) -> bool:
+    """Return whether the folder `later` has forked from `restored`. Its origins then have 0 as the last log entry."""
     from shoal.storage.backups.selection import folders_in
 
     histories = [each.line.history for each in folders_in(restored)]

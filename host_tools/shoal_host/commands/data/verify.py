@@ -61,6 +61,8 @@ def verify(
 
     The exit code is 2 for a file of another kind, and for backups that are incomplete or in the wrong order.
     """
+    # The command chooses the files itself if it gets a directory of backups, or one file of such a directory that
+    # depends on earlier ones.
     chooses = len(file) == 1 and (file[0].is_dir() or ("-full-" not in file[0].name and line_of(file[0])))
     if chooses or until is not None or any(each.is_dir() for each in file):
         from shoal_host.commands.data.verify_backups import report_on_directory

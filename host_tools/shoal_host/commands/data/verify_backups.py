@@ -107,6 +107,7 @@ def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool)
 
 def _check_every_file(directory: Path, until_us: int | None, work: ProgressBar, found: Verification) -> None:
     for _, points, _ in folders_in(directory):
+        # A point is one file, and its parent is the file that it continues. A full backup has the parent "".
         ids = {"", *(each.id for each in points)}
         for point in points:
             if until_us is None or point.made_us <= until_us:
@@ -172,6 +173,7 @@ def _verified(backups: Sequence[BackupFile]) -> Verification:
     except InvalidRequest as error:
         error.add_note("each file matches its digest, but a restore needs the whole chain in order")
         raise
+    # `verify_backups` reports each chunk twice.
     total = 2 * sum(backup.path.stat().st_size for backup in backups)
     with (
         TemporaryDirectory(prefix="shoal-verify-", dir=scratch_directory()) as scratch,

@@ -146,6 +146,7 @@ async def _output_warnings(store: Store, stream_id: str) -> list[str]:
 
 async def _and_roll_ups(store: Store, stream_id: str) -> str:
     """Return the words that mention the stream's roll-ups after its name, or "" if it has none."""
+    # The id serves as a prefix. If the stream exists, it sorts before all others with that prefix.
     listed = (await store.streams.list_page(stream_id, count=1)).streams
     has_some = any(each.stream_id == stream_id and each.has_roll_ups for each in listed)
     return " and its roll-ups" if has_some else ""

@@ -114,6 +114,7 @@ def set_(
     age_ms = None if max_age is None else max_age.value
     wanted = RetentionPolicy(pattern if name is None else name, pattern, age_ms, max_count, max_bytes)
     others: list[RetentionPolicy] = with_store(target, lambda store: store.retention.list())
+    # Without --roll-up, the policy keeps the interval of the one that it replaces.
     kept_ms = next((other.roll_up_ms for other in others if other.name == wanted.name), None)
     wanted = with_roll_up(with_archive(wanted, archive), kept_ms if roll_up_ms is None else roll_up_ms)
     warnings = [] if max_age is None or max_age.warning is None else [max_age.warning]

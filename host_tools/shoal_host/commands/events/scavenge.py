@@ -171,6 +171,7 @@ async def _old_events_left(store: Store, removed: Sequence[Scavenged], before_us
     Removal stops at the first event that is too recent. If timestamps are out of order, older events may follow it.
     """
     notes = []
+    # `until` includes its bound, whereas --before does not.
     until = timestamp(max(before_us - 1, EARLIEST_US))
     for each in removed:
         if each.held_by:

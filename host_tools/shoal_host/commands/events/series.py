@@ -98,6 +98,7 @@ def series(
 
     async def fetch(store: Store) -> Series:
         read = partial(_exact, partial(store.series, stream_id, field), work)
+        # With --every, this first read is only an overview, which shows in which times there are readings.
         found = await read(asked, **(measures if calendar is None else {}))
         if not found.points:
             await store.streams.read_page(stream_id, None, 1)  # it raises for a stream that does not exist
@@ -141,6 +142,7 @@ async def _exact(read: _Read, work: ProgressBar, span: Span, **options: Any) -> 
 async def _in_parts(read: _Read, overview: Series, asked: Span, every: Every) -> Series:
     """Read the times in which `overview` has points, since one response has a limited number of intervals."""
     whole = replace(overview, points=[], interval_us=every.length_us, rolled_up_until=None, roll_up_us=None)
+    # Everything before `next_us` has been read. Each part begins and ends at the boundary of an interval.
     next_us = EARLIEST_US
     for rough in overview.points:
         while next_us < min(rough.epoch_us + overview.interval_us, asked.until_us + 1):

@@ -93,6 +93,7 @@ def _tree(graph: Graph, event_id: str, stream_id: str | None) -> Iterator[str]:
         effects[cause].append(effect)
     shown: set[int] = set()
     for first in events:
+        # Each entry has an event's position, the prefix of its own line, the indent of its effects, and its depth.
         waiting = [] if first in shown else [(_top(first, causes), "", "", 0)]
         while waiting:
             position, branch, indent, depth = waiting.pop()

@@ -83,6 +83,7 @@ def flash(
     pieces = image_pieces(card_layout(), image)
     if file is None:
         card = _write(paths[0], _confirm(paths[0], yes=yes, any_disk=any_disk), pieces, quiet=as_json)
+        # The block holds only zeros until the image is provisioned.
         provisioned = any(pieces[card_layout().blocks["provisioning"].offset])
         if as_json:
             print_json({"cards": [card], "provisioned": provisioned, "environment": {}})
@@ -140,6 +141,7 @@ def _paths(image: Path, devices: Sequence[Path], count: int) -> list[Path]:
     paths = list(devices)
     first = devices[0]
     if len(devices) < count:
+        # `examine` returns None for an image file. Files are numbered, whereas a reader takes one card after another.
         paths = (
             [first] * count
             if examine(first)

@@ -268,6 +268,7 @@ def _show_bundle(file: Path, keys: Path, *, as_json: bool) -> None:
 
 def _show(file: Path, *, as_json: bool) -> None:
     manifest = read_manifest(card_layout(), file)
+    # Reading the partitions also verifies their checksums.
     used = sum(len(read_extent(file, extent)) for extent in manifest.extents)
     try:
         provisioning = read_record(CardFile(file), card_layout().blocks["provisioning"], Provisioning)

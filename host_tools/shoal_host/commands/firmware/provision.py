@@ -95,6 +95,7 @@ def _records(
     provisioner: Provisioner, card: Card, node_id: str | None, *, has_file: bool, renews: bool
 ) -> BoardRecords:
     block = card_layout().blocks["provisioning"]
+    # The block holds only zeros if the card has never been provisioned.
     if not any(card.read(block.offset, block.size)):
         return provisioner.new_cards(provisioner.select([node_id] if node_id else [], 1))[0]
     try:

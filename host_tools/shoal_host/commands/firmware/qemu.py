@@ -76,6 +76,7 @@ def run(*, board: str, image: Path | None, nodes: int, port: int, cards_dir: Pat
         arguments = {}
         for number, (card, http) in enumerate(ports.items(), 1):
             advertise(card, http)
+            # Map the board's ports to this machine's, and keep the distance between them.
             forwards = {inner: http + inner - _HTTP_PORT for inner in (_HTTP_PORT, REPAIR_PORT)}
             arguments[card] = virt_arguments(card, number, forwards, port if nodes > 1 else None)
         urls = " ".join(f"http://127.0.0.1:{each}" for each in ports.values())
@@ -111,6 +112,7 @@ def _prepare(board: str, image: Path, cards: list[Path]) -> None:
     manifest = read_manifest(card_layout(), image)
     if manifest.release.board != board:
         raise Failure(f"{image} is for {manifest.release.board}: build one with --board {board}", USAGE)
+    # Reading the partitions verifies their checksums.
     for extent in manifest.extents:
         read_extent(image, extent)
     directory.mkdir(parents=True, exist_ok=True)
@@ -121,6 +123,7 @@ def _prepare(board: str, image: Path, cards: list[Path]) -> None:
 def _follow(cards: list[Path], power_on: Callable[[Path], Machine], export: str) -> None:
     """Run the boards and print their messages. Raises Failure if an emulator fails before its board was ever ready."""
     machines = {card: power_on(card) for card in cards}
+    # These boards have never been ready. The next steps are printed once, when the last of them is.
     starting = set(cards)
     off_until_s: dict[Path, float] = {}
     while True:

@@ -132,6 +132,7 @@ def set_(
     options["type"] = options.pop("types") or None
     options["warnings"] = options["warnings"] or None
     source = click.get_current_context().get_parameter_source("heartbeat")
+    # Only a `problem` alarm takes a heartbeat. SHOAL_HEARTBEAT must not make the command fail for the other kinds.
     if kind != "problem" and source is click.core.ParameterSource.ENVIRONMENT:
         options["heartbeat"] = None
     if "default" in notify and len(notify) > 1:
@@ -172,6 +173,7 @@ async def _find(alarms: RemoteAlarms, name: str) -> Alarm | None:
 
 
 def _dropped(former: Alarm, made: Alarm, *, has_notify: bool) -> Iterator[str]:
+    """Yield the settings that the `former` alarm had, and that its replacement `made` lacks."""
     if former.notify and not (made.notify or has_notify):
         yield f"--notify {' '.join(former.notify)}"
     if former.heartbeat and not made.heartbeat:

@@ -182,6 +182,7 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
         raise click.UsageError(f"give a name before the URL: shoal {kind} set NAME URL")
     if not fields["url"]:
         raise click.UsageError(f"give the URL after the name, or in {URL_VARIABLE}")
+    # This only validates the URL.
     server_of(fields["url"], kind)
     if kind == "input" and not fields["topics"] and not fields["discover"]:
         raise click.UsageError("add --discover to find the broker's sensors, or name topics with --topic")
@@ -189,6 +190,7 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
         given = {field: value for field, value in fields.items() if value is not None}
         definition = msgspec.convert(given, DEFINITIONS[kind])
     except msgspec.ValidationError as error:
+        # For example, "Expected `str` - at `$.topics[0]`" becomes "Expected `str`" and "topics".
         problem, field = re.split(r" - at `\$\.|[`\[][^ ]*$", str(error))[:2]
         options = {each.name: each.opts[0] for each in click.get_current_context().command.params}
         raise click.BadParameter(problem, param_hint=options.get(field, "URL")) from error

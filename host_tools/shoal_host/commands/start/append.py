@@ -38,6 +38,7 @@ from shoal_host.terminal.risks import can_ask, warn, warning_of
 
 _TABLES: Final = frozenset({"csv", "tsv"})
 _JSON_OBJECTS: Final = re.compile(rb'(?:\xef\xbb\xbf)?[\s\[]*\{\s*"')
+"""Matches the beginning of a JSON object or of an array of objects, after an optional byte-order mark."""
 _WITHOUT_TIME_WARNING: Final = (
     "{} rows were imported before feature level 2 was confirmed, and keep the time of that import; their own times "
     "are only in their metadata. To use those times, import the file into another stream"
@@ -186,6 +187,7 @@ def append(
     _check_many(occurred_at, file, data)
     form = file_format or _guess_format(file, table)
     table = _checked_table(form, table, common)
+    # Throughout this module, `once` means that events which are sent again are stored only once.
     once = file is not None if deduplicate is None else deduplicate
     source = _Source(stream_id, file, form, table, common, growing)
     source, warnings = _checked_file(target, source, once=once, asks=not yes and can_ask())
@@ -203,8 +205,10 @@ class _Source(NamedTuple):
     stream_id: str
     file: BinaryIO | None
     form: str
+    """The format: json, jsonl, csv or tsv."""
     table: TableOptions | None
     common: NewEvent
+    """The type, metadata and tags that all events share. The type "-" means that each line or row has its own."""
     growing: bool
 
     @property

@@ -132,6 +132,7 @@ class BatchAppender:
         self._is_idempotent = is_idempotent
         self._reuses_ids = reuses_ids
         self._sending: list[int] = []
+        """The line numbers of the events in the append that is in flight. It is empty between appends."""
 
     def run(self, streams: Iterable[tuple[str, Iterator[list[Record]]]], work: ProgressBar) -> None:
         """Append the batches of each stream in order, and advance `work` for each event.
@@ -170,6 +171,10 @@ class BatchAppender:
         self._stream_id = stream_id
         self._expected_version = self._first_expected_version
         self._may_be_chained = True
+        """Whether an older release may have imported the next rows, with ids from `with_chained_ids`.
+
+        Each such id depends on all rows before it, so none can match after the first new row.
+        """
         self._appender = Appender(reuses_ids=self._reuses_ids)
         self.tally.result = None
 
@@ -186,6 +191,7 @@ class BatchAppender:
             self._sending = []
         events = await self._row_ids.with_ids(store.streams, [record.event for record in batch])
         with_ids = [Record(record.line, event) for record, event in zip(batch, events, strict=True)]
+        # Leave out the leading rows that `_skip_earlier_imports` has already counted.
         if rest := with_ids[self.tally.count - before :]:
             await self._append(store, rest)
 

@@ -28,6 +28,7 @@ def find_files(directories: Sequence[Path], store: str, stream_id: str) -> list[
     """
     name = stream_folder(stream_id)
     of_store = re.compile(rf"{readable_name(store)}-[0-9a-f]{{16}}")
+    # `named` has the stores' folders that were passed directly, and `found` those within a whole archive.
     named = [each for each in directories if (each / name).exists()]
     found = [
         folder
@@ -61,6 +62,7 @@ class ArchivedStream:
         self._high = high
         self._files = [file for file in files if file.first <= high and low <= file.last]
         self._readable = {file: file.last for file in self._files}
+        """The last readable version of each file. `_load` lowers it when it meets damage."""
         self.damaged: list[str] = []
         """A message for each damaged archive file found so far."""
 
@@ -69,6 +71,8 @@ class ArchivedStream:
 
         Files are held in memory together only if their version ranges overlap.
         """
+        # A backward read negates the versions, so that ascending keys serve both directions. The files are sorted by
+        # their first key, so no later file has a key below `start`.
         sign = -1 if backward else 1
         pending: dict[int, Event] = {}
         for start, file in sorted((-each.last if backward else each.first, each) for each in self._files):

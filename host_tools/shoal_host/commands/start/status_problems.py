@@ -28,6 +28,7 @@ _PARTS: Final = {
     "subscriptions": "subscriptions",
     "retention": "retention",
 }
+"""The keys of `Survey.parts` whose errors are reported, each with its name in messages."""
 
 
 def listed(survey: Survey, part: str) -> list[dict[str, Any]] | None:
@@ -135,6 +136,7 @@ def _of_nodes(
     full = {each.subject for each in known if each.kind == "disk-full"}
     # The views of all nodes say more about the cluster than that of one.
     covered = cluster_findings.KINDS | {each.kind for each in known}
+    # This maps the text of a finding to the finding, and to the nodes that report it.
     reporters: dict[str, tuple[Finding, list[str]]] = {}
     for name, findings in reported.items():
         for each in findings:

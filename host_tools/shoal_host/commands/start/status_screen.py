@@ -25,6 +25,7 @@ def screen(report: dict[str, Any], width: int) -> list[str]:
     role = "" if node["role"] != "witness" else " (a witness)"
     running = [each["what"] for each in report["notes"] if each["kind"] == "backup-running"]
     notes = [each for each in report["notes"] if each["kind"] != "backup-running"]
+    # These two kinds come first, so they are the last to be left out when the screen is full.
     notes.sort(key=lambda each: each["kind"] not in {"member-catching-up", "upgrade-unconfirmed"})
     facts = {
         "Node": f"{node['id']}{role}, shoal {node['version']}, at {node['url']}",

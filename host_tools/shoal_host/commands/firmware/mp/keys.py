@@ -97,6 +97,7 @@ def provision(
         old = saved_or_new_settings(target, mp_dir, name)
         if wifi and old.wifi:  # Keep `country` and `wpa3`, which have no command-line option.
             wifi = replace(old.wifi, ssid=wifi.ssid, password=wifi.password)
+        # An omitted option keeps the saved list. The value '' replaces it and is then dropped, which clears the list.
         host = replace(
             old.host,
             streams=tuple(filter(None, streams or old.host.streams)),
@@ -129,6 +130,7 @@ def _wifi(ssid: str) -> Wifi:
         raise click.UsageError(
             "give the Wi-Fi password on standard input, or an empty line for an open network"
         )
+    # The three forms are an open network, a passphrase, and the pre-shared key itself in hexadecimal.
     if not re.fullmatch(rb"|.{8,63}|[0-9a-fA-F]{64}", os.fsencode(password)) or not password.isprintable():
         raise click.UsageError("a Wi-Fi password has 8 to 63 characters, or none for an open network")
     return Wifi(ssid, password)
