@@ -19,6 +19,7 @@ if TYPE_CHECKING:
 
 ADVICE: Final = "use a model of pydantic 2.11 or newer, or a dataclass"
 _BYTES: Final = "x-bytes"
+"""The key with which `_schemas_with_bytes` marks a field of bytes in a JSON schema."""
 _Schema = dict[str, Any]
 
 
@@ -162,6 +163,7 @@ def _with_bytes(value: Any, schemas: Sequence[Any], defined: _Schema) -> Any:
             _with_bytes(item, [_of_item(each, index) for each in options], defined)
             for index, item in enumerate(value)
         ]
+    # In a union such as `str | bytes`, the value may really be text, and so stays as it is.
     texts = [each for each in options if _BYTES in each or each.get("type") == "string"]
     if isinstance(value, str) and texts and all(_BYTES in each for each in texts):
         try:

@@ -77,6 +77,7 @@ class _Failure(NamedTuple):
     """
 
     stream: tuple[str, str]
+    """The name of the store and the id of the stream."""
     why: _Why
     at_s: float
 
@@ -106,9 +107,11 @@ class NodeArchives(Job):
         self._archives = {name: _Archive(Path(path).absolute(), dependencies) for name, path in paths.items()}
         self._loop = asyncio.get_running_loop()
         self._logged: dict[str, str] = {}
+        """The problem that was last logged for each archive, so that it is not repeated."""
         self._others = others
         self._needed = needed
         self._by_cause = {"backup-failed": backup_dir} if backup_dir else {}
+        """Maps the cause of a finding to its directory. Directories that fail together share the first one's cause."""
         self._by_cause |= {f"archive {name}": Path(paths[name]) for name in sorted(paths)}
 
     def require(self, name: str, *, everywhere: bool = False) -> None:

@@ -89,13 +89,16 @@ class Erasure(Job):
         self._closing = asyncio.Event()
         self._give_up_at = float("inf")
         self._copy_sent = (0, float("-inf"))
+        """The last entry in the latest copy of the databases for a member, and when that copy was being sent."""
         self._done_index = 0
+        """The entry of the last hard delete or drop that a completed round has erased."""
         self._has_older = False
         self._waits_until = ""
 
     async def start(self) -> None:
         """Resume an erasure that is pending, and begin one whenever a hard delete or a drop reaches the journal."""
         if self._has_databases():
+            # An earlier release, or a copy of the databases, may have left deletes that the journal does not show.
             self._has_older = await run_job(self._writer, self._eraser.load)
         self._journal.on_erasing = lambda: self._loop.call_soon_threadsafe(self._wake)
         self._wake()
@@ -189,6 +192,7 @@ class Erasure(Job):
         # Wait first, because each further segment would take some of a witness's limited space.
         await self._until_safe(journal.erasing_index)
         index = journal.erasing_index
+        # The journal is dropped up to the entry `through`. It stays 0 if the journal has nothing to erase.
         through = 0
         if index > self._done_index:
             through = await run_job(self._journal_worker, self._cache.end_segment)

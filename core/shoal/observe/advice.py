@@ -93,6 +93,7 @@ def _after_damage(damage: Damaged, node: Setup) -> list[str]:
             ),
             f"If that fails although the other members work, replace this member: {_replace_member(node)}",
         ]
+    # A witness has no databases, so there is nothing to salvage.
     if node.role == "witness":
         return better
     return [*better, f"Only if {_all_lost(node)}, keep the others off, {_salvage(node)}"]

@@ -10,6 +10,7 @@ from shoal.observe import fork_findings
 from shoal.observe.released_texts import of_text
 
 View = Mapping[str, Any]
+"""The decoded body, or one of its members. `shoal.http.routes.admin.cluster.Cluster` explains the keys."""
 
 KINDS = {
     *("no-cluster", "no-quorum", "no-leader", "no-margin", "identity-conflict", "disk-full"),
@@ -166,6 +167,7 @@ def of_members(view: View) -> Iterator[Finding]:
         if (member["lag"] or 0) > MAX_LAG_ENTRIES and member["alive"]:
             what = f"{name} is {member['lag']:,} entries behind"
             yield Finding("member-behind", "warning", what, "wait, or check its disk and network", name)
+    # `met` lists the discovered nodes that are no members. An `empty` one has no data.
     for peer in view["met"] if members else ():
         name = peer["id"]
         if peer["empty"] and name in members:

@@ -203,6 +203,7 @@ class Metrics:
         self._written = written
         self._handler_id = handler_id
         self._counts: Counter[tuple[str, str]] = Counter()
+        """The key is a metric's name and the value of its label, or "" if it has no label."""
         self._stores: defaultdict[str, _StoreCounters] = defaultdict(_StoreCounters)
         self._histograms = {
             name: Histogram() for name, metric in METRICS.items() if metric.kind == "histogram"

@@ -159,6 +159,7 @@ class Dialler:
         await asyncio.gather(*self._tasks, return_exceptions=True)
 
     async def _maintain(self, *, bulk: bool) -> None:
+        """Keep one connection open. The peer is `lost` if the control connection breaks and a new one is refused."""
         failures = 0
         broken = False
         while True:
@@ -166,6 +167,7 @@ class Dialler:
             if link is not None:
                 await self._use(link, bulk=bulk)
                 broken = broken or link.was_ready
+                # A connection that ends before its first tick counts as a failure, so the backoff applies to it.
                 if link.was_ready and link.age_ticks:
                     failures = 0
                     continue  # reconnect at once, to find out quickly whether the peer has exited

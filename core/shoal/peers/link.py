@@ -99,6 +99,7 @@ class Link(asyncio.Protocol):
         self.dialled: Final = dialled
         self.probes: Final = probes
         self.subject: Subject | None = None
+        """Whom the peer's certificate names. It is None before the TLS handshake, and without a certificate."""
         self.peer: PeerSeen | None = None
         self.ready = False
         self.was_ready = False
@@ -116,6 +117,7 @@ class Link(asyncio.Protocol):
         self._out: list[bytes] = []
         self._out_bytes = 0
         self._welcome = not dialled
+        """False while this side still waits for a welcome. The accepting side sends it, and so never waits."""
         self._protocol: str | None = None
         self._ending = False
 

@@ -35,6 +35,7 @@ HANDSHAKE_TIMEOUT_S: Final = 5.0
 PROBE_PAUSE_MS: Final = 1000
 PROBES_MAX: Final = 8
 STABLE_TICKS: Final = 3
+"""Once a connection has lasted for this many ticks, earlier messages about its peer may be logged again."""
 _REMEMBERED_MAX: Final = 256
 
 Factory = Callable[[], asyncio.Protocol]
@@ -112,9 +113,11 @@ class PeerTransport:
         self._closed = False
         self._diallers: dict[str, Dialler] = {}
         self._known: dict[str, PeerSeen] = {}
+        """The last accepted handshake of each node. It stays after the connection has closed."""
         self._probed_ms: dict[str, int] = {}
         self._probing: set[asyncio.Task[None]] = set()
         self._leaving: set[asyncio.Task[None]] = set()
+        """The tasks that close the diallers of nodes which are no longer wanted."""
         self.wrong_port_advice: dict[str, str] = {}
         """Advice to log for each address at which no peer responded. It is "" if probing the address gave no hint."""
         self._logged: set[tuple[str, str]] = set()

@@ -97,17 +97,20 @@ class DamagedDirectory:
             listed
         )
         self._listed: dict[str, int] | None = dict(listed) if known else None
+        """The catalogue's stores with the entries that created them, or None if that list cannot be trusted."""
         self.catalog_index = int((self.catalog or {}).get("applied_index", 0))
         self.configuration = self._configuration()
         require_supported(self.configuration.feature_level)
         self.identity = self._identity()
         self.shared_tokens = decode_shared((self.catalog or {}).get(TOKENS))
         self._levels: dict[int, int] = {}
+        """The feature level of each known configuration entry, by its index."""
         self.vanished: list[str] = []
         """After `stores`, those that only an outdated catalogue knows."""
         self.is_outdated = False
         """After `stores`, whether the catalogue must once have had entries that the journal cannot supply."""
         self.is_replaced = False
+        """Whether a backup has taken the place of the directory, through `replace_by_backup`."""
         # A node that was stopped has no write-ahead log, and its catalogue has the last entry.
         self._was_stopped = not (self._directory / f"{CATALOG}-wal").exists()
 
@@ -194,6 +197,7 @@ class DamagedDirectory:
         self.shared_tokens = decode_shared((self.catalog or {}).get(TOKENS))
         self.vanished = []
         dropped = set()
+        # This is the first unreadable entry that the catalogue's list does not reflect.
         lost = next((max(gap.start, after + 1) for gap in self.journal.missing if gap.stop > after + 1), None)
         for record in self.journal.entries():
             while later and later[0][1] <= record.index:

@@ -106,6 +106,7 @@ _PLAIN: Final = {
     "reclaim": "INSERT OR IGNORE INTO reclaim VALUES (?1)",
     "stream_size": "INSERT OR IGNORE INTO first_size SELECT ?1, ?3 WHERE ?2 = 0",
 }
+"""The trees whose entries are inserted without checking a digest. Each statement gets all values of an entry."""
 _READ: Final = (
     "stream",
     "type",
@@ -229,6 +230,8 @@ class Evidence:
     def read_removals(self, file: SqliteFile) -> None:
         """Collect the deletes and cuts that the file's other states show, as far as their rows match their digests."""
         for number, name, version, visible_from, tombstoned, chain, digest in file.other_versions("stream"):
+            # If the first readable version is beyond the last version, the stream was deleted, and its next life begins
+            # there.
             fields = (name, version, visible_from, bool(tombstoned), chain)
             if (visible_from or tombstoned) and (head := mended(fields, digest)):
                 self.execute(
@@ -251,6 +254,7 @@ class Evidence:
             source = FoundIn.FREE
             if tree == "stream":
                 self.unlinked_pages.add(item.page)
+        # A row that fits several trees is taken only for those in which a digest or the events' hashes can check it.
         if len(item.trees) > 1 and tree not in (
             "stream",
             "deletion",
@@ -269,6 +273,7 @@ class Evidence:
     def add(self, tree: str, source: FoundIn, values: Sequence[Any], page: int = 0) -> bool:
         """Add a row of a table or index. Returns False, and leaves it out, if it is visibly altered."""
         if tree == "event":
+            # A file at feature level 1 lacks the last column, `occurred_us`.
             padded = (source, *values, *[None] * (_EVENT_COLUMNS - len(values)))
             self.execute("INSERT INTO candidate VALUES (NULL,?,?,?,?,?,?,?,?,?,?,?,?,?,?,?,?)", padded)
         elif tree in _PLAIN:

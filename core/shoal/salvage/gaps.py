@@ -17,11 +17,13 @@ _HINTS: Final = (
     "SELECT count(DISTINCT position) FROM by_id x WHERE stream = ? AND position > ? AND position < ? "
     "AND NOT EXISTS (SELECT 1 FROM kept WHERE position = x.position)"
 )
+"""Counts the free positions in a range that the index of ids gives to a stream."""
 _OF_NO_KNOWN_STREAM: Final = (
     "SELECT count(*), count(s.id), total(NOT s.certain AND NOT s.tombstoned) FROM (SELECT stream FROM by_id "
     "WHERE position = ?1 UNION ALL SELECT stream FROM by_stream WHERE position = ?1) x "
     "LEFT JOIN stream s ON s.id = x.stream"
 )
+"""Counts a position's index entries: all, those of known streams, and those of streams that may have more events."""
 
 
 class _Run(NamedTuple):
@@ -104,6 +106,7 @@ class Gaps:
         for version, position in self._execute(
             sql, (stream, first, last, self._evidence.is_whole("event_by_id"))
         ):
+            # The position must leave room for the run's other versions on both sides.
             if version >= first and after + version - first < position < before - (last - version):
                 self._lose(position, stream, version)
                 first = version + 1
@@ -132,6 +135,8 @@ class Gaps:
         self._execute("DELETE FROM guess")
         runs = map(_Run._make, self._execute("SELECT * FROM run ORDER BY before DESC"))
         following = next(runs, None)
+        # For each stream, `active` has the rest of the run that is being placed, and `hints` how many of its positions
+        # the index of ids will supply. The heap `wanting` has (-after, stream, count) for the runs that need others.
         active: dict[int, _Run] = {}
         hints: dict[int, int] = {}
         wanting: list[tuple[int, int, int]] = []  # the run that must end soonest is first
@@ -249,6 +254,7 @@ class Gaps:
         # The placeholders of an earlier salvage are numbered again, because versions must ascend with positions.
         first = self._one("SELECT first FROM stream WHERE id = ?", stream)
         earlier = "FROM kept WHERE stream = ? AND version >= ?"
+        # Here the column `version` of `guess` carries the number of the candidate, if there is one.
         self._execute(f"INSERT INTO guess SELECT position, 0, candidate {earlier}", (stream, first))
         self._execute(f"DELETE {earlier}", (stream, first))
         version = first - 1

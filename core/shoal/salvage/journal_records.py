@@ -87,6 +87,7 @@ class JournalRecords:
         self.missing = self._gaps()
         self.problems += [f"entries {gap.start} to {gap.stop - 1} cannot be read" for gap in self.missing]
         self.last_from_rounds = 0
+        """The last entry that was taken from a round of a backup, or 0 if none was."""
 
     def _gaps(self) -> list[range]:
         starts = [run.indexes.start for run in self._runs] + [self.last_index + 1]
@@ -182,6 +183,7 @@ def _read_segment(path: Path, opener: Opener) -> _Segment:
     end = HEADER_BYTES
     chain = 0
     for record in records:
+        # Field 5 of a record's head repeats the checksum of the record before it.
         if record.offset != end or chain not in (0, RECORD_HEAD.unpack_from(data, end)[5]):
             problems.append(f"the records before byte {record.offset} are damaged")
         end = record.end

@@ -32,6 +32,7 @@ class Logged(NamedTuple):
 
     entry: int
     command: int
+    """The number of its command among the store's readable ones. The events of one command share a timestamp."""
     stream_id: str
     event: ProposedEvent
     earliest_us: int
@@ -74,6 +75,7 @@ class Matcher:
         self._evidence = evidence
         self._names = names
         self._versions: dict[int, int] = {}
+        """The version of the last matched event of each stream, by the stream's number."""
         self._command = -1
         self._epoch_us = 0
 
@@ -84,6 +86,7 @@ class Matcher:
             (FoundIn.ORPHAN,),
         )
         reached: Reached | None = None
+        # These events have left no trace, and wait for the next one whose position is known.
         waiting: list[Logged] = []
         stated = int((store.meta or {}).get("position", 0))
         for logged in logged_events(directory, store):
@@ -101,6 +104,7 @@ class Matcher:
         self._fill(applied, reached, stated + 1)
         if reached is None:
             return None
+        # An entry is applied as a whole, so its remaining events count too.
         return Reached(reached.entry, reached.position + sum(each.entry == reached.entry for each in waiting))
 
     def _position_of(self, logged: Logged) -> int | None:

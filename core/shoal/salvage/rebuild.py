@@ -77,6 +77,7 @@ class Rebuilder:
         sql = "SELECT id, name, version, visible_from, tombstoned, chain, deletion FROM stream ORDER BY id < 0, id"
         for number, name, version, visible_from, tombstoned, chain, deletion in self._evidence.execute(sql):
             head = (name, version, visible_from, tombstoned, chain)
+            # SQLite chooses a new id in place of None. Negative ids come last, so that theirs take none that is needed.
             own = number if 0 < number < 2**31 else None
             self._execute("INSERT INTO stream VALUES (?,?,?,?,?,?,?)", (own, *head, stream_digest(*head)))
             if deletion is not None:
@@ -96,6 +97,8 @@ class Rebuilder:
             row: Row = placeholder(name, version, position, epoch_us or 0)
             own_id = False
             reading_us = row[EPOCH_US]
+            # Without a candidate, the event is lost. Its placeholder has the time of the last verified event before it,
+            # or else that of the first one.
             if fields[0] is not None:
                 stored: Any = (*found.hashed(name, self._type_name(found.type) or ""), 0, found.occurred_us)
                 row = (name, version, *stored[2:])
@@ -142,6 +145,7 @@ class Rebuilder:
 
     def _fill_slots(self, prefix: str) -> None:
         """Put empty documents in place of lost ones, because a collection is read only up to its first missing slot."""
+        # A slot is a number, and ':' is the character after '9'.
         sql = "SELECT DISTINCT stream FROM snapshot WHERE stream > ?1 AND stream < ?1 || ':'"
         slots = {int(name.removeprefix(prefix)) for (name,) in self._execute(sql, (prefix,))}
         for slot in set(range(max(slots, default=0))) - slots:

@@ -91,6 +91,7 @@ class _View(SqlView):
         self._evidence = evidence
         self.doubted = False
         self.least_revision = 0
+        """Documents count as having at least this revision, so that a lost save cannot make the next one fail."""
         self.unchecked: set[str] = set()
         """The streams that the command appends to at any version. An exact version shows that it is no retry."""
         sql = (
@@ -98,6 +99,7 @@ class _View(SqlView):
             "(SELECT 1 FROM by_id i WHERE i.position = k.position AND i.stream = k.stream)"
         )
         self._ids_lost = {name for (name,) in evidence.execute(sql)} | evidence.vacated.keys()
+        """The streams with lost events whose ids are unknown, so that a retry of those cannot be recognised."""
 
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
         found = super().stored_id(stream_id, event_id)
@@ -378,6 +380,7 @@ class Replayer:
         certain = not self._shifted and self._knows_head(stream_id)
         if certain and stream_id not in self._doubted:
             return expected
+        # The stream may be ahead only because the replay has stored events that were originally refused.
         if expected >= 0 and 0 < head.version - expected <= self._doubted[stream_id]:
             self._view.doubted = True
             return ANY_VERSION

@@ -193,10 +193,12 @@ def _fill(
         losses = [writer.salvage(store) for store in stores]
     for backup in backups:
         backup.require_related()
+    # Only a node that was its cluster's sole member keeps its identity.
     own = directory.identity if directory.role == "single" and directory.configuration.members else None
     identity = own or new_identity(target, dependencies.entropy)
     reached = max(directory.catalog_index, *(each.applied_index for each in stores), 0)
     reached = max([reached, *(each.index for each in backups if each.same_history)])
+    # A backup that names its own history as an origin was made after a salvage that kept the history.
     salvaged_after = (each.file.head.origins.get(each.history, -1) for each in backups if each.same_history)
     unknown = _unknown(
         directory, reached, was_continued=max(salvaged_after, default=-1) >= directory.catalog_index > 0
@@ -261,6 +263,7 @@ def _level_of(directory: DamagedDirectory, stores: Sequence[DamagedStore]) -> in
     schemas = [store.schema or 0 for store in stores]
     if not directory.configuration.members and not all(schemas):
         schemas.append(len(STORE_MIGRATIONS))
+    # Each schema implies the lowest feature level that has it.
     implied = (
         min(n for n, each in SCHEMAS.items() if each.store >= min(s, len(STORE_MIGRATIONS))) for s in schemas
     )

@@ -176,6 +176,8 @@ class StoreSalvage:
             return examination
         if is_logged and is_latest:
             return self._begin(store, stack)
+        # The file does not suffice. Try the newest intact backup that the journal continues, or that is no older than
+        # the file.
         for backup in (each for each in backups if each.same_history and each.whole):
             continued = ends_well and directory.covers(backup.index, reached)
             newer = (
@@ -199,6 +201,7 @@ class StoreSalvage:
         return self._begin(store, stack) if is_logged else examination
 
     def _begin(self, store: DamagedStore, stack: ExitStack) -> Examination:
+        """Discard the previous examination, and return an empty one. Left empty, it has the whole journal replayed."""
         stack.close()
         path = self._layout.directory(FIRST_GENERATION) / "salvage.scratch"
         stack.callback(path.unlink, missing_ok=True)

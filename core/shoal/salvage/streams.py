@@ -22,6 +22,7 @@ from shoal.storage.tables.hash_chain import GENESIS
 from shoal.storage.tables.sizes_db import BLOCK
 
 _NEVER: Final = 2**62
+"""A number beyond any real position, time or count."""
 _IN_USE: Final = int(FoundIn.ORPHAN)
 _PLACES: Final = "SELECT version FROM candidate c WHERE stream = ?1 AND version >= ?2 AND "
 _WITNESSES: Final = {
@@ -61,6 +62,7 @@ class _Stream(msgspec.Struct):
     visible_from: int
     tombstoned: bool
     certain: bool
+    """Whether the stream's current row was found. Otherwise the stream may have later events or deletes."""
 
 
 class Streams:
@@ -87,6 +89,7 @@ class Streams:
         self._has_deletions = has_deletions
         self._current_backup = current_backup
         self._stale_pages: set[int] = set()
+        """The pages of the table `stream` that have an outdated row. None of their rows counts as current."""
         self._outdated = evidence.outdated_indexes(last_position)
         self.findings = Findings()
 
@@ -210,6 +213,8 @@ class Streams:
             others = [
                 row for each in around for row in self._execute(each, (stream.number, version)).fetchall()
             ]
+            # Every version needs a position, so two rows are at least as many positions apart as versions. (0, -1)
+            # stands for the start of the store.
             crowded = any((position - at) / (version - other) < 1 for at, other in [(0, -1), *others])
             if crowded or version > stream.version:
                 self._execute("DELETE FROM kept WHERE position = ?", (position,))
@@ -390,5 +395,6 @@ class Streams:
             return chain or GENESIS, Deletion(_NEVER, _NEVER, 0)
         # Take it for a cut, so that an aggregate is refused rather than computed from a part of its events.
         self.findings.without_deletion.append(stream.name)
+        # Column 5 is `life_from`. A delete leaves it empty, because the next life begins right after its version.
         recreated_from = (found[0][0] + 1 if found[0][5] is None else found[0][5]) if found else 0
         return chain or GENESIS, Deletion(0, 0, stream.visible_from, recreated_from, 0)

@@ -22,6 +22,7 @@ UNNAMED: Final = frozenset({BARE, _SIGNAL_K})
 
 _WORD_BREAK: Final = re.compile(r"(?<=[a-z]{2})(?=[A-Z][a-z])")
 _CHANNEL: Final = re.compile(r"(?:_l?\d+|(?<=[a-z])\d+|_[abc]|_left|_right|_center)\Z")
+"""The end of a name that tells channels or phases apart, as in `power_l1`, `temperature2` or `state_left`."""
 _SHELLY_OUTPUT: Final = re.compile(r"(?:switch|cover|light):\d+")
 _SHELLY_METER: Final = re.compile(r"(?:switch|cover|light|pm1|em1):\d+")
 _LISTED_ITEMS: Final = 4
@@ -47,6 +48,7 @@ class Surroundings(NamedTuple):
 
 def guess(field: LatestField, stream: Surroundings) -> Guess:
     """Return what the name of a field says, given the stream that it is in."""
+    # A 0 or 1 may be a number or a state, so the name of a "binary" field is looked up as both.
     kind = "binary" if field.kind == "number" and field.value in {0, 1} else field.kind
     steps = tuple(field_path(field.field, "field"))
     if (own_steps := sensors_own_path(steps, stream.values)) is None:
@@ -105,6 +107,7 @@ def _is_diagnostic(
 def _by_name(steps: tuple[str, ...], kind: str) -> Guess:
     names = [*steps]
     items: list[str] = []
+    # Indexes and `value` at the end say nothing about the quantity, so `power.0.value` is looked up as `power`.
     while len(names) > 1 and (names[-1].isdecimal() or names[-1] == BARE):
         items.insert(0, names.pop())
     items = [each for each in items if each != BARE]

@@ -23,6 +23,7 @@ T = TypeVar("T")
 MAX_FIELDS: Final = 24
 """The maximum number of fields for each stream in a list of streams."""
 _NOTHING_SAID: Final = FieldDescription()
+"""In this module, `said` is a sensor's own description, and `known` is what the table of well-known names has."""
 _ONLY_DIAGNOSTIC: Final = FieldDescription(diagnostic=True)
 _NOTHING_SET: Final = FieldOverride()
 
@@ -243,6 +244,7 @@ def shortened(stream: ShownStream) -> ShownStream:
     omitted = len(stream.fields) - MAX_FIELDS
     if omitted <= 0:
         return stream
+    # The main field and those with a warning come first. The sort is stable, so the others keep their order.
     first = sorted(range(len(stream.fields)), key=lambda at: at > 0 and not stream.fields[at].warning)
     return replace(
         stream, fields=[stream.fields[at] for at in sorted(first[:MAX_FIELDS])], omitted_fields=omitted

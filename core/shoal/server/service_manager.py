@@ -27,6 +27,7 @@ class ServiceManager:
 
     def __init__(self, environ: Mapping[str, str], pid: int) -> None:
         name = environ.get("NOTIFY_SOCKET", "")
+        # A leading @ stands for the NUL of an abstract socket. Any other name must be an absolute path, or is ignored.
         self._address = f"\0{name[1:]}" if name.startswith("@") else name if name.startswith("/") else ""
         watchdog_us = environ.get("WATCHDOG_USEC", "")
         for_us = environ.get("WATCHDOG_PID", str(pid)) == str(pid)

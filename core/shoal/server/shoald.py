@@ -131,9 +131,11 @@ class Shoald:
         self._stack = AsyncExitStack()
         self._cluster: ClusterNode | JetStreamNode | None = None
         self._never = asyncio.Event()
+        """It is never set, and serves as `must_reopen` of a single node."""
         self._watches: list[KeyWatch[Any]] = []
         self._trimmer = HeapTrimmer()
         self._after_failure: list[Awaitable[None] | None] = []
+        """What the features still do about the node's failure. It is awaited after everything else has closed."""
         self.urls: list[str] = []
 
     async def __aenter__(self) -> Shoald:

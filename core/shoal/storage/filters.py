@@ -34,6 +34,7 @@ _FIELDS = (
 _JOINED_TAGS = 8
 
 Branch = tuple[str, tuple[Any, ...]]
+"""The SQL that follows FROM, and its arguments. It ends in a WHERE clause, which `select` extends with AND."""
 
 
 def in_order(bounds: Bounds) -> str:
@@ -77,12 +78,14 @@ def _branches(connection: apsw.Connection, item: QueryItem) -> list[Branch]:
     """
     types = _numbers(connection, "type", item.types)
     tags = _numbers(connection, "tag", item.tags)
+    # Nothing can match if the store lacks one of the tags, or all of the types.
     if len(tags) < len(set(item.tags)) or (item.types and not types):
         return []
     tags.sort(key=lambda numbered: numbered[1])
     if tags and (not types or tags[0][1] <= sum(events for _, events in types)):
         joins, where, arguments = _having_tags("a", [tag for tag, _ in tags[1:]])
         sql = f"tagged a JOIN event e ON e.position = a.position{joins} {JOINS} WHERE a.tag = ?{where}"
+        # In the SQL, the scanned tag comes after the joined tags and before the counted ones.
         arguments = (*arguments[:_JOINED_TAGS], tags[0][0], *arguments[_JOINED_TAGS:])
         if types:
             sql += f" AND e.type IN ({_marks(types)})"

@@ -74,11 +74,13 @@ JOURNAL_MENDED = Finding(
     "The disk may be failing, so make a backup and replace it soon",
 )
 SUSPECT = "SUSPECT"
+"""The name of a marker file. It means that the node has met damage, so the next start checks every page."""
 DIVERGED = "DIVERGED"
 """The name of a marker file. It means that the databases beside it differ from the leader's and must not be served."""
 
 _log = logging.getLogger("shoal.node")
 _locked_here: set[Path] = set()
+"""The directories that this process has locked. It serves only to give the right advice."""
 
 
 class Lock:
@@ -613,6 +615,7 @@ def remove_orphans(files: Files, engine: Engine, others: Iterable[Path] = ()) ->
         *(path for path in elsewhere if engine.is_own(_meta_of(path, engine.settings.vfs))),
     }
     strays = sorted(found - {engine.path_of(name) for name in engine.created})
+    # The checkpoint makes a drop durable. Until then, a restart may need the store's file.
     if not strays or not engine.catalog.wal_checkpoint():
         return []
     for path in strays:

@@ -227,6 +227,7 @@ class LocalRetention(Retention):
         self._noted: dict[str, builtins.list[Finding]] = {}
         """The findings in the latest plan of each policy."""
         self._held: dict[str, float] = {}
+        """The streams whose old events a subscription needs, each with the loop's time until which it is skipped."""
         self._logged_wait: bool | None = None
         """Whether the clock was synchronised when `_log_wait` last logged a message.
 
@@ -582,6 +583,8 @@ class LocalRetention(Retention):
         for policy in self._context.memory.state.policies:
             before_us = self._before_us(policy)
             if self._context.sequencer.disk_full is None:
+                # Skip the policy unless a stream that is not held is fully due. Otherwise the half-due ones are
+                # examined too.
                 due = await self._due(policy, before_us, 1)
                 if due is not None and all(each.stream_id in self._held for each in due):
                     continue

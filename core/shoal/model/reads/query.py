@@ -79,6 +79,7 @@ def compile_filter(selection: EventFilter) -> Matches:
 
 def compile_within_stream(selection: EventFilter) -> Matches | None:
     """Like `compile_filter`, for a read that names its stream. Return None if every event of the stream matches."""
+    # A read that names a system stream may see it.
     within = msgspec.structs.replace(selection, system=True, since=None)
     return None if within == EventFilter(system=True) else compile_filter(within)
 
@@ -96,6 +97,7 @@ def compile_query(query: Query) -> Matches:
     of_tag: dict[str, list[Matches]] = {}
     for item in items:
         if item.tags:
+            # An event must have all of an item's tags, so any one can index it. Take the one that fewest items share.
             of_tag.setdefault(min(item.tags, key=counts.__getitem__), []).append(_compile_item(item))
     each = {tag: _any_of(found) for tag, found in of_tag.items()}
 

@@ -19,6 +19,7 @@ from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span
 
 _NO_READINGS: Final = (math.inf, -math.inf, None, 0, 0.0)
+"""The fields of a `Summary` for a block of blanks. They change no minimum, maximum or sum of other blocks."""
 
 
 class Values(NamedTuple):
@@ -43,6 +44,7 @@ class Values(NamedTuple):
 
     def readings(self) -> Values:
         """Return the values that are no blanks."""
+        # A blank is NaN, so a single one makes the sum NaN.
         has_blanks = self.values and not isinstance(self.values[0], str) and math.isnan(sum(self.values))
         return self._only([*map(math.isfinite, self.values)]) if has_blanks else self
 
@@ -129,6 +131,7 @@ class Blocks(NamedTuple):
         since_us, until_us = intervals.span
         start = bisect_left(self.last_us, since_us)
         while start < len(self.first_us) and (first_us := self.first_us[start]) <= until_us:
+            # The blocks before `stop` end within the interval in which the block `start` begins.
             stop = bisect_right(self.last_us, intervals.around(max(first_us, since_us)).until_us, start)
             if first_us < since_us or stop == start:
                 yield from load(start).summaries(intervals)
@@ -159,6 +162,7 @@ def sorted_values(found: Values, *, states: bool) -> Values:
     if None not in values and all([*each] == sorted(each) for each in columns[:2]):
         return Values(*([*each] for each in columns))
     order = [*compress(range(len(values)), [value is not None for value in values])]
+    # Sorting is stable, so values of the same time stay in the order of their positions.
     order.sort(key=found.positions.__getitem__)
     order.sort(key=found.times_us.__getitem__)
     return Values(*([*map(column.__getitem__, order)] if column else [] for column in columns))

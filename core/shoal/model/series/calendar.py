@@ -21,6 +21,7 @@ _HOUR_US: Final = 3_600 * _SECOND_US
 _DAY_US: Final = 24 * _HOUR_US
 _UNITS_US: Final = {"m": _HOUR_US // 60, "h": _HOUR_US, "d": _DAY_US, "w": 7 * _DAY_US, "mo": 30 * _DAY_US}
 _MONDAY_US: Final = -3 * _DAY_US
+"""The Monday before 1 January 1970, which was a Thursday."""
 _EVERY: Final = re.compile(r"([1-9][0-9]{0,5})(mo|[mhdw])")
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
@@ -66,6 +67,7 @@ class Every(NamedTuple):
         """Raise InvalidRequest if `span` has more than `MAX_INTERVALS` intervals."""
         first_us, last_us = (self.around(time_us).since_us for time_us in span)
         if self.length_us <= _HOUR_US:
+            # This division rounds up, because a change of the clock may have shortened an interval.
             count = 1 - (first_us - last_us) // self.length_us
         else:
             first, last = (self._index(each + self._offset_us(each)) for each in (first_us, last_us))
@@ -101,6 +103,7 @@ class Every(NamedTuple):
         if before_us == after_us:
             return wall_us - before_us
         change_us = self._change_us(wall_us - _DAY_US, wall_us + _DAY_US)
+        # A repeated time counts when it first occurs. A skipped time is reached at the moment of the change.
         return wall_us - before_us if wall_us - before_us < change_us else max(change_us, wall_us - after_us)
 
     def _offset_us(self, time_us: int) -> int:

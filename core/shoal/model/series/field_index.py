@@ -24,6 +24,7 @@ _PATH_CHARACTERS: Final = 1_024
 _DEPTH: Final = 32
 _SAME_DIGITS: Final = bytes.maketrans(b"0123456789", b"1" * 10)
 _KEY_WITH_DIGIT: Final = re.compile(rb'"[^"1]*+1[^"]*+(?="\s*:)')
+"""Like `_DIGITS_MATTER`, it is applied to JSON in which every digit has been replaced by 1."""
 _DIGITS_MATTER: Final = re.compile(rb"\\|1(?:\.?[eE]\+?111|1{308})")
 """An escape, or a number that may be too large for a float."""
 
@@ -66,6 +67,7 @@ class FieldIndex(msgspec.Struct, array_like=True):
     corrections: str | None = None
     overflow: int = -1
     fields: dict[tuple[str, FieldPath, str], _Field] = {}
+    """The key is the event type, the field's path, and the kind of its values (see `_kind`)."""
 
     def copy(self) -> FieldIndex:
         """Return an index that can be changed without changing this one."""
@@ -181,6 +183,8 @@ def outlines(joined: bytes) -> list[bytes]:
     Readings mostly differ only in their digits, and comparing the rest is several times quicker than decoding them.
     """
     masked = joined.translate(_SAME_DIGITS).split(b"\0")
+    # For example, {"t2":20.5} is masked as {"t1":11.1}, and its outline is {"t2":11.1}. Where digits must be put back,
+    # `kept` has a template for the masked text, and a function that takes the template's parts from the original.
     kept = {}
     for each in {*masked}:
         if _DIGITS_MATTER.search(each):

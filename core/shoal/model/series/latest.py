@@ -28,6 +28,7 @@ _STATE_WORDS: Final = frozenset(
     {"on", "off", "open", "closed", "online", "offline", "wet", "dry", "true", "false"}
 )
 _FAULT: Final = re.compile(r"offline|unknown|none|err|fail|fault|timeout", re.IGNORECASE)
+"""Words that a failing sensor may send in place of a number. They alone do not turn a numeric field into a state."""
 _ID_OR_TIME: Final = re.compile(r"\d\d")
 
 Incomplete = Literal["indexing", "too_many_fields", "damaged"]
@@ -112,6 +113,7 @@ def latest_fields(
     newest events, as many as `packets_to_judge` asks for.
     """
     values: dict[FieldKey, dict[int, Sample]] = defaultdict(dict)
+    # This becomes the time and position of the oldest recent event. The samples from there on count as recent.
     oldest = (0, 0)
     times_us = []
     has_reports = False
@@ -197,6 +199,7 @@ def _described(
     if radio and radio.sends_copies:
         usable, values = zip(*_readings(kind, _each_once(usable)), strict=True)
     if kind == "number":
+        # Count how many of the newest values in a row are 0.
         zeros = next((at for at, value in enumerate(values) if value), len(values))
         resting = zeros <= 2 and _rests(values, times_us, heard_us, sender.mean_us)
         if zeros > 2:
@@ -314,5 +317,6 @@ def _are_states(values: list[str]) -> bool:
     """Whether the strings look like states (such as "on" and "off"), and not like ids, times, messages or units."""
     if not values or any(map(_ID_OR_TIME.search, values)):
         return False
+    # A state changes among a few words. A text that never changes is a label, and one that rarely repeats is a message.
     distinct = len(set(values))
     return values[0].lower() in _STATE_WORDS or 1 < distinct <= max(3, len(values) // 2)

@@ -23,7 +23,9 @@ _MAX_PACKETS: Final = 256
 _PROVING_PAUSES: Final = 12
 """Fewer pauses may be multiples of one interval by chance."""
 _TOLERANCE: Final = 0.2
+"""By what share of the interval a pause may differ from a multiple of it."""
 _ON_SCHEDULE: Final = 0.85
+"""The share of the pauses that must be such multiples for the sender to have a schedule."""
 _MAX_MULTIPLE: Final = 6
 """A longer pause is more likely an outage, or another pace."""
 
@@ -103,6 +105,7 @@ def radio_of(times_us: Times) -> Radio | None:
     has_schedule = len(multiples) >= max(2, _ON_SCHEDULE * len(pauses_us))
     # A longer gap alone is an outage of the receiver.
     skips = has_schedule and (2 in multiples or 3 in multiples)
+    # At least a quarter of the transmissions must have copies. Events that came in one batch are no copies.
     sends_copies = 4 * sum(each[0] - each[-1] >= BATCH_US for each in transmissions) >= len(transmissions)
     if not (skips or sends_copies):
         return None

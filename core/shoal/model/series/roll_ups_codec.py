@@ -51,6 +51,7 @@ MAX_ROW_BYTES: Final = 512 * 1024
 _MAX_PART_BYTES: Final = 8 * 1024 * 1024
 _HEAD: Final = struct.Struct("<BII")
 _CHECKED_FROM: Final = 5
+"""The offset of the first byte after the version and the CRC."""
 _RAW_DEFLATE: Final = -15
 
 Shape = frozenset[str]
@@ -124,6 +125,7 @@ class _Index(NamedTuple):
     part_bytes: list[_Natural]
     lost: dict[Annotated[int, msgspec.Meta(ge=0, lt=RUN)], _Natural]
     columns: list[tuple[bool, str | None, str, bool, _Natural, _Natural, _Natural]]
+    """The four fields of each column's `Key`, and the numbers of its parts: timing, values and extremes."""
     gaps: Sequence[tuple[_Natural, int, int, int]] = ()
     """From version 2 on: the number of a column, the start of an interval, and the ends of one of its gaps."""
     blanks: Sequence[
@@ -225,6 +227,7 @@ def _extremes(cells: Sequence[Cell], shapes: dict[Shape, int]) -> bytes:
 
 
 def _planes(code: str, *arrays: Sequence[float]) -> bytes:
+    """Pack 8-byte numbers with the `struct` format `code`: all first bytes, then all second bytes, and so on."""
     plain = struct.pack(f"<{sum(map(len, arrays))}{code}", *chain(*arrays))
     return b"".join(plain[byte::8] for byte in range(8))
 
@@ -251,6 +254,7 @@ def _checksum(version: int, start_us: int, interval_us: int, checked: bytes) -> 
 
 
 def _inner_lengths(part: bytes, count: int) -> list[int]:
+    """Return for each of `count` intervals how many readings its run keeps between the first and the last."""
     return [max(0, marks - 2) for marks in map(add, part[:count], part[count:])]
 
 
@@ -417,8 +421,10 @@ class Reader:
 
     def _numbers(self, part: bytes, count: int) -> Sequence[float]:
         if self.version == FIRST_VERSION:
+            # Each interval has six numbers, and one more for a head and for a tail that is not 0.
             length = 8 * count - part[: 2 * count].count(0)
         else:
+            # Besides the fixed numbers of each interval, every inner reading has a value and an offset.
             length = (8 if self.version > TIMED_VERSION else 7) * count + 2 * sum(_inner_lengths(part, count))
         self._require(len(part) == 2 * count + 8 * length, "a field has the wrong length")
         return _unpacked("d", part[2 * count :])

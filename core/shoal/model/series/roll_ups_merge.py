@@ -43,11 +43,13 @@ EXTREMES: Final = 32
 BLANK_FIELDS: Final = 512
 """A row keeps the blanks of this many keys, and first those of its columns."""
 _NO_EVENT: Final = -1
+"""The position of a blank that marks the start of an ignored period. A row does not store such a blank."""
 _NO_SHAPE: Final[Shape] = frozenset()
 
 Sieves = Callable[[str], Sieve | None]
 """Returns what is taken out of the column with a given name."""
 _Blanks = list[tuple[int, int]]
+"""The times and positions at which a field had no value (see `shoal.model.series.runs`)."""
 _Sample = tuple[int, int, Any, Shape]
 """The time, position and value of a field in one event, and the event's shape."""
 
@@ -168,6 +170,7 @@ def _all_blanks(
     for reading in readings:
         for name in reading.blanks:
             for event_type in (None, reading.event_type):
+                # This tuple equals the `Key` of the field's column of numbers.
                 found[False, event_type, name, False].append(reading[:2])
     for key in admitted:
         if not key.states and (sieve := sieves(key.name)):
@@ -249,6 +252,7 @@ def _continue_nested(content: Content, admitted: Collection[Key]) -> None:
 def _samples(readings: Sequence[Reading], admitted: Collection[Key]) -> dict[Key, list[_Sample]]:
     """Sort the values of one interval into their columns."""
     found: dict[Key, list[_Sample]] = {}
+    # Events with the same type and fields share a plan: their shape, and the lists in `found` that get their values.
     plans: dict[tuple[Any, ...], tuple[Shape, list[tuple[str, list[_Sample]]]]] = {}
     for reading in readings:
         for states, values in ((False, reading.numbers), (True, reading.states)):

@@ -47,6 +47,7 @@ def compacted(runs: Sequence[Run]) -> list[Run]:
     if peaks < max(NOISY_PEAKS, len(values) / 8):
         return [*settled(runs)]
     values.sort()
+    # The range leaves out the lowest and the highest tenth. "Far outside" means by more than the range's own width.
     low, high = values[len(values) // 10], values[-len(values) // 10]
     return [
         (run[0], summed_up(run))
@@ -82,6 +83,7 @@ def from_timed(first: RunMark, last: RunMark, stored: Stored) -> Run:
         time_us, value = marks[head][:2]
         marks[head] = RunMark(time_us, value, extra, area, time_us - marks[head - 1].time_us - int(blank_us))
     else:
+        # No step is summed up, so the last mark carries the correction for the blanks.
         marks[-1] = RunMark(last.time_us, last.value, None, area, -int(blank_us))
     return (*marks,)
 

@@ -18,10 +18,15 @@ from typing import Final, NamedTuple
 HOLD_US: Final = 25 * 3_600 * 10**6
 """How long a value holds at most without a further reading."""
 RESET_BELOW: Final = 0.9
+"""A counter was reset if a reading is below this share of the one before."""
 NEAR_ZERO: Final = 0.01
 """A reading is near zero if it is at most this share of its neighbour."""
 SHORT_READINGS: Final = 3
 SHORT_US: Final = 3_600 * 10**6
+"""An *excursion* is up to `SHORT_READINGS` false readings within this time.
+
+The counter then continues where it was. In 500, 0, 501, the 0 is an excursion and no reset, so the increase is 1.
+"""
 CONTINUES_WITHIN: Final = 0.25
 """A counter continues where it was if it has moved by less than this share of the excursion."""
 CONTINUES_LATE_WITHIN: Final = 0.001
@@ -74,6 +79,7 @@ def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool
     # Most fields never come near a reset, and their middle is summed up far more quickly without the rules.
     is_calm = not inner or _is_calm(inner)
     if is_calm and inner and inner[0] <= 0 and inner[-1] >= SLEEPS_FROM:
+        # The step out of the zeros may end a sleep, so split the readings there instead of summing it up.
         wakes = EDGE_READINGS - 1 + bisect_right(inner, 0)
         return joined(run_of(times_us[part], values[part]) for part in (slice(wakes), slice(wakes, None)))
     if len(values) > 2 * edge and (is_calm or not is_counter):
@@ -166,6 +172,7 @@ def integral(marks: Run) -> tuple[float, int]:
 def true_readings(marks: Sequence[RunMark]) -> list[int]:
     """Return the indexes of a counter's readings, without those of short excursions and the zeros of a sleep."""
     found: list[int] = []
+    # `zeros` counts the marks at the end of `found` that may be a sleep.
     index = zeros = 0
     while index < len(marks):
         mark = marks[index]
@@ -205,6 +212,8 @@ def _excursion(marks: Sequence[RunMark], index: int) -> int:
     before = marks[index].value
     length = 0
     nearest = math.inf
+    # Try each reading as the return. `count` readings lie in between, and `nearest` is their least distance from
+    # `before`.
     for count, after in enumerate(marks[index + 1 : index + SHORT_READINGS + 2]):
         if after.extra is not None or after.is_first:
             break

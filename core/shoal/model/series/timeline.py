@@ -18,6 +18,7 @@ from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span
 
 _WAITING_MARKS: Final = 128
+"""How many marks an interval collects before they are reduced to one run."""
 
 
 class RolledUp(NamedTuple):
@@ -77,7 +78,9 @@ class Timeline:
         self._joined = partial(joined, is_counter=query.increase)
         self._interval = Span(0, -1)
         self._reached: tuple[float, int] = (-math.inf, 0)
+        """The time and position of the last reading that was added to a run."""
         self._roll_up_us = 0
+        """The length of the longest rolled-up interval that did not fit the requested points, or 0."""
         self._until_us = span.until_us
         self._first_us: int | None = None
         self._ignored = 0
@@ -226,12 +229,14 @@ class Timeline:
             first_us = blocks.first_us[index]
             last = Value(blocks.last_us[index], blocks.last_positions[index], None)
             run = (*map(RunMark._make, blocks.runs[index]),) if first_us >= span.since_us else None
+            # An `extra` of NaN was left out when the block was summarised, so its values must be read one by one.
             if run and self._query.increase and any(math.isnan(mark.extra or 0.0) for mark in run):
                 run = None
             yield _Readings(first_us, last, run, partial(cached.load, index))
 
     def _count(self, parts: Iterable[_Readings]) -> None:
         """Reduce the readings of each interval to a run. Parts overlap in time if events came late."""
+        # These readings, each a time, a position and a value, wait until no later part can have an earlier one.
         waiting: list[tuple[int, int, float]] = []
         for part, following in pairwise(chain(parts, [None])):
             if part is None:

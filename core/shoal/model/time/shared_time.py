@@ -106,6 +106,7 @@ def known_from(message: TimeMessage, trip_ms: int, now_ms: int) -> KnownTime | N
         return None
     if message.age_s < 0 or not 0 <= message.hops < HOPS_MAX:
         return None
+    # The peer is taken to have read its clock halfway through the round trip.
     half_us = trip_ms * 500
     return KnownTime(
         message.time_us + half_us - now_ms * 1000,

@@ -78,17 +78,23 @@ class RegularBackups(Job):
         self._runs = node.backup_runs
         self._promises = Promises(node)
         self._present_ms: dict[bool, int] = {}
+        """When a member with a promise was last present, by the promise's `is_remote`.
+
+        A *promise* is a member's record in the store that it watches regular backups (see docs/design/backups.md).
+        """
         self.source = source
         self._secrets = secrets
         self._file = StateFile(workplace, BACKUP_FILE, _State)
         self._state = self._saved = _State()
         self._remote_ms = self._active_ms = self._clock.monotonic_ms()
+        """When another machine's backups, and this node's own, last showed a sign of life."""
         self._save_at_ms = 0
         self._tasks: list[asyncio.Task[None]] = []
         self._failure: Finding | None = None
         self._failed_midway = False
         self._has_committed = asyncio.Event()
         self._warning = (0, "")
+        """The monotonic time until which the keeper's latest warning is shown, and its text."""
         self._closes_in_order = closes_in_order
 
     async def start(self) -> None:
@@ -250,6 +256,7 @@ class RegularBackups(Job):
             self._failure = None
             self._failed_midway = False
         else:
+            # `share` is how much of the backup was done, so it is 0 if the backup failed at its start.
             self._failed_midway |= bool(self._runs.own and self._runs.own.share)
             if failures >= MISSED_ROUNDS or not isinstance(error, Unavailable):
                 self._fail(error, path)

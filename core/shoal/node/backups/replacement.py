@@ -38,6 +38,7 @@ _REVOKED_HERE: Final = "this node has had the backup's tokens, and may have revo
 _REVOKED_THERE: Final = "another node with this store's backups lacks it, and may have revoked it"
 _AT_FDCWD: Final = -100
 _RENAME_EXCHANGE: Final = 2
+"""This and `_AT_FDCWD` are Linux's constants for renameat2(2)."""
 
 
 def require_replaceable(config: Config, role: str) -> None:
@@ -93,6 +94,7 @@ class Replacement:
         `own_input` names an input whose broker runs on this machine. The caller sets `former_data` in the result.
         """
         carried = sealed.newest_first if sealed else []
+        # These are the histories whose tokens this node has had.
         had = note_histories(tokens_dir, *former.histories)
         # Tokens are a poor sign of this: they come only with a key, and stay after an interrupted restore.
         lineage = had if former.origins is None else (*former.histories, *former.origins)
@@ -109,6 +111,7 @@ class Replacement:
         added: list[Token] = []
         left_out: list[LeftOutToken] = []
         if sealed and sealed.current:
+            # If the node has had these tokens before, it may have revoked those that it lacks.
             is_own = not {self._origin, *(each.histories[-1] for each in sealed.current)}.isdisjoint(had)
             added, doubtful = _add_tokens(tokens_dir, sealed.current, is_own=is_own, is_related=is_related)
             set_again += (f"the token {each.id} {each.name}, unless you have revoked it" for each in doubtful)

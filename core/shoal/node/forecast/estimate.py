@@ -17,6 +17,7 @@ from shoal.store.retention import MIN_EVENTS, MIN_FRACTION
 from shoal.types import RetentionPolicy
 
 HORIZON_DAYS: Final = 1e8
+"""A disk that is not full after this many days counts as never filling up."""
 FOREIGN_DAYS: Final = 365
 """Other programs count only if they alone would fill the disk within this time. Less is the noise of any system."""
 OVERDUE_DAYS: Final = 3
@@ -150,6 +151,7 @@ def days_to_limit(stream: Growing, policy: RetentionPolicy, age_wait_days: float
         return math.inf
 
     def with_batch(kept_days: float) -> float:
+        """Add the time in which enough events become due, because retention removes them only in batches."""
         return kept_days + min(kept_days / (MIN_FRACTION - 1), MIN_EVENTS / stream.events_per_day)
 
     counts = (policy.max_count, policy.max_bytes and policy.max_bytes / stream.event_bytes)

@@ -140,12 +140,14 @@ class GrowthWatch(Job):
         self._saved = _Saved()
         self._started_ms = self._observed_ms = self._written_ms = self._clock.monotonic_ms()
         self._after_pause = True
+        """True until this process has seen a trusted clock, which tells for how long the node was off."""
         self._is_unsaved = False
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._samples: dict[str, _Sample] = {}
         self._sampled_s = -math.inf
         self.days: float | None = None
+        """The days until the first disk is full, or None if none is known to fill up."""
         self._remedy: Callable[[], advice.Remedy] = lambda: advice.WITHOUT_NAMES
 
     async def start(self) -> None:
@@ -248,6 +250,7 @@ class GrowthWatch(Job):
                 disk: sum(each.used_bytes for each in self._stores_on(space, stores).values())
                 for disk, space in spaces.items()
             },
+            # This is what other programs use, minus the size of the disk. Only its growth matters.
             {disk: -space.free_bytes - space.own_bytes for disk, space in spaces.items()},
             {name: store.head for name, store in stores.items()},
         )

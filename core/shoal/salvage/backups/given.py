@@ -62,6 +62,8 @@ class Given:
         folders = folders_in(path)
         history = self._history
         origins = origins_in(self._directory.catalog or {})
+        # Prefer a folder of the node's history that agrees with its journal. Next come one that has forked, and one of
+        # an origin, which is a history from which the node descends.
         if same := [each for each in folders if each.line.history == history and self._agrees(each)]:
             latest = same[-1]
         elif related := [each for each in folders if each.line.history in (history, *origins)]:
@@ -132,6 +134,7 @@ class Given:
             return True
         index, term = self._last_command
         before = [each for each in folder.points if each.entry <= index][-1:]
+        # A point's mark begins with the random part of its last entry's term.
         for point in (each for each in before if each.mark):
             own = next(self._directory.journal.entries(point.entry - 1), None)
             if own and own.index == point.entry and not point.mark.startswith(f"{own.term % TERM_IDS:04x}"):

@@ -20,7 +20,9 @@ from shoal.storage.transfer.chunk_format import CHUNK_BYTES, HEAD_BYTES, MAGIC, 
 from shoal.storage.transfer.pieces import joined_size, open_joined
 
 _FRAME: Final = struct.Struct("<I4sIQ")
+"""What precedes a chunk's content: its length, `MAGIC`, its number and its checksum."""
 _HEAD_AT: Final = 16
+"""The offset of the file's head, which follows its 4-byte length (see `shoal.storage.transfer.backup_file`)."""
 _HEAD_BYTES: Final = 2048
 _LARGEST_CHUNK: Final = 64 * 1024 * 1024
 _SEARCHED_BYTES: Final = 2 * CHUNK_BYTES if is_native() else 2048
@@ -36,6 +38,7 @@ class Chunks:
         self.size = joined_size(path)
         self._progress: Callable[[int], None] = lambda at: progress(f"checking {path.name}", at, self.size)
         self._mended: dict[int, bytes | None] = {}
+        """The repaired content of each searched chunk by its offset, or None if no flipped bit explains the damage."""
         self.digest = self._bytes(max(0, self.size - DIGEST_BYTES), DIGEST_BYTES)
         self._first = _HEAD_AT + int.from_bytes(self._bytes(_HEAD_AT - 4, 4), "little")
         self.damaged = False
@@ -47,6 +50,7 @@ class Chunks:
         except (StorageError, InvalidRequest, OSError):
             self.damaged = True
             start = self._bytes(0, _HEAD_BYTES)
+            # The head's length may be wrong too, so look for the chunk with the number 0.
             found = start.find(MAGIC + bytes(4), _HEAD_AT)
             self._first = found - 4 if found > 0 else min(self._first, len(start))
             self.head = _head_in(start[_HEAD_AT : self._first])
@@ -103,9 +107,12 @@ class Chunks:
         """Return the offset and number of the next chunk, without relying on a length."""
         for start in range(at + 1, self.size, CHUNK_BYTES):
             window = self._bytes(start, CHUNK_BYTES + _FRAME.size)
+            # The search begins at byte 4, because a chunk's length precedes its `MAGIC`.
             found = 3
             while 0 < (found := window.find(MAGIC, found + 1)) <= len(window) - HEAD_BYTES:
                 later = _FRAME.unpack_from(window, found - 4)[2]
+                # A payload may contain `MAGIC` too. Believe the number only if the skipped bytes could hold that many
+                # chunks.
                 if 0 < later - number <= (start + found - at) // _FRAME.size:
                     return start + found - 4, later
         return self.size, number

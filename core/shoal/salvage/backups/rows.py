@@ -65,7 +65,9 @@ class Backup:
         self.index = 0
         self.level = LATEST_LEVEL
         self.whole = True
+        """Whether every chunk is intact or could be repaired."""
         self.has_heads = False
+        """Whether any rows of the table `stream` were found, even in a damaged chunk."""
         self.is_optional = False
         """Whether the salvage continues if nothing shows that the backup belongs to the directory."""
         self.stores: dict[tuple[str, int], int] = {}
@@ -90,6 +92,7 @@ class Backup:
                 "backups, name their directory"
             )
         self.same_history = self.related = self.is_of(history)
+        """`related` says that the backup is known to belong to the directory, by its history or by a shared event."""
 
     def is_of(self, history: str | None) -> bool:
         """Whether the backup has this history. Histories are random, so one character can differ only by damage."""
@@ -240,6 +243,7 @@ def add_copied(evidence: Evidence, backup: Backup, name: str, *, current: bool) 
 
 
 def _may_be_missing(evidence: Evidence, table: str, row: Sequence[Any]) -> bool:
+    """Whether the row's key is that of a broken row in the damaged file, or lies in one of the table's gaps."""
     key = tuple(row[: COPIED[table]])
     if table == "deleted_id":  # its keys have mixed types, and an id that is remembered too long does no harm
         return not evidence.is_whole(table)

@@ -23,6 +23,7 @@ from shoal.storage.tables import roll_ups_db
 from shoal.storage.tables.hash_chain import row_digest
 
 _OF_LIFE: Final = "stream = ? AND life = ?"
+"""A *life* of a stream lasts until the stream is deleted. It is identified by its first version."""
 
 
 class _Fate(Enum):
@@ -79,8 +80,10 @@ class RollUpChooser:
             return None
         if last_life < head.recreated_from and self._knows_life(number, head):
             return None  # The rows are from before a delete.
+        # Unlike `last_life`, this comes only from rows that are known to be intact.
         proven = self._one("SELECT max(life) FROM roll_up WHERE stream = ?", number)
         if proven is not None and proven >= head.visible_from:
+            # No event of that life counts as removed, so all that its rows hold is back in the stream.
             return _Fate.OVERLAPPING
         life = max(proven or 0, head.recreated_from)
         if not self._is_alive(number, name, life, head):

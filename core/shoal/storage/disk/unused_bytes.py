@@ -18,10 +18,13 @@ Range = tuple[int, int]
 
 _INDEX_INTERIOR, _TABLE_INTERIOR, _INDEX_LEAF, _TABLE_LEAF = _BTREE = (2, 5, 10, 13)
 _ROOT, _FREE, _FIRST_OVERFLOW, _LATER_OVERFLOW, _CHILD = range(1, 6)
+"""The roles that the pointer map gives to pages. Each of its entries has five bytes: the role and the parent page."""
 _LOCK_OFFSET: Final = 2**30
+"""SQLite reserves the page at this offset for locks, and stores nothing in it."""
 _MOST_UNMAPPED_PAGES: Final = 2**25
 """In a larger file without a pointer map, the first byte of an overflow page can look like that of a b-tree page."""
 _MORE: Final = 0x80
+"""The bit with which a byte of a variable-length integer says that another follows."""
 
 
 class UnusedBytes:
@@ -31,6 +34,8 @@ class UnusedBytes:
         self._read = read
         self._size = page_size
         self._count = page_count
+        # The header has the reserved bytes of each page at 20, the free list's first page at 32, the number of free
+        # pages at 36, and at 52 a page number that is 0 unless the file has a pointer map.
         header = read(0, 100)
         self._has_map = _number(header, 52) != 0
         self._map = (0, b"")
@@ -80,6 +85,7 @@ class UnusedBytes:
             _require(following == 0 or following > block, number)
             blocks.append((block, block + size))
             block = following
+        # The first four bytes of a free block are in use: they hold the next block's offset and its own size.
         found = self._not_zero(number, page, [gap, *((first + 4, end) for first, end in blocks)])
         if not found and kind != _INDEX_INTERIOR and max(map(page.__getitem__, cells), default=0) < _MORE:
             return []  # no cell is long enough to have overflow pages
@@ -143,6 +149,7 @@ class UnusedBytes:
 
 def pages_in_wal(read: Callable[[int, int], bytes], wal_bytes: int, page_size: int) -> Iterator[int]:
     """Yield the page number of each frame of a WAL."""
+    # The WAL has a header of 32 bytes, and each frame one of 24.
     for offset in range(32, wal_bytes - 23, 24 + page_size):
         yield _number(read(offset, 4), 0)
 
@@ -152,6 +159,7 @@ def _cell(page: bytes, start: int, kind: int) -> tuple[int, int]:
     length, offset = _varint(page, start if kind in (_INDEX_LEAF, _TABLE_LEAF) else start + 4)
     if kind == _TABLE_INTERIOR:
         return offset, 0
+    # The file format prescribes these formulas for how much of a payload stays on the page.
     size = len(page)
     if kind == _TABLE_LEAF:
         most = size - 35

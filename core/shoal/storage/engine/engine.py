@@ -59,6 +59,7 @@ SMALL_WAL_BYTES = 128 * 1024
 STEP_ITEM_BYTES = 16 * 1024
 """The disk space that is allowed for the WAL of removing one row or releasing one page."""
 LEAST_STEP = 32
+"""A step may take this many rows or pages, however full the disk is."""
 CHECKPOINT_BYTES = 16 * 1024 * 1024
 CHECKED_BYTES = 16 * 1024 * 1024
 """Every page of a database file is checked at each start if the file is no larger than this."""
@@ -141,6 +142,7 @@ class Engine:
             self._check_identity(self.catalog)
             self.created = self._read_created()
             self._open_stores()
+            # The directory is remembered with the saved list, because `move_to` switches to one that lacks the list.
             self._saved_damage = (directory, load_damage(files, directory))
             for damage in self._saved_damage[1]:
                 self.note_damage(damage)
@@ -182,6 +184,7 @@ class Engine:
         return decode_shared(self.catalog.meta.get(TOKENS))
 
     def _read_created(self) -> dict[str, int]:
+        """Map the name of each store to the index of the entry that created it."""
         return dict(self.catalog.connection.execute("SELECT name, created_index FROM store"))
 
     def _stores_digest(self) -> bytes:
@@ -415,6 +418,7 @@ class Engine:
             store.reclaimer.stop_waiting()
         if store.commit_soon:
             store.commit_soon = False
+            # This makes `commit_due` true.
             self.rows_pending += self.settings.commit_rows
 
     def _applied(self, index: int, term: int) -> None:

@@ -85,10 +85,13 @@ class Reclaimer:
         self.expiring = False
         """Whether remembered ids of removed events may have expired."""
         self._due = False
+        """Whether a pass over all listed streams should begin."""
         self._erasing = False
+        """Whether hard-deleted streams may be listed. They get a pass of their own first."""
         self._ends: dict[int, int] = {}
         """The streams of the current pass, each with the version before which the pass ends."""
         self._rows: Iterator[tuple[int, int, int]] = iter(())
+        """The position, stream and version of each row that the current pass has yet to remove, by position."""
         self.resume()
 
     @property
@@ -114,6 +117,7 @@ class Reclaimer:
         found = self._extent(stream, 0, end)
         if found is None or found[0] <= step_rows:
             rows, low, high = found or (0, 1, 0)
+            # Rows count as adjacent if they take about half of their range of positions, or more.
             if head.tombstoned or high - low < 2 * rows + 1 or state.position <= step_rows:
                 if not head.tombstoned:
                     save_ids(self._connection, stream, head, state, end - 1)

@@ -94,12 +94,16 @@ class StoreDb:
             vfs=vfs,
         )
         self._streams: dict[str, tuple[int, bytes]] = {}
+        """Caches each stream's row id and the hash of its last event. It has every stream in `_moved`."""
         self._types: dict[str, int] = {}
         self._tags: dict[str, int] = {}
         self._moved: dict[str, Head] = {}
+        """The heads that appends have changed, and that `flush` has yet to write."""
         self._type_counts: dict[int, int] = {}
         self._tag_counts: dict[int, int] = {}
+        """Like `_type_counts`, it has by how much the number of events of each id has changed since `flush`."""
         self._sizes: dict[tuple[int, int], int] = {}
+        """The bytes appended since `flush`, by the stream's row id and the block of versions."""
         self.rows_inserted = 0
         self.damaged = False
         """Whether the file is known to be damaged. It then gets only the writes that commands need.
@@ -267,6 +271,7 @@ class StoreDb:
         columns = self._columns(changes, rows)
         names = ", ".join(columns)
         width = len(columns)
+        # Interleave the columns, so that the values lie row after row, as the statements need them.
         values: list[Any] = [None] * (width * len(rows))
         for place, column in enumerate(columns.values()):
             values[place::width] = column

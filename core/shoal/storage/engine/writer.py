@@ -33,6 +33,7 @@ from shoal.store.common.ports import ApplyEntry
 T = TypeVar("T")
 
 BACKLOG_LOW = 2_000
+"""`resumed` is called when the backlog falls to this many rows."""
 ROW_BYTES = 1024
 STEP_PAUSE_S = 0.05
 """The pause between vacuum steps, which remove deleted rows or release their space."""
@@ -91,8 +92,10 @@ class Writer:
         self._damaged = damaged
         self._repairs_itself = repairs_itself
         self._taken = 0
+        """Counts the queued rows. Only the event loop changes it, and only the writer thread changes `_done`."""
         self._last_index = 0
         self._vacuumed_index = 0
+        """What `_last_index` was when the vacuum last planned a step. A difference shows that entries are arriving."""
         self._done = 0
         self._timer: asyncio.TimerHandle | None = None
         self._vacuum_timer: asyncio.TimerHandle | None = None
@@ -269,6 +272,7 @@ class Writer:
         if self._engine.note_damage(damage):
             self._engine.save_damage()
             self._call(partial(self._damaged, damage))
+        # Damage without a store is in the catalogue.
         return damage.kind == "unreadable" and bool(damage.store) and not self._repairs_itself()
 
     def _replay(self, index: int) -> None:

@@ -54,6 +54,7 @@ class StoreLookups:
         self._base = view.base
         self._visible = visible_arguments(view) | {"base": view.base}
         self._unindexed = min(unindexed_through(connection), view.base)
+        """The table `related` is complete only for the events after this position."""
         # Following a chain of causes runs one query per event. To keep that cheap, use the slower VISIBLE filter only
         # if the view hides some events.
         restricted = view.hidden or view.scope.patterns or not view.scope.system
@@ -74,6 +75,7 @@ class StoreLookups:
             "AND e.event_id = :id" if stream_id is None else "AND e.event_id = :id AND s.name = :stream"
         )
         arguments = self._visible | {"id": packed, "stream": stream_id}
+        # Two rows show whether the id is unique. If it is not, only the positions of all its events are read.
         rows = self._rows(f"{self._select} {condition} LIMIT 2", arguments)
         self._last_found = {row[POSITION]: row for row in rows}  # saves `row_at` a statement
         stored = [*self._last_found]
@@ -107,6 +109,7 @@ class StoreLookups:
                 ]
 
     def _candidates(self, key: str, value: str, low: int, high: int) -> Iterator[int]:
+        """Yield the ascending positions that may match. Ids are hashed or shortened, so the caller must compare."""
         others = [at for at in self._not_indexed.get(hash((key, value)) % _BUCKETS, ()) if low <= at <= high]
         yield from (at for at in others if at <= self._base)
         if self._unindexed < self._base:

@@ -30,6 +30,7 @@ MOST_NAMES: Final = 20_000
 LISTED_EVENTS = 2_000
 """For how many events of the smallest streams the positions are listed one by one."""
 _NAMES: Final = "stream s WHERE s.name >= :start AND s.name < :start || x'ff'"
+"""The streams whose names begin with `:start`. The byte 0xFF is higher than any byte of UTF-8."""
 _POSITION: Final = "(SELECT position FROM event WHERE stream = s.id AND version = {})"
 
 
@@ -84,6 +85,7 @@ def _streams(connection: apsw.Connection, selection: EventFilter, bounds: Bounds
     execute = connection.execute
     scope = scope_of(selection)
     wanted = selection.stream_pattern or "*"
+    # If all streams are wanted and no deleted rows await removal, there is nothing worth skipping.
     if not scope and wanted == "*" and not execute("SELECT 1 FROM reclaim LIMIT 1").get:
         return None
     found: set[_Stream] = set()
@@ -108,6 +110,7 @@ def _streams(connection: apsw.Connection, selection: EventFilter, bounds: Bounds
 
 
 def _places(connection: apsw.Connection, streams: list[_Stream], bounds: Bounds) -> Places:
+    """Choose one range that covers the large streams, and list the events of the small ones that lie outside it."""
     large = sorted(streams, reverse=True)
     left = LISTED_EVENTS
     small = []

@@ -52,6 +52,7 @@ def update(
         index = known[name]
         is_current = index and index.high <= last and (index.chain, index.corrections) == (chain, corrections)
         if not (index and is_current and not _has_altered(index) and index.remove_before(first)):
+            # A new index covers no versions. It begins at the stream's end, and grows backwards.
             index = FieldIndex(first, last + 1, last, corrections=corrections)
         indexes[name] = index
         streams[number] = _Stream(name, index, last)
@@ -129,6 +130,8 @@ def _window(
     of_gap = "FROM event e WHERE e.stream = j.value ->> 0 AND e.version"
     columns = [f"(SELECT :step * e.position {of_gap} = j.value ->> {at})" for at in (1, 2, 4)]
     shares = {number: -(-events * len(gap) // total) for number, gap in gaps.items()}
+    # A probe has (0) the stream's number, and these versions: (1) the gap's first, (2) its last, (3) one shortly before
+    # the end of its share, and (4) the first beyond its share, if there is one.
     probes = [
         (number, gap[0], gap[-1], gap[: shares[number]][-4:][0], *gap[shares[number] :][:1])
         for number, gap in gaps.items()
@@ -166,6 +169,7 @@ class _Reader:
         self._own_us = happened_at(connection)
         self._time_us = f"min({self._own_us}, {CLOCK_US})"
         self._settled: dict[tuple[int, Hashable], float] = {}
+        """Caches `FieldIndex.settled_until_us`, by origin (see `_scan`) and either outline or shape."""
         self.costs: Counter[str] = Counter()
 
     def read(self) -> None:
@@ -271,6 +275,7 @@ class _Reader:
         ):
             if row[2] in taken.get(row[4], ()):
                 kind = events[row[1]]
+                # An event without an outline may have any fields, so it forms a group of its own.
                 alike[kind if kind[1] else row[1]].append(row)
         chosen: list[Sequence[Any]] = []
         for rows in alike.values():

@@ -122,6 +122,7 @@ def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch
         "words": json.dumps([*map(_containing, search.words or ())]),
         "or_ids": json.dumps(search.or_ids),
         "or_patterns": json.dumps([*map(glob, search.or_patterns)]),
+        # The empty pattern matches no stream id.
         "excluded": "" if search.exclude_prefix is None else glob_literal(search.exclude_prefix) + "*",
         "after": search.after or "",
         "tail": json.dumps([*{row[STREAM_ID] for row in view.tail}]),
@@ -185,6 +186,8 @@ def latest(
     sampled = _search(connection, view, stored, newest)
     damaged = _with_altered(connection, view)
     found = {}
+    # Each stream's entry has its version, the times of its newest and its first event, and the times of its recent
+    # events other than device reports.
     heads: dict[str, tuple[int, int, int, list[int]]] = {}
     decoded: dict[str, list[_Event]] = {}
     payloads: dict[int, bytes] = {}
@@ -209,6 +212,7 @@ def latest(
             min(first_us, events[-1].clock_us),
             [each.clock_us for each in events if each.type not in DEVICE_REPORTS],
         )
+        # Decode the newest events that together fit into `RECENT_BYTES`, and pass over any that alone exceeds it.
         small = [each for each in events if each.size <= RECENT_BYTES]
         decoded[name] = small[: sum(size <= RECENT_BYTES for size in accumulate(each.size for each in small))]
         payloads |= {row[POSITION]: row[DATA] for row in rows}

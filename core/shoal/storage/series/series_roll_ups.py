@@ -87,6 +87,7 @@ class RollUpReader:
         return found
 
     def _end(self, name: str, *, backward: bool) -> list[int]:
+        """Return the earliest and the latest time of the values in the rows at one end of the range, or []."""
         since_us, until_us = self._span
         ends: list[int] = []
         with closing(self._rows(name, since_us, until_us + 1, backward=backward)) as rows:
@@ -125,6 +126,8 @@ class RollUpReader:
         return chain.from_iterable(self._parts_of(name, timeline) for name in self._names)
 
     def _parts_of(self, name: str, timeline: Timeline) -> Iterator[RolledUp | Value]:
+        # Rows of different interval lengths overlap. Their parts therefore wait in this heap, by time and position,
+        # until no later row can have an earlier one.
         waiting: list[tuple[int, int, RolledUp | Value]] = []
         reached_us = -FARTHEST_US
         with closing(self._rows(name, self._span.since_us, self._span.until_us + 1)) as rows:
@@ -161,6 +164,7 @@ class RollUpReader:
             whole, found = found, found.sifted(query.sieve)
             self._ignored += whole.count_in(self._span) - found.count_in(self._span)
             if query.sieve.leaves_gaps:
+                # Each interval that the sieve has taken out leaves a blank.
                 blanks += ((each, 0) for each in {*whole.first_times_us} - {*found.first_times_us})
         return found, [each for each in blanks if self._span.has(each[0])]
 

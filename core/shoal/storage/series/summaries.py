@@ -133,6 +133,7 @@ class StoreSummaries:
         """The latest series whose summaries the background has completed."""
         self._building: asyncio.Task[None] | None = None
         self._built_at: dict[str, float] = {}
+        """When a chunk was last built for each of the latest few streams (see `ALONE_STREAMS`)."""
         self._unindexed: dict[str, Callable[[], ScanView]] = {}
         self._indexing: asyncio.Task[None] | None = None
         self._is_closed = self._logged_full = False
@@ -162,6 +163,7 @@ class StoreSummaries:
             async with turn():
                 # After the store's timeout, a request works for its own stream only.
                 neighbours = self._is_one_of_many(query) and time.monotonic() < deadline
+                # A step that includes neighbouring streams is limited by the deadline, and does not count.
                 steps -= not neighbours
                 try:
                     found = await self._step(view(), query, min_timeout_ms, neighbours=neighbours)
@@ -347,6 +349,7 @@ def _step(connection: apsw.Connection, db: SummariesDb, job: _Job) -> tuple[Seri
     series, chunks = _current_chunks(connection, db, job, query)
     db.mark_used(series)
     wanted = positions_of(connection, view, query)
+    # The newest events are only read, and not stored as a chunk, while they are fewer than `STORED_EVENTS`.
     newest = None
     has_built = False
     if gaps := _gaps(chunks.values(), wanted):
@@ -453,6 +456,7 @@ def _obsolete(
     A chunk is rebuilt if its events have changed, or if it should be merged with other chunks.
     """
     found: set[int] = set()
+    # These are the corrections that were added or withdrawn since the chunks were built.
     for each in {*decode_corrections(known.corrections)} ^ {*decode_corrections(now.corrections)}:
         found.update(n for n, chunk in chunks.items() if chunk.start <= each.last and each.first < chunk.stop)
     if now.removed != known.removed:

@@ -121,6 +121,7 @@ class SummariesDb:
         self._limit_bytes = 0
         self._retry_at_ms = 0
         self._used_ms: dict[int, int] = {}
+        """When each series was last used, by its id. A series without an entry may be evicted at once."""
 
     # -- the file --------------------------------------------------------------------------------
 
@@ -135,6 +136,7 @@ class SummariesDb:
                 if _NAME not in self._names() and (self._on_disk or self._connection is None):
                     self.discard()
                 free_bytes = self._files.free_bytes(self._directory.parent) - self._spare_bytes
+                # The cache may take half of the space that would be free without it.
                 available_bytes = (free_bytes + (self._bytes() if self._on_disk else 0)) // 2
             # Moving from memory back to disk requires twice as much free space as staying on disk. This prevents
             # flapping.
@@ -196,6 +198,7 @@ class SummariesDb:
             _log.warning(
                 "the time series summaries in %s failed and will be rebuilt: %s", self._directory, error
             )
+            # Damaged content goes away with the file. After any other error, the disk is avoided for a while.
             if isinstance(error, apsw.Error | OSError) and not isinstance(
                 error, apsw.CorruptError | apsw.NotADBError
             ):

@@ -84,6 +84,8 @@ def read_slice(connection: apsw.Connection, scan: Scan, after: Key, rows: int, r
         end = f"up to {_shown(scan, resumed)}" if resumed else "to the end"
         report(f"the rows {begin} {end} cannot be read: {error}", (reached, resumed))
         return resumed
+    # The query covered only the rows that begin with `after[:-1]`. After (7, 120), for example, the scan continues from
+    # (7,), which is behind all rows that begin with 7.
     return after[:-1] or None
 
 
@@ -137,6 +139,7 @@ def _values_behind(value: Any) -> Iterator[Any]:
     if isinstance(value, int):
         yield from (value + 2**n for n in range(63) if value + 2**n <= _LARGEST)
     elif isinstance(value, str):
+        # Append the highest character to ever shorter beginnings of the text.
         yield from (each for n in range(len(value), -1, -1) if (each := value[:n] + "\U0010ffff") > value)
     elif isinstance(value, bytes):
         numbers = (int.from_bytes(value) + 2**n for n in range(8 * len(value)))

@@ -37,6 +37,7 @@ _READING_US: Final = (  # SQL version of shoal.model.time.event_time.happened_us
 )
 _RECORDED_US: Final = f"coalesce(e.occurred_us, {_READING_US})"
 _CORRECTIONS: Final = f"(SELECT value FROM meta WHERE key = '{CORRECTIONS}')"  # noqa: S608 - a constant
+"""SQL for the clock corrections, or NULL. They are a JSON array of `[id, first position, last position, shift_us]`."""
 
 
 def _corrected(time_us: str, shift_us: str, first: str, last: str) -> str:
@@ -81,6 +82,7 @@ def add_blocks(connection: apsw.Connection, position: int) -> bool:
     if not has_times(connection):
         return False
     full = (position + 1) // BLOCK
+    # An empty index begins at the newest full block, and grows backwards.
     first, last = _known(connection) or (full, full - 1)
     older = range(first - 1, max(-1, first - 1 - STEP_BLOCKS), -1)
     for block in (*range(last + 1, full), *older):
@@ -180,6 +182,7 @@ def _of_blocks(
         if found is None:
             return
         block, whole = found
+        # `near` and `far` are the first and the last block of the range, in the direction of the read.
         near = far = int(block)
         if whole:
             asked |= {"last": near - 1} if backward else {"first": near + 1}

@@ -163,11 +163,14 @@ class StoreVerifier:
         self._slice_rows = slice_rows or SLICE_ROWS
         self._indexes = IndexScans(connection, self._at.sums, self._look_up, self._report, self._at.altered)
         self._last_of_stream: dict[int, tuple[int, bytes]] = {}
+        """The version and the stored hash of the last checked event of each stream, by the stream's row id."""
         # A caller that asks for small slices also wants little memory to be used.
         self._followed_streams = min(FOLLOWED_STREAMS, 8 * self._slice_rows)
         self._recomputed: dict[bytes, bytes] = {}
+        """Maps the stored hash of an event that failed its check to the hash that its content gives."""
         self._last_position = 0
         self._uncovered_block = -1
+        """The last block of the time index that was reported, so that it is not reported for each of its events."""
         self._has_removals = False
 
     def verify(self, *, structure: bool) -> None:
@@ -456,6 +459,7 @@ class StoreVerifier:
         self._last_position = self._at.after[0] if self._at.after else 0
         backlog = self._look_up("SELECT * FROM related_backlog") if has_related(self._connection) else []
         check = partial(self._event, MAX_VERSION if backlog is None else unindexed_through(self._connection))
+        # Stop at the events that were appended meanwhile. No append explains a row beyond the head, so check that.
         return Scan(
             EVENTS, ("position",), columns, check, joins, ends=lambda key: first_head < key[0] <= head
         )

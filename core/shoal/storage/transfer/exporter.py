@@ -73,12 +73,15 @@ class Exporter:
         self._anonymous = anonymous
         self._connections: dict[Path, apsw.Connection] = {}
         self._sent: dict[tuple[str, int], int] = {}
+        """The position of the last event that the receiver has, by the store's name and the index of its creation."""
         self._marks: dict[tuple[str, int], bytes] = {}
+        """The mark of that event (see `mark_of`), by which a later transfer recognises it."""
         self._writer = ChunkWriter()
         self._manifest: Manifest | None = None
         self._state: TransferState | None = None
         self._held_files: dict[tuple[str, int], Path] = {}
         self._first_roll_ups: dict[tuple[str, int], int] = {}
+        """For an incremental backup, the id from which each store's roll-ups are sent. Other stores send all."""
         self._events = self._events_left = 0
         self.on_step: Callable[[], None] = lambda: None
         """Called on the reading thread while SQLite works."""
@@ -103,6 +106,7 @@ class Exporter:
         stores = [self._plan(name, created_index, there) for name, created_index in listed]
         self._sent = {store.key: store.after for store in stores}
         self._marks = {store.key: there[store.key].mark for store in stores if store.after}
+        # The first increment after a salvage has all roll-ups.
         if base_index and base_index >= int(meta.get(SALVAGED, 0)):
             self._first_roll_ups = dict.fromkeys(self._marks, roll_ups_db.first_id(base_index + 1))
         identity = self._engine.identity
@@ -331,6 +335,7 @@ class Exporter:
         return self._held_files.get(store.key) or self._engine.file_of(*store.key)
 
     def _step(self) -> bool:
+        """Serve as SQLite's progress handler. False lets the statement continue."""
         self.on_step()
         return False
 

@@ -73,10 +73,12 @@ class Importer:
         self._reader = ChunkReader()
         self._store_schema = 0
         self._state: TransferState | None = None
+        """Says as of which entry the tables are sent. It is None until that chunk arrives, and after `feed` fails."""
         self._ends: list[TableEnd] = []
         self._complete = False
         self._uncommitted_bytes = 0
         self._verified: TransferState | None = None
+        """The state that `verify` has accepted, so that `seal` need not verify it again."""
         self.on_step: Callable[[], bool] | None = None
         """Called while SQLite works on what follows the events. It returns False, or raises to end that work."""
 
@@ -174,6 +176,7 @@ class Importer:
                 f"node {manifest.node_id} sends format {manifest.format} with schemas {manifest.schemas}, which this "
                 "release cannot read: install the release that the sending node runs"
             )
+        # A backup names no cluster.
         if manifest.cluster_id not in ("", self._identity.cluster_id):
             raise TransferRefused(
                 f"node {manifest.node_id} belongs to cluster {manifest.cluster_id}, but this node belongs to "

@@ -41,6 +41,7 @@ class _Stream(NamedTuple):
     name: str | None
     tombstoned: bool
     deleted: int
+    """The last version that was deleted or cut, or -1."""
     version: int
     chain: bytes
 
@@ -103,6 +104,8 @@ class _EventCheck:
             streams[event.stream] = _Stream(*stream[:3], event.version, event.chain)
             last[event.stream] = event
             self._count += 1
+        # Keep only each stream's last event, without its content. The next chunk continues from its hash, and `finish`
+        # compares that with the stream's head.
         self._connection.executemany("DELETE FROM event WHERE stream = ?", [(each,) for each in last])
         self._connection.executemany(
             "INSERT INTO event (position, stream, version, chain, type, event_id, own_id, epoch_us, data) "

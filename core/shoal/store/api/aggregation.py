@@ -81,6 +81,7 @@ class Aggregation:
         self._request = request
         self._slot = slot
         self._held = AsyncExitStack()
+        """Holds the slot while it is taken. `result` releases it at the end, also after an error."""
         self._keeps_slot = False
         self._read_payloads = read_payloads
         self._consistency = consistency
@@ -235,6 +236,7 @@ class Aggregation:
             if found is not None:
                 payloads, next_version = found
                 batches = (payloads[i : i + DECODE_BATCH] for i in range(0, len(payloads), DECODE_BATCH))
+                # These payloads are all JSON, so a batch can be decoded as one array.
                 arrays = (self._decode(b"[%b]" % b",".join(batch), None) for batch in batches)
                 return chain.from_iterable(arrays), next_version
         page = await self._streams.read_page(

@@ -153,6 +153,7 @@ class Streams(Protocol):
         events, begins_at = await self._read_stream(
             stream_id, None, count, direction, None, until, consistency
         )
+        # A backward read that got all `count` events did not need the removed ones.
         if begins_at and (direction == "forward" or count is None or len(events) < count):
             raise BeginningRemoved(stream_id, begins_at)
         return events
@@ -254,6 +255,7 @@ class Streams(Protocol):
             page = await self.read_events(
                 selection, without_mark(after), without_mark(count), consistency=consistency, history=history
             )
+            # The defaults are special objects, so `is` tells them from equal numbers that the caller has passed.
             if not (after is FROM_THE_START and count is DEFAULT_COUNT and page.next < page.head):
                 return page
             # A page can be short, for example while the rows of a deleted stream still wait for their removal.

@@ -64,6 +64,7 @@ class Lane:
         self.events = deque(events)
         self.current: Delivered | None = None
         self.handling: object = None
+        """What the handler last returned. The warning about a stuck handler shows where this coroutine waits."""
         self.since_ms = 0
         self.is_stuck = False
 
@@ -111,12 +112,14 @@ class Pool:
         self._now_ms = now_ms
         self._identity = {"store_id": store_id, "subscription_id": settler.name}
         self._lanes: dict[str, Lane] = {}
+        """The lanes by stream id. The one lane of a single worker has the key ""."""
         self._untaken: deque[str] = deque()
         self._workers: set[asyncio.Task[None]] = set()
         self._worker_ended = asyncio.Event()
         self._failure: BaseException | None = None
         self._task = cast("asyncio.Task[None]", asyncio.current_task())
         self._cancellations = self._task.cancelling()
+        """The task's count of cancellations at the start. A higher count means that `run` itself is being cancelled."""
         self._has_ended = False
         self._lost: set[str] = set()
         if telemetry.enabled(telemetry.EMITTER_POOL_CREATED):
@@ -201,6 +204,7 @@ class Pool:
         """Fetch events for idle workers. Without one, nothing is pulled, so that a standby can take over."""
         workers = self._options.pool_size
         before = self._held + BRISK_EVENTS
+        # This says whether the largest batch (see `_room`) can have an event for every worker.
         fills_workers = self._options.max_in_flight - workers + 1 >= workers
         while fills_workers and before - self._held >= BRISK_EVENTS:
             before = self._held
@@ -285,12 +289,14 @@ class Pool:
             if settler.is_overdue:
                 await self._on_loop(self._extend())
             lane.since_ms = self._now_ms()
+            # Set `current` before removing the event, so that `Lane.leases` on another thread cannot miss it.
             lane.current = event = lane.events[0]
             lane.events.popleft()
             if event.lease in self._lost or settler.is_stopped:
                 lane.current = None
                 continue
             failure = await self._handle(lane, event)
+            # `Lane.merge` may have replaced the event by its redelivery, which has the newer lease.
             event, lane.current = lane.current, None
             if failure is not None and self._options.ordered:
                 lane.events = deque(each for each in lane.events if each.stream_id != event.stream_id)

@@ -56,6 +56,7 @@ _CATALOGUE = (CreateStore, DropStore, ChangeTokens)
 _store_of = attrgetter("store")
 
 Response = tuple[asyncio.Future[Any], Any]
+"""A caller's future, and the result or the ShoalError that it gets."""
 
 
 class Counters(msgspec.Struct):
@@ -139,6 +140,7 @@ class _View:
         hit = None if self.checked is None else self.checked.hit
         if hit is None:
             return self.memory.first_match(query, after)
+        # A hit without a stream stands for removed events, which `removed_match` reports.
         return None if hit.stream_id is None else hit.position
 
     def is_lost(self, position: int) -> bool:
@@ -319,6 +321,7 @@ class Decider:
         catalog: list[CatalogCommand],
     ) -> None:
         stores = [
+            # Copy the state, because later entries change it before the writer thread reads it.
             StoreChanges(name, found, msgspec.structs.replace(self.stores[name].state))
             for name, found in changes.items()
             if name in self.stores

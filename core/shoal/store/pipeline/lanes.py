@@ -86,6 +86,7 @@ class Lanes:
     def __init__(self) -> None:
         self._queues: dict[tuple[str, int], deque[Pending]] = {}
         self._held: dict[tuple[str, int], dict[Pending, None]] = {}
+        """The held commands of each lane. The inner dict serves as an ordered set."""
         self.queued_bytes = 0
         self._places = count(1)
 
@@ -103,6 +104,7 @@ class Lanes:
         waiting = len(queue)
         if self._held:
             waiting += len(self._held.get(key, ()))
+        # A command that alone exceeds `QUEUED_BYTES` is accepted if nothing else is queued.
         if waiting >= limit or (self.queued_bytes and self.queued_bytes + pending.size > QUEUED_BYTES):
             raise TooBusy(
                 f"{waiting} appends are already queued in this writer partition; try again later",

@@ -37,6 +37,7 @@ from shoal.store.pipeline.linger import Linger
 from shoal.store.pipeline.proposal import InFlight, make_proposal, needs_space, storable
 
 BACKLOG_HIGH = 4_000
+"""No entry is begun while more rows than this wait for the writer. `resume` is called when it has caught up."""
 LANE_LIMIT = 1_000_000
 COMMITTED_BYTES = 16 * 1024 * 1024
 LATE_FLUSH_MS = 1_000
@@ -120,6 +121,7 @@ class Sequencer:
         self._idle = asyncio.Event()
         self._idle.set()
         self._moved = asyncio.Event()
+        """Wakes `wait_applied` when an entry has been applied, or the sequencer has failed."""
         self._tasks: set[asyncio.Task[None]] = set()
         lanes = Lanes()
         conditions = Conditions(
@@ -323,6 +325,7 @@ class Sequencer:
         good = storable(batch, self.decider)
         # Proposing the batch failed, yet every command in it is valid. Dropping commands cannot help, so stop the node.
         if len(good) == len(batch):
+            # The batch has left the queues, so `abort` finds its callers only through `_in_flight`.
             self._in_flight = InFlight(Decidable(Proposal(0, 0, []), 0, [], []), batch, own=True)
             self._fail(RuntimeError("an entry cannot be proposed, although each of its commands is valid"))
         elif good:
@@ -424,6 +427,8 @@ class Sequencer:
             raise
         self._in_flight = None
         if later_term:
+            # No entry of an earlier term can follow now, so what was forwarded then and has no result is safe to
+            # repeat.
             self._queue.lanes.put_back(self._forwarding.take_unapplied(proposed.term))
             self.term_began()
         if in_flight.own and self._linger is not None:

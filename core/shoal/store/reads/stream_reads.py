@@ -55,6 +55,7 @@ async def read_rows(
     until_damage: bool = False,
 ) -> tuple[Head, list[Row]]:
     """Like `read_page`, but return the stream's head and the page's rows."""
+    # A stream is read by versions, so the two positions are not used.
     bounds = Bounds(0, 0, "backward" if backward else "forward", count, page_bytes, until_damage)
     memory = context.memory
     if (
@@ -148,6 +149,7 @@ async def read_payloads(
         low = max(low, high - PAYLOADS_PAGE + 1)
         next_version = low - 1 if low > head.visible_from else None
     else:
+        # The read is plain if no event was removed at the place where it should begin.
         is_plain = head.begins_at is None if start is None else start == low
         high = min(high, last, edge, low + PAYLOADS_PAGE - 1)
         next_version = high + 1

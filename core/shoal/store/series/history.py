@@ -17,6 +17,7 @@ _LOOK_US: Final = (60 * 10**6, 3_600 * 10**6, 3 * 86_400 * 10**6, 200 * 86_400 *
 """The successively longer periods in which to look for the values next to a range. Short ones read fewer events."""
 
 Step = Callable[[SeriesQuery], Awaitable[Series]]
+"""Reads one step of a series. If more remains, the result's `rest_us` says where the next step begins."""
 
 
 class HistoryPart(NamedTuple):
@@ -73,6 +74,7 @@ class History(NamedTuple):
         return [each for each in self.sources if each.span.until_us >= query.span(ALWAYS).since_us]
 
     async def _span(self, query: SeriesQuery) -> Span | None:
+        """Return the query's range, with its open ends taken from the readings. None means that there are none."""
         times = [each for each in (query.since_us, query.until_us) if each is not None]
         for source in self._reaching(query) if len(times) < 2 else ():
             found = await _read(self.step, source.part_of(query.outline()))
@@ -88,6 +90,7 @@ class History(NamedTuple):
         runs = {at: run for at, run in found.runs.items() if run[-1].time_us >= source.span.since_us}
         if runs and found.first_us == source.span.since_us:
             first, *others = (mark for mark in runs[min(runs)] if mark.time_us >= source.span.since_us)
+            # This source is another meter, so the step from the previous source's last reading is no increase.
             runs[min(runs)] = (first._replace(is_first=True), *others)
         return found._replace(runs=runs)
 
@@ -95,6 +98,7 @@ class History(NamedTuple):
         """Return one point with the last value before the query's range, or with all that `later` increases need."""
         if query.since_us is None or query.since_us == EARLIEST_US:
             return NOTHING
+        # A value holds for at most `HOLD_US`, so an older one cannot affect a time mean.
         lengths = (*_LOOK_US[:2], HOLD_US) if query.time_mean and not query.increase else _LOOK_US
         spans = [Span(max(EARLIEST_US, query.since_us - each), query.since_us - 1) for each in lengths]
         return await self._nearest(query, spans, later if query.increase else ())

@@ -59,6 +59,7 @@ async def prepare(context: StoreContext, stream_id: str, head: Head, end: int, r
     """
     removals = context.memory.state.roll_up_removals
     first = head.visible_from
+    # Check the events' hashes, so that an altered event does not get into a roll-up.
     with copying():
         _, events = await read_rows(context, stream_id, first, end - first, STEP_BYTES, backward=False)
     if (await live_head(context, stream_id)).visible_from != first:
@@ -96,6 +97,7 @@ async def _merge_some(
     """Merge as many of the first `events` into the stored rows as fit into one command, and return those too."""
     taken, starts = await context.compute(_within_rows, events, interval_us, most_rows)
     level = context.leadership.feature_level
+    # Write the newest format that the feature level allows. Each of these two levels adds one version.
     version = roll_ups_codec.FIRST_VERSION + sum(level >= each for each in (TIMED_ROLL_UPS, BLANKS_ROLLED_UP))
     index = await context.descriptions()
     while True:
@@ -158,6 +160,7 @@ async def remove_roll_ups(
     while True:
         removals = context.memory.state.roll_up_removals
         now = await live_head(context, stream_id)
+        # If the stream was deleted and created again, its roll-ups are not those that the caller meant.
         if now.recreated_from != head.recreated_from:
             raise StreamNotFound(stream_id)
         page = await context.read_applied(_stored_after, context.queries, stream_id, after, before_us)

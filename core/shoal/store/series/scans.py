@@ -98,6 +98,7 @@ class LocalScans:
         path = query.fields.value
         sieve = query.sieve or index.sieve(query.stream_id, path)
         chain = [HistoryPart(query.event_type, query.stream_id, sieve)]
+        # The chain begins with the stream itself, which is followed by the earlier streams that it continues.
         for name in index.chain(query.stream_id, partial(_allows, scope))[1:] if continued else ():
             # What the owner takes out of a chart is also taken out of the history that the chart shows.
             sieve = own.combined(sieve) if (own := index.sieve(name, path)) else sieve
@@ -110,6 +111,7 @@ class LocalScans:
         return await History.of(step, query._replace(until_us=None), chain)
 
     async def _measured(self, history: History, query: SeriesQuery) -> Series:
+        """Return the series with the requested increases and time means, which need the readings around it too."""
         found = await history.series(query)
         context = self._context
         if found.sampled or not (query.time_mean or (found.points and found.runs)) or found.span is None:
@@ -269,6 +271,7 @@ class LocalScans:
     async def _readable_latest(
         self, stream_ids: Sequence[str], scope: Scope, needed: Mapping[str, Container[str]]
     ) -> list[LatestStream]:
+        """Read the latest values. After damage, try each stream alone, and then only its newest events."""
         read = partial(self._latest, scope, needed)
         with suppress(
             DatabaseCorrupt

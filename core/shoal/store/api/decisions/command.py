@@ -65,6 +65,7 @@ class Command(Generic[S]):
         self._run = fold.calls.run
         self._id = str(command_id) if isinstance(command_id, (UUID, int)) else plain_text(command_id)
         self._seen = False
+        """Whether the fold has read an event with the command's id. The last event of a command has that id."""
         check_writable_stream_id(self._stream_id, UNLIMITED)
         if not isinstance(fold.source, Query) and fold.source != stream_id:
             raise InvalidRequest("`query` must be a Query", pointer="query")
@@ -184,6 +185,7 @@ class Command(Generic[S]):
         if not events:
             version = fold.version if query is None else await self._run(streams.get_version(stream_id))
             fold.calls.span.allow_wait(fold.position)
+            # Nothing was stored, so the range of versions is empty.
             return Appended(stream_id, version + 1, version, fold.position, duplicate=False)
         if query is not None:
             write = StreamWrite(stream_id, ANY_VERSION, events)
