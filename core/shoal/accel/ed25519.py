@@ -13,8 +13,10 @@ _P = 2**255 - 19
 _ORDER = 2**252 + 27742317777372353535851937790883648493
 _D = -121665 * pow(121666, -1, _P) % _P
 _SIGN = 1 << 255
+"""The top bit of an encoded point, which is set if x is odd. The other 255 bits are y."""
 _Y_OF_ORDER_8 = 0x05FC536D880238B13933C6D305ACDFD5F098EFF289F4C345B027B2C28F95E826
 _SMALL_ORDER = frozenset({0, 1, _P - 1, _Y_OF_ORDER_8, _P - _Y_OF_ORDER_8})
+"""The y coordinates of the points of order 1, 2, 4 and 8."""
 _BASE_X = 0x216936D3CD6E53FEC0A4E231FDD6DC5C692CC7609525A7B2C9562D608F25D51A
 _BASE_Y = 4 * pow(5, -1, _P) % _P
 _BASE = (_BASE_X, _BASE_Y, 1, _BASE_X * _BASE_Y % _P)
@@ -64,6 +66,7 @@ def _add(left: _Point, right: _Point) -> _Point:
 
 
 def _decode(encoded: int) -> _Point | None:
+    """Recover x from y and the sign bit. Return None if no point of the curve has this y."""
     odd, y = divmod(encoded, _SIGN)
     square = (y * y - 1) * pow(_D * y * y + 1, -1, _P) % _P
     x = pow(square, (_P + 3) // 8, _P)

@@ -6,6 +6,7 @@ from struct import iter_unpack
 
 _U32 = (1 << 32) - 1
 _U64 = (1 << 64) - 1
+# The specification calls `_P1` to `_P5` PRIME32_1 to PRIME32_5, and `_Q1` to `_Q5` PRIME64_1 to PRIME64_5.
 _P1 = 0x9E3779B1
 _P2 = 0x85EBCA77
 _P3 = 0xC2B2AE3D
@@ -25,6 +26,7 @@ class Xxh32:
         self._lanes = [(_P1 + _P2) & _U32, _P2, 0, -_P1 & _U32]
         self._size = 0
         self._rest = b""
+        """The end of the input that does not fill a stripe of 16 bytes yet."""
         self.update(data)
 
     def update(self, data: bytes) -> None:

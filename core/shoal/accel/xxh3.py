@@ -30,7 +30,9 @@ _SECRET = bytes.fromhex(
     "2b16be587d47a1fc8ff8b8d17ad031ce45cb3a8f95160428afd7fbcabb4b407e"
 )
 _STRIPE = 64
+"""A long input is read in stripes of this many bytes: one word for each of eight accumulators, the *lanes*."""
 _LAST = len(_SECRET) - _STRIPE
+"""The offset of the secret's last 64 bytes, which scramble the lanes after each block."""
 _STRIPES_PER_BLOCK = _LAST // 8
 _BLOCK = _STRIPE * _STRIPES_PER_BLOCK
 _START = (_P32_3, _P64_1, _P64_2, _P64_3, _P64_4, _P32_2, _P64_5, _P32_1)

@@ -57,12 +57,14 @@ class HttpExchange:
     def __init__(self, token: str | None, tls: ssl.SSLContext | None = None) -> None:
         self._given = (token, tls)
         self._headers = {"Accept": JSON} | ({"Authorization": f"Bearer {token}"} if token else {})
+        # To aiohttp, True means its default verification of certificates.
         self._tls = True if tls is None else tls
         self._session: aiohttp.ClientSession | None = None
         self._sockets: WeakSet[socket.socket] = WeakSet()
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
         self._home: Home | None = None
+        """The process and the event loop that own the connections. It is None until the first call."""
         self.short = timeouts.SHORT
         """The short limits that suit the link, judging by the latest connection."""
         own(self)

@@ -67,11 +67,13 @@ class MemberDiscovery:
         self._fetch = fetch
         self._now_ms = now_ms
         self._tls = tls
+        # The next refresh is planned for `_due_ms`. A failure can bring it forward, but only to `_allowed_ms`.
         self._due_ms = self._allowed_ms = now_ms()
         self._refreshing: asyncio.Task[None] | None = None
         self._closed = False
         self._asking: dict[Endpoint, asyncio.Task[_Cluster | ShoalError]] = {}
         self._chosen: Identity | None = None
+        """The cluster that is in use now, or None before the first choice."""
         self.known_id: str | None = None
         """The first cluster that was chosen. Another one is used only while no address has this one."""
 
@@ -108,11 +110,13 @@ class MemberDiscovery:
             best = choose_cluster(found, self.known_id)
             has_majority = 2 * found.count(best) > len(self._nodes)
             is_known = best.cluster_id == self.known_id
+            # A majority for another cluster is not enough, because a silent address may still have the known one.
             is_sure = (best.accepts or has_majority) if is_known else (has_majority and not self.known_id)
             waiting = [task for task in asked.values() if not task.done()]
             if is_sure or not waiting or now_s() >= until_s:
                 break
             await self._wait(waiting, until_s - now_s())
+        # A client with only one address follows whichever cluster accepts it there. Others keep their first choice.
         if best.accepts and not (self.known_id and asked):
             self.known_id = best.cluster_id or None
         if self.known_id not in {None, best.cluster_id} and len(found) < len(self._nodes):

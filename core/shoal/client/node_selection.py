@@ -40,6 +40,7 @@ class Endpoint:
         self.given = given
         self.node_id = node_id
         self.identity: Identity | None = None
+        """What the node has said about its cluster. It is None until then, and again after each failure."""
         self.failures = 0
         self.avoid_until_ms = 0
 
@@ -55,6 +56,7 @@ class NodePool:
         self._backoff_ms = backoff_ms
         self._max_backoff_ms = max_backoff_ms
         self._turn = 0
+        """The index in `_nodes` at which the round robin continues."""
         self._leader_id: str | None = None
         self.were_reached = False
         """Whether a node has ever responded, which shows that the addresses are right."""

@@ -40,9 +40,12 @@ class RemoteTail:
         self._params = _params(selection) if stream_id is None else time_params(selection.since, None)
         self._matches = _matches(selection, stream_id)
         self._span = Span(history or "")
+        """Holds the id of the history to which `_position` belongs, or "" until that is known."""
         self._position = 0
+        """The position after which the next connection resumes. It also passes the events that are filtered out."""
         self._caught_up = False
         self._lost = False
+        """Whether `on_tail` was last told that the connection is lost."""
 
     def run(self, after: int | None) -> BatchedTail:
         """Yield the events after position `after`, or only new events if `after` is None.
@@ -56,6 +59,7 @@ class RemoteTail:
         if after is None:
             with one_history(self._span):
                 after = await self._head() if self._since is None else 0
+            # The empty batch tells `BatchedTail` that the starting position is fixed.
             yield ()
         elif after:
             self._span.history = self._span.history or self._transport.history

@@ -65,10 +65,12 @@ class Bootstrap:
         self._promise = granted if granted is not None and self._is_mine(granted) else None
         self._candidates = {own.node_id: own}
         self._granted_by: set[str] = set()
+        """On the initiator, the nodes that have confirmed their promise. The messages call a promise a *grant*."""
         self._refusals: dict[str, str] = {}
         self._outbox: list[tuple[str, Message]] = []
         self.to_save: Promise | None = None
         self.deadline_ms: int | None = None if self._promise is None or self._promise.begun else 0
+        """When to call `handle_deadline`, or None if nothing is planned. With 0, a restored promise is sent at once."""
 
     @property
     def begun(self) -> tuple[Member, ...] | None:
@@ -206,6 +208,7 @@ class Bootstrap:
         """Return why this node must not promise to join `members`, or "" if it may promise."""
         reason = self._why_not_ready()
         if reason:
+            # A `Refuse` message is valid only if its reason has at most 300 characters.
             return f"{self._own.node_id}: {reason}"[:300]
         seen = {node_id: _identity(each.member()) for node_id, each in self._eligible().items()}
         if [member.node_id for member in members] != sorted(seen) or any(

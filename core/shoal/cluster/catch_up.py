@@ -89,7 +89,9 @@ class _Sending:
         self.index: int | None = None
         """An entry that the copy includes, once its state is fixed."""
         self.moved = asyncio.Event()
+        """Set when the receiver has reported how many chunks it has `taken`."""
         self.has_worked = False
+        """Whether the exporter has made progress since the last `CatchUp.tick`."""
 
     def step(self) -> None:
         self.has_worked = True
@@ -108,6 +110,7 @@ class CatchUp:
         self._sending: dict[str, tuple[_Sending, asyncio.Task[None]]] = {}
         self._receiving: asyncio.Task[None] | None = None
         self._chunks: asyncio.Queue[CopyChunk | CopyTaken | CopyEnded] = asyncio.Queue()
+        # These are the random id of the incoming transfer, and the number of its chunks that were imported.
         self._transfer = self._taken = 0
         self._has_worked = self._closing = False
         self.source = ""
@@ -179,6 +182,7 @@ class CatchUp:
                 message = await self._chunks.get()
             if isinstance(message, CopyEnded):
                 raise TransferRefused(message.why)
+            # From the sender, this is only a sign of life, which restarts the timeout.
             if isinstance(message, CopyTaken):
                 continue
             if message.number != self._taken:
@@ -199,6 +203,7 @@ class CatchUp:
         return importer
 
     def _step(self) -> bool:
+        """Note that the importer is still working. This is a progress handler of SQLite, so False means to go on."""
         if self._closing and self._importer is not None:
             raise ShuttingDown("the node is closing")
         self._has_worked = True

@@ -83,6 +83,7 @@ class ClusterNode(Others):
         self._forks = cast("Forks", node.jobs.forks)
         self._tasks = BackgroundTasks(node.fail)
         self._moved = asyncio.Event()
+        """Set and replaced when the leader or its connection may have changed. It is unrelated to `on_moved`."""
         self.must_reopen = asyncio.Event()
         """Set when databases copied from another node are ready to install.
 
@@ -359,6 +360,7 @@ class ClusterNode(Others):
     # -- messages --------------------------------------------------------------------------------
 
     def _received(self, sender: str, value: Any) -> None:
+        # Bootstrap messages have an encoding of their own, and travel as a list with one byte string.
         if isinstance(value, list) and len(value) == 1 and isinstance(value[0], bytes):
             self._bootstrap.receive(sender, value[0])
             return

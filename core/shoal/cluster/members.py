@@ -72,6 +72,7 @@ class Membership:
         self._changes = changes
         self._hello_received = asyncio.Event()
         self.discovered: dict[str, PeerSeen] = {}
+        """The latest hello of each node by its id, whether or not the node is a member."""
         self._discovered_ms: dict[str, int] = {}
         self._namesakes: dict[str, tuple[PeerSeen, int]] = {}
         """The nodes that have a member's id but another data directory, with the time of their last hello.
@@ -79,6 +80,7 @@ class Membership:
         They are kept apart from `discovered`, so that they cannot hide what the member itself has reported.
         """
         self._former_members: set[str] = set()
+        """The ids of all members at the previous call of `forget_gone`, including those that still are members."""
         self._warned_key = b""
         self.advertised = Advertised((), "")
         self.admission = Admission(driver.own, lambda: driver.core)
@@ -143,6 +145,7 @@ class Membership:
         before = self.discovered.get(node_id)
         if before is None and len(self.discovered) >= CANDIDATES_MAX:
             return False
+        # Keep the address that last worked, as long as the node announces the same addresses.
         if before is not None and not seen.reached and before.hello.addresses == seen.hello.addresses:
             seen = msgspec.structs.replace(seen, reached=before.reached)
         self.discovered[node_id] = seen
@@ -213,6 +216,7 @@ class Membership:
         known = self.admission.members()
         if not known:
             return {node_id: seen.addresses_to_try for node_id, seen in self.discovered.items()}
+        # `known` begins with the latest configuration, so reversing it lets those addresses win.
         found = {m.node_id: self._addresses_of(m) for m in reversed(known) if m.node_id != self.own_id}
         for node_id, seen in self.discovered.items():
             if self.admission.is_guest(seen):

@@ -64,7 +64,9 @@ class ClusterMonitor:
         self._clock = clock = node.dependencies.clock
         self._alive: set[str] = set()
         self._quorum: bool | None = None
+        """Whether there was a quorum at the previous check, or None before the first one."""
         self._split: frozenset[str] = frozenset()
+        """The nodes that were suspected of a split brain at the previous check. Only a new one is reported."""
         self._configuration = members.configuration
         """The configuration at the previous check."""
         self._removed_keys: set[bytes] = set()
@@ -129,6 +131,7 @@ class ClusterMonitor:
         elif reason in {NOT_A_MEMBER, NOT_KNOWN} and self._members.newest.find(node_id) is not None:
             self._refused_by[NOT_KNOWN].add(node_id)
             seen = self._members.discovered.get(node_id)
+            # Only an earlier release announces no members in its hello.
             if self._driver.serves and seen is not None and not seen.hello.members:
                 self._refused_leader = (node_id, self._clock.monotonic_ms())
 
@@ -211,6 +214,10 @@ class ClusterMonitor:
         return not self._members.admission.is_outdated and core.log.last_index >= core.known_commit
 
     def _measure_lag(self) -> None:
+        """Set a new `_target` once the previous one is applied.
+
+        A busy follower may always lack the newest entries, so its lag is the time that it takes to reach a fixed index.
+        """
         target, at_ms = self._target
         now_ms = self._clock.monotonic_ms()
         if self._applied() >= target:

@@ -71,6 +71,7 @@ ACCEPT_S: Final = 10.0
 """How long `accept` waits for a member to learn that an operator has approved its new hardware."""
 POLL_S: Final = 0.05
 BUSY: Final = "busy"
+"""The reason for a refusal while it is still unclear whether a member was cloned or has only restarted."""
 _TWO: Final = 2
 
 _log: Final = logging.getLogger("shoal.cluster")
@@ -97,11 +98,15 @@ class StaleMemberDetector:
         self._deferred_votes: dict[str, AskVote] = {}
         self._work: asyncio.Task[None] | None = None
         self._first_seen_ticks: dict[bytes, int] = {}
+        """Maps the `run` id of each possible clone to the transport's tick at which it first connected."""
         self._copies: dict[str, DuplicateIdentities] = {}
+        """The clones of other members, by node id."""
         self._copied = ""
+        """The message with which a peer last refused this node as a clone, or ""."""
         self._copied_ms = 0
         self._hardware_changes = HardwareChanges(self._now_ms)
         self._accepted: tuple[bytes, ...] = ()
+        """The digests of the hardware on which an operator has last accepted this node."""
         self._reported_by = ""
         self._later_boot: int | None = None
         """The boot number that a peer sent when it reported that this node runs from an old copy of its data.
@@ -180,6 +185,7 @@ class StaleMemberDetector:
         instance = seen.hello.process
         node_id = seen.hello.node_id
         other = self._transport.last_contact_of_duplicate(seen)
+        # A boot number of 0 means an earlier release, which does not identify its process.
         if instance.boot == 0 or other is None:
             self._first_seen_ticks.pop(instance.run, None)
             return None
@@ -489,6 +495,7 @@ class StaleMemberDetector:
         if self._work is not None:
             self._work.cancel()
             await asyncio.wait((self._work,))
+        # Without timers, `begin` has not finished, and the record on disk may not even have been loaded.
         if self._timers:
             await self._try(
                 partial(self._save, forgot=self._saved.forgot or self.instance.forgot, stops=True)

@@ -90,7 +90,9 @@ class Key(msgspec.Struct, frozen=True):
     doc: str
     option: str | None = None
     metavar: str = "N"
+    """What the help shows in place of the value. The default, "N", also makes `from_text` read an integer."""
     alias: str | None = None
+    """A second name that is accepted for `path`. It has no environment variable."""
 
     @property
     def variable(self) -> str:
@@ -443,6 +445,7 @@ def load(
     names = values.get("store")
     values = complete(values)
     default_names = values.pop("store", None)
+    # Stores that only `complete` has named give way to the [[stores]] tables. Those that the user named do not.
     stores = _stores(tables, names if tables else default_names, values.get("mode", "single"))
     return _check(_build(values, stores))
 
@@ -548,6 +551,7 @@ def _build(values: Values, stores: tuple[StoreConfig, ...]) -> Config:
         section, _, name = path.rpartition(".")
         parts[section][name] = value
     tls_dir = parts[""].get("tls_dir")
+    # The keys in `tls_dir` also serve HTTPS. Every member of a cluster has such keys, so there it must be asked for.
     if tls_dir is not None and (parts[""].get("mode") != "cluster" or parts["http"].get("tls") == "cluster"):
         parts["http"] = {"tls_cert": tls_dir / "cert.pem", "tls_key": tls_dir / "key.pem"} | parts["http"]
     if parts[""].get("mode") == "jetstream":

@@ -33,6 +33,7 @@ _OF_STORE: Final = (errors.NotFound, errors.OtherHistory)
 _SLOW_BODY: Final = 408
 _PRECONDITION_FAILED: Final = 412
 _PAGE_SIZES: Final = frozenset({("SentQuery", "limit"), ("SentPull", "count")})
+"""The (schema, field) pairs that give the size of a page, whose default depends on the configured limits."""
 _SCHEMA_NAMES: Final = {
     b"DiscoveredNode": b"Met",
     b"MemberRequest": b"Named",
@@ -122,6 +123,7 @@ def document(routes: Sequence[Route[Any]], limits: Limits, *described: Operation
                 "and changes nothing.",
                 "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
             },
+            # The empty alternative makes the token optional, because a node may run without tokens.
             "security": [{"token": []}, {}],
             "paths": paths,
             "components": {
@@ -167,6 +169,7 @@ class _Schemas:
         """Add the configured limits to the schemas of request bodies."""
         most = _limits_of(limits)
         for name, schema in self.components.items():
+            # The types of request bodies are recognised by their names.
             if name.startswith(("Sent", "Query", "Item", "EventName")):
                 for field, property_schema in schema.get("properties", {}).items():
                     _constrain(property_schema, most.get(field, {}))

@@ -60,6 +60,7 @@ async def connect(
     Raises ConfigError if the operator must act, and Unavailable if no server responds in time.
     """
     own = Connection(config)
+    # A *guest* connects without its key, which a NATS server with `no_auth_user` allows.
     guest = Connection(config, is_guest=True)
     chosen = None
     refusal = None
@@ -88,6 +89,7 @@ async def _stays_guest(own: Connection, guest: Connection, name: str, patience_s
         await guest.open(name, 1 if ours else patience_s)
         theirs = await guest.find_log(0 if ours else patience_s)
     own.guests_have_log = theirs is not None
+    # Equal creation times mean that both connections see the same stream.
     if ours is None or theirs is None or ours["created"] == theirs["created"]:
         return ours is None and theirs is not None
     return not ours["state"]["messages"] or await remembered(own.config.data_dir) == theirs["created"]
@@ -114,9 +116,11 @@ class Connection:
         self.client: Final = CheckingClient(config.nats, self._on_error, is_guest=is_guest)
         self.on_reconnected: Final[list[Callable[[], None]]] = []
         self.is_probe = is_guest
+        """Whether this connection only looks for a log of the guests, so that its errors are not logged."""
         self.guests_have_log = False
         self._started = self.was_opened = False
         self._refusals: dict[str, ConfigError] = {}
+        """The permanent error of each server that has refused the first connection."""
         self._failure = "no response"
         self._denial = ""
         self._denied_s = 0.0

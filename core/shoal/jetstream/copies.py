@@ -91,6 +91,7 @@ async def recorded_copies(connection: Connection) -> list[Copy]:
         follows = found[0] == sequence + 1
         sequence = found[0]
         record = decode(found[1])
+        # A long record comes in parts with consecutive sequence numbers. An interrupted one is ignored.
         if record is None or (record.part and not (follows and record.part == len(parts))):
             continue
         parts[record.part :] = [record.data]
@@ -199,11 +200,16 @@ class Copies:
         self._polled_index = -1
         self._quiet_polls = 0
         self._pause_until_s = self._retry_at_s = 0.0
+        """The pause after a copy holds back only copies that can wait.
+
+        After a failure, `_retry_at_s` holds back all.
+        """
         self._complete: tuple[StreamState | None, dict[str, bool]] = (None, {})
         """Which copies were complete, and the state of the bucket at that time."""
         self._room_requests: list[asyncio.Future[bool]] = []
         self._woken = asyncio.Event()
         self._danger = self._failure = ""
+        """The texts of two findings, or "": NATS alone cannot rebuild a node, and the last attempt to copy failed."""
         self._erased_in_nats = 0
 
     @property
@@ -272,6 +278,7 @@ class Copies:
         latest = next(iter(found.usable), None)
         self._quiet_polls = self._quiet_polls + 1 if index == self._polled_index else 0
         self._polled_index = index
+        # Purge a full log up to the latest copy, although that makes the previous copy useless.
         if needs_room and latest is not None and log.first_seq <= latest.index < index:
             await self._keep_only([latest], below=latest.index + 1)
             return True
@@ -287,6 +294,7 @@ class Copies:
         return False
 
     def _needs_copy(self, found: Survey, *, needs_room: bool) -> bool:
+        # The two lists begin differently if the newest copy is not usable.
         if found.damage() or found.copies[:1] != found.usable[:1]:
             return True
         grown = found.grown_bytes(self._node.sequencer.decider.applied_index)

@@ -60,9 +60,11 @@ FULL: Final = "the log in NATS is full: give JetStream more storage, or raise th
 _FULL_RESPONSE: Final = b"full"
 """The leader's response to a read that it cannot confirm for lack of space. Earlier releases take it for a refusal."""
 _TAIL_ENTRIES: Final = (1, 100, 10_000)
+"""How far back `_tail` reads in each of its attempts."""
 PART_BYTES: Final = 1024 * 1024
 _PART_BYTES_MIN: Final = 64
 _HEADER_BYTES: Final = 512
+"""How much of the largest possible message is kept free for headers."""
 _FETCH: Final = {"batch": 1_000, "max_bytes": 2 * 1024 * 1024}
 _PENDING_BYTES: Final = 32 * 1024 * 1024
 _SUBJECTS: Final = {
@@ -73,11 +75,13 @@ _SUBJECTS: Final = {
     RecordKind.BARRIER: "barrier",
     RecordKind.COPY: "copy",
 }
+# The numbers are values of `err_code` in JetStream's errors.
 _WRONG_SEQUENCE: Final = frozenset({10071, 10164})
 _STORAGE_LIMIT: Final = frozenset({10002, 10047})
 _STREAM_LIMITS: Final = ("maximum bytes exceeded", "maximum messages")
 _SERVER_FULL: Final = 10023
 _ANY_ENTRY: Final = (Entry(0, 0, Kind.NORMAL),)
+"""A stand-in with which to ask `accepts` whether the node takes entries at all."""
 
 _log = logging.getLogger("shoal.jetstream")
 
@@ -127,6 +131,7 @@ class JetStreamDriver:
         """Why the stream lacks or contradicts this node's entries. The driver has then stopped."""
         self._conflict = ""
         self._tail: Sequence[Entry] = ()
+        """The end of the journal, for `has_returned`. It is set only if the stream was already lost at the start."""
         self._room = Room()
         self._leader_full_until_ms = 0
         self._connection = connection
@@ -148,10 +153,13 @@ class JetStreamDriver:
         self._running = self._performing = self._barrier_scheduled = False
         self._quiet_until_ms: dict[object, int] = {}
         self._seen: object = None
+        """The (leader, term, configuration) that was last reported through `changed`."""
         self._fetching = 0
+        """The first sequence number of the latest fetch. It is also the end of that fetch's reply subject."""
         self._next_full_transfer_ms = 0
         self._checked_reconnects = self._client.stats["reconnects"]
         self._server_full: tuple[int, str] | None = None
+        """The last sequence number read when a server reported that it is full, and the message for the operator."""
 
     @classmethod
     async def open(
@@ -449,6 +457,7 @@ class JetStreamDriver:
         while self._running:
             # The node's health reports these errors, and the next check may succeed.
             with suppress(Unavailable, ConfigError):
+                # `_check` returns the stream's first sequence number, so NATS has purged this node's next message.
                 if await self._check() > self._log.replay.sequence + 1:
                     self.stop()
                     self.changed()

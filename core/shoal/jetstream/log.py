@@ -179,11 +179,15 @@ class JetStreamLog:
         self._reads: list[_Read] = []
         self._heartbeat: Heartbeat | None = None
         self._released_term = 0
+        """The latest term that its leader has given up. Late heartbeats of that term show no leader."""
         self._leader_contact_ms = self._ticked_ms = self._heartbeat_ms = now_ms
         self._lease_ms = -math.inf
         self._claim_ms = self._after_silence(now_ms) if replay.sequence else now_ms
+        """When this node claims the next term, unless it hears from a leader first. An empty log needs no wait."""
         self._must_fetch = True
+        """Whether to fetch even if `known` shows no missing message."""
         self._fetch_ms = now_ms
+        """The earliest time of the next fetch. While a fetch is in flight, this is its deadline."""
         self._fetch_timeout_ms = FETCH_MS
         if last is not None and last.term == replay.term:
             self._note_activity(last, now_ms)
@@ -276,6 +280,7 @@ class JetStreamLog:
             self._begin(_Proposal(RecordKind.CLAIM, self.node_id.encode()), now_ms)
         elif write is not None and now_ms >= write.resend_ms:
             self._must_fetch = True
+            # A claim is repeated only while no leader is heard.
             if silent or write.record.kind != RecordKind.CLAIM:
                 self._publish(write, now_ms)
             else:
@@ -414,6 +419,7 @@ class JetStreamLog:
         self._leader_contact_ms, self._claim_ms = now_ms, self._after_silence(now_ms)
         if record.kind == RecordKind.RELEASE:
             self._released_term = record.term
+            # The data names the successor, or is empty if any node may take over.
             if record.data in {b"", self.node_id.encode()}:
                 self._claim_ms = now_ms
 
@@ -421,6 +427,7 @@ class JetStreamLog:
         record = write.record
         replay = self.replay
         self._lease_ms = write.began_ms + LEASE_MS
+        # An entry has the index of its first part. The reads need only the entries before this one.
         self._complete_reads(write.reads, replay.sequence - 1 - record.part)
         if record.part + 1 < record.parts:
             self._begin(write.proposal, now_ms, write)

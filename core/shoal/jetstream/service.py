@@ -102,10 +102,12 @@ class JetStreamNode(Others):
         self.peers = Peers(connection, address, node.clock, status=self._status, accept=self._accept)
         self._copies = Copies(node, connection, driver.record_copy, lambda: driver.is_full)
         self._unusable = unusable
+        """The copies that this node could not install when it opened. They are no reason to reopen it."""
         self._is_behind = False
         """Whether the driver has stopped, because NATS has purged the next entry."""
         self._roll_call_ends_ms = math.inf
         self._has_called_roll = False
+        """Whether the first roll call has ended (see `ROLL_CALL_MS`). Until then, the node claims no term."""
         self._ahead: Status | None = None
         """The other node with the most entries."""
         self._stranded: Status | None = None
@@ -355,6 +357,7 @@ class JetStreamNode(Others):
             self._had_leader_ms = now_ms
 
     def _without_tokens(self, index: int) -> tuple[str, ...]:
+        """Return the nodes whose token files do not have the changes up to the entry `index` yet."""
         return tuple(sorted(name for name, each in self.peers.listed().items() if each.tokens_index < index))
 
     def why_tokens_unavailable(self) -> Unavailable | None:
@@ -422,6 +425,7 @@ class JetStreamNode(Others):
         return describe_lead(ahead, driver.stream_end, self._cluster_id)
 
     def _conflict(self) -> str:
+        """Return a message if another running node has this node's id, or else ""."""
         if self.address_of(self._id) is None:
             return ""
         return f"two running nodes have the id {self._id}. Start one of them with another --node-id and an empty cache"

@@ -58,6 +58,8 @@ class Tunnel(asyncio.Transport):
         self._segment_bytes = segment_bytes
         self._unsent = bytearray()
         self._unread: deque[Segment] = deque()
+        # These count bytes since the tunnel opened. Of those `_sent`, the peer has consumed `_acknowledged`. Of those
+        # `_received`, this end has consumed `_read`, and has told the peer of `_reported`.
         self._sent = self._acknowledged = self._received = self._read = self._reported = 0
         self._silent_ticks = 0
         self._reading = True
@@ -125,6 +127,7 @@ class Tunnel(asyncio.Transport):
                 self.end(None)
             elif not self._closing:
                 self._protocol.data_received(segment.data)
+        # An empty segment acknowledges what was read, so that the sender need not wait for the next tick.
         if self._read - self._reported >= WINDOW_BYTES // 2 and not self._ended:
             self._signal("data")
 

@@ -64,6 +64,7 @@ class ShoalRecorder:
                         raise
                     # The next attempt reads the streams again, and raises IntegrityError if there is a conflict.
                     assume_new = False
+        # A result has the position of its write's last event. The results of `others` come last, and are left out.
         positions = {
             write.stream_id: count(result.position - len(write.events) + 1)
             for write, result in zip(writes, results, strict=False)
@@ -318,6 +319,7 @@ def _read(
     else:
         events = store.streams.read(stream, start, limit, "backward" if desc else "forward")
     oldest = min((event.version for event in events), default=low + 1)
+    # The oldest wanted event is missing. Unless `limit` ended a backward read early, it may have been removed.
     if oldest > low and not (desc and len(events) == limit):
         begins_at = store.streams.read_page(stream, None, 1).begins_at
         if begins_at is not None:

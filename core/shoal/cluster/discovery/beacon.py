@@ -96,6 +96,7 @@ class DiscoveredPeers:
         self._own_node_id = own_node_id
         self._expire_ms = expire_ms
         self._seen: dict[str, tuple[Beacon, int]] = {}  # by node id, least recently seen first
+        """Each node's latest beacon, and the monotonic time of its arrival."""
         self._least_boots: dict[str, int] = {}
 
     def expect_boots(self, boots: dict[str, int]) -> None:
@@ -136,6 +137,7 @@ class DiscoveredPeers:
         return now_ms - last_seen_ms <= self._expire_ms
 
     def _evict_expired(self, now_ms: int) -> bool:
+        """Forget the node that has been silent longest, if it has expired. Return whether that made room."""
         silent, (_, last_seen_ms) = next(iter(self._seen.items()))
         if self._alive(last_seen_ms, now_ms):
             return False

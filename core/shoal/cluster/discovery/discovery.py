@@ -28,7 +28,7 @@ from shoal.system.text_files import without_mark
 
 SECRET_BYTES_MIN: Final = 16
 _EXPIRE_BEACONS: Final = 3.5
-"""A peer expires after four missed beacons; three are tolerated as packet loss."""
+"""A peer expires after this many intervals, which is three missed beacons. Two are tolerated as packet loss."""
 
 _log: Final = logging.getLogger("shoal.discovery")
 
@@ -96,7 +96,9 @@ class Discovery:
         self._known = KnownPeers()
         self._known_changed = asyncio.Event()
         self._foreign: set[str] = set()
+        """The ids of the other clusters about which a warning was logged."""
         self._duplicates: dict[str, int] = {}
+        """Maps each address that another node announces under this node's id to when it was last heard."""
         self.multicast = Multicast(config.discovery, self._next_beacon, self.receive_datagram, interfaces)
         self.mdns = Mdns(lambda: self._own, clock, self._discovered)
         port = split_address(config.peer_listen or config.listen)[1]

@@ -48,6 +48,7 @@ class Mdns:
         self._on_peer = on_peer
         self.hosts = hosts
         self._opened: list[str] = []
+        """The addresses that this machine had when the sockets were opened."""
         self._announced: Beacon | None = None
         self._zeroconf: AsyncZeroconf | None = None
         self._browser: AsyncServiceBrowser | None = None
@@ -154,6 +155,7 @@ def service_info(own: Beacon, hosts: list[str]) -> AsyncServiceInfo:
 
     label = hashlib.sha256(own.node_id.encode()).hexdigest()[:32]
     host, port = split_address(own.addresses[0])
+    # Only a specific IPv4 address is announced as it is. Anything else is replaced by the machine's addresses.
     literal = [] if host in _WILDCARDS or ":" in host or not host[-1].isdigit() else [host]
     return AsyncServiceInfo(
         SERVICE,

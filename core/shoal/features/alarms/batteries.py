@@ -36,11 +36,13 @@ class Batteries:
 
     def __init__(self, store: str, namesakes: Namesakes, low: dict[str, LowBattery]) -> None:
         self.low = low
+        """The low batteries by the stream of their sensor, which need not be the stream that reports the battery."""
         self._store = store
         self._namesakes = namesakes
         self._index = DescriptionIndex((), {})
         self._titles: Mapping[str, str] = {}
         self._of_devices: dict[str, list[str]] = {}
+        """Maps each result of `_device` to the streams whose ids or titles look like that of a battery."""
 
     def follow(self, index: DescriptionIndex) -> bool:
         """Find the batteries that have streams of their own, and return whether those have changed."""
@@ -63,6 +65,7 @@ class Batteries:
         ]
 
     def _device(self, stream_id: str) -> str:
+        """Return a key that the streams of one device share. If no device is known, `a/b/c` has the key `a/b`."""
         if device := topic_of(stream_id).device:
             return stream_id[: f"/{stream_id}".index(f"/{device}") + len(device)]
         return self._index.described(stream_id).device or stream_id.rpartition("/")[0] or stream_id
@@ -124,6 +127,7 @@ def _newest(fields: Sequence[ShownField]) -> list[ShownField]:
 
 
 def _unless_recovered(low: LowBattery, percent: float | None, now_us: int) -> LowBattery | None:
+    """Update a low battery whose tile no longer warns. Return None if it was replaced or has recovered."""
     if percent is not None and percent <= WEAK_PERCENT:
         return replace(low, fine_since_us=None)
     if percent is not None and low.percent is not None and percent - low.percent >= REPLACED_PERCENT:

@@ -79,7 +79,9 @@ class Overflow:
         """The subjects beyond the limit `MAX_FIRING`. The dict serves as an ordered set."""
         self.announced = announced
         self._new: dict[str, None] = {}
+        """The subjects that were added since the last notification, even if they have recovered."""
         self._restored = announced
+        """The number that the previous leader reported. It is 0 once this leader has compared its own with it."""
         self._scanned_ms: int | None = None
         self._notices = self._notified_ms = 0
 
@@ -109,6 +111,7 @@ class Overflow:
             return None
         if now_ms - self._notified_ms >= FIRINGS_RESET_MS:
             self._notices = 0
+        # Each notification moves on to the next pause, and the last pause repeats.
         if now_ms - self._notified_ms < OVERFLOW_PAUSES_MS[: self._notices + 1][-1]:
             return None
         subjects = self.subjects | self._new
@@ -144,6 +147,7 @@ class Evaluator:
         self._for_ms = for_ms
         self._of_state = of_state
         self._firing = set(firing)
+        # The empty message marks a subject that this leader has not observed yet. It counts as having fired once.
         self._subjects = {
             name: _Subject(Observation(name, holds=True, message="", at_ms=0), 0, 1) for name in self._firing
         }

@@ -182,6 +182,7 @@ class Probe(ABC, Generic[C]):
         self.evaluator.observe(Observation(subject, holds, f"{short(subject)} {predicate}", self._now_ms()))
 
     def _clear_all_but(self, subjects: Collection[str], predicate: str) -> None:
+        """Report that all other subjects no longer meet the condition. `predicate` is a text such as "was deleted"."""
         for subject in self.evaluator.holding:
             if subject not in subjects:
                 self._observe_now(subject, predicate, holds=False)
@@ -239,6 +240,7 @@ class ProblemProbe(Probe[ProblemCondition]):
         self._firing = state.firing
         self._is_reporting = sources.is_reporting
         self._inherited = set(state.firing)
+        """The subjects that were firing when this probe began, and that it has neither found again nor ended."""
 
     def is_in_doubt(self, subject: str) -> bool:
         return subject in self._inherited and self._is_starting()
@@ -249,6 +251,8 @@ class ProblemProbe(Probe[ProblemCondition]):
         reports = await asyncio.gather(*map(self._members.findings, members))
         missing = [node_id for node_id, found in zip(members, reports, strict=True) if found is None]
         self.warning = f"could not check {', '.join(missing)}" if missing else None
+        # A subject has the form "LEVEL: CAUSE on NODE", or lacks the node. The problems of a member that could not be
+        # asked stay open.
         unknown = tuple(f" on {node_id}" for node_id in missing)
         found = [each for each in chain(*filter(None, reports)) if each.level != "info"]
         ignored = self._ignored_kinds(is_cut_off=was_cut_off or self.is_cut_off())
@@ -296,6 +300,7 @@ class ProblemProbe(Probe[ProblemCondition]):
         return subject in self._inherited and (is_symptom or self._now_ms() - self._began_ms < patience_ms)
 
     async def _ending(self, subject: str, lasting: Collection[str], members: Collection[str]) -> str:
+        """Return the message that says how the problem `subject` has ended."""
         name = subject.partition(": ")[2]
         place = next((f" on {each}" for each in members if name.endswith(f" on {each}")), "")
         incident = self._firing.get(subject)

@@ -112,15 +112,18 @@ class RunningAlarm:
         self._error: str | None = None
         self._survey_error: str | None = None
         self._deletes: int | None = None
+        """The store's count of deletions when `_quoted` was last filled. None makes the next check fill it again."""
         self._quoted: set[str] = set()
         """The streams that may have been deleted, and whose values the stored state has or had."""
         self._checked = asyncio.Event()
         self._scanned = asyncio.Event() if self._sensors else self._checked
+        """Set once the probe has seen all subjects. With sensors, `_checked` is set only after one more survey."""
         self._first_check_ms: int | None = None
         # The wall clock may not be set yet, for example after booting without a hardware clock.
         self._awaits_clock = self._clock.wall().quality == "unknown"
         self._members = sources.members
         self._retargeted = asyncio.Event()
+        """Set when the outbox and the heartbeat were replaced, so that `_deliver` starts the new ones."""
         self._connect()
 
     def _connect(self) -> None:
@@ -411,6 +414,7 @@ class RunningAlarm:
             self._quoted.discard(subject)
 
     def _store_waits(self, now_ms: int) -> None:
+        """Store since when each subject has waited for `for_ms`, so that the next leader continues the wait."""
         now_us = self._clock.wall().epoch_us
         stored = self.state.pending
         minimum_ms = min(UNSTORED_WAIT_MS, self.state.rule.for_ms // 10)
@@ -456,6 +460,7 @@ class RunningAlarm:
     def _announce(self, notice: Notice) -> None:
         """Log a notice that is about to be queued, mark the state as dirty, and wake the delivery tasks."""
         _log.info("%s", self._notification(notice).text)
+        # `waiting` has the number of undelivered notices for each target.
         if MAX_WAITING in self.state.waiting:
             _log.warning("alarm %r drops its oldest undelivered notification: check its targets", self.name)
         self._changed()

@@ -42,11 +42,13 @@ class _Silence:
     age_ms: int = 0
     version: int = NO_STREAM
     began_us: int | None = None
+    """When the latest event was stored. `backdate` uses this once the wall clock is set."""
     timeline: Timeline = field(default_factory=Timeline)
     awaited_ms: int | None = None
     """The uptime of its input from which the stream is awaited, while it shares that input's incident."""
 
     def lasted_ms(self, now_ms: int) -> int:
+        """Return the length of the silence. The event's age counts only after `SETTLE_MS`, as a backlog may follow."""
         unchanged_ms = now_ms - self.seen_ms
         return unchanged_ms + (self.age_ms if unchanged_ms >= SETTLE_MS else 0)
 
@@ -59,6 +61,7 @@ class SilenceProbe(EventProbe[SilentCondition]):
         # Pass a duration of 0, because this probe itself waits for `for_ms` before it reports a silent stream.
         self.evaluator = Evaluator(0, state.firing, overflow=state.overflow)
         self._fired_at = {name: incident.version for name, incident in state.firing.items()}
+        # A stream's incident has a version. Any other incident is about an input, or about the pattern itself.
         shared = {name for name, version in self._fired_at.items() if version is None} - {condition.stream}
         self._inputs: dict[str, str | None] = dict.fromkeys(shared)
         """The inputs whose overdue streams share an incident, each with one of them unless it was inherited."""
@@ -68,6 +71,7 @@ class SilenceProbe(EventProbe[SilentCondition]):
         self._silences: dict[str, _Silence] = {}
         self._versions: dict[str, int] | None = None
         self._listed_at: tuple[int, int] | None = None
+        """The store's head and its count of deletions when `_versions` was listed."""
         self._quiet_pause_ms = 0
         self._unmatched_since_ms = self._stored_since_ms.get(condition.stream)
         self._what = short(f"{' or '.join(condition.types)} event" if condition.types else "event")
@@ -171,6 +175,7 @@ class SilenceProbe(EventProbe[SilentCondition]):
         return source if uptime.total_ms - silence.awaited_ms < self._for_ms else None
 
     async def _report_inputs(self, behind: dict[str, list[str]], now_ms: int) -> None:
+        """Begin and end the incidents of inputs. `behind` maps each input to the overdue streams that it explains."""
         for source, (first, *others) in behind.items():
             self._inputs[source] = first
             who = await self._title(first) + (f" and {len(others):,} more have" if others else " has")
@@ -191,6 +196,7 @@ class SilenceProbe(EventProbe[SilentCondition]):
             )
 
     def _is_overdue(self, silent_ms: int) -> bool:
+        """Whether a silence has reached the limit, and no outage of the node excuses it any longer."""
         if silent_ms < self._for_ms:
             return False
         return not (self._outages and self._outages.grace_left_ms(silent_ms, self._for_ms))

@@ -40,6 +40,8 @@ _NAME_CHARACTERS: Final = 40
 
 @dataclass(slots=True)
 class _Stream:
+    """The earliest time at which a stream may be read again, and the pause that led to that time."""
+
     next_ms: int = 0
     pause_ms: int = 500
 
@@ -58,8 +60,10 @@ class UnwatchedSensors:
         self._titles: Mapping[str, str] = {}
         self._index = DescriptionIndex((), {})
         self._continued: Collection[str] = ()
+        """The streams that another stream continues, as after a rename. They cause no warning."""
         self._streams: dict[str, _Stream] = {}
         self._due_ms: dict[str, int] = {}
+        """When to read each stream that is new or has changed. Other streams have no entry."""
         self._detectors: dict[str, list[Detector]] = {}
 
     def learn(self, watched: ShownField) -> None:
@@ -128,6 +132,7 @@ class UnwatchedSensors:
             if is_known and (index is self._index or index.layers(name) == self._index.layers(name)):
                 continue
             quantities = (each.quantity for each in index.described(name).fields.values() if each.quantity)
+            # All three times are in the past, and only set the order: announced detectors, ids like topics, the rest.
             changed[name] = -2 if any(map(hazard_named, quantities)) else -1 if "/" in name else 0
         return changed
 

@@ -58,6 +58,7 @@ _NAMED_TYPES: Final = 4
 _FORMER_TYPE_US: Final = 86_400_000_000
 """A type whose last reading is this much older than the stream's latest is no longer in use."""
 _OVERLAP_US: Final = 60_000_000
+"""A stream that has events for longer than this after its successor's first one may still be in use."""
 
 
 class Loss(NamedTuple):
@@ -71,6 +72,7 @@ class Loss(NamedTuple):
 @dataclass(slots=True)
 class _Sensor:
     field: ShownField | None = None
+    """The alarm's field as the last survey read it. A change of the description resets it to None."""
     said: StreamDescription | None = None
     """What its own events say about it."""
     title: str | None = None
@@ -102,7 +104,9 @@ class _Sensor:
     """Whether it has sent nothing for too long, which an outage may explain."""
     read_ms: int = 0
     due_ms: int = 0
+    """The monotonic time of the next read, where 0 means at once. `read_ms` is that of the last read."""
     pause_ms: int = 500
+    """How long after a read new events can cause another. It doubles with each read, up to `REREAD_MS`."""
 
 
 class WatchedSensors:
@@ -123,6 +127,7 @@ class WatchedSensors:
         self._successors: dict[str, list[str]] = {}
         self._wordings: dict[tuple[object, ...], Wording] = {}
         self._announced = set(state.announced)
+        """The streams that have had a description. One that loses its description counts as removed."""
         known = (*state.announced, *state.firing)
         self._sensors = {name: _Sensor(has_field=name != condition.stream) for name in known}
         for name, at_us in state.silent.items():
@@ -288,6 +293,7 @@ class WatchedSensors:
         number = None if isinstance(value, bool) else number_in(value)
         # Only 0 and 1 can be states by their name, so all other numbers share an entry.
         alike = sample if number is None else float(number if number in {0, 1} else 2)
+        # The key includes the type, because True equals 1.0.
         if (key := (stream_id, event_type, type(alike), alike)) not in self._wordings:
             if len(self._wordings) >= _CACHED_WORDINGS:
                 self._wordings.clear()
@@ -412,6 +418,10 @@ class WatchedSensors:
                 sensor.due_ms = min(sensor.due_ms, sensor.read_ms + BATCH_MS)
 
     async def _loss(self, name: str, sensor: _Sensor, streams: dict[str, ShownStream]) -> Loss | None:
+        """Update `sensor` from the surveyed `streams`, and return its loss, if any.
+
+        A stream *is chosen* if the alarm names it without a pattern. Its loss is reported even if its tile is hidden.
+        """
         is_chosen = name == self._condition.stream
         if (stream := streams.get(name)) is None:
             sensor.types = ()
@@ -490,6 +500,7 @@ class WatchedSensors:
         elif sensor.silent_us is None:  # only a new loss is put off
             limit_us = SHORTEST_US if field.unusable_since_us and not field.regular else field.silent_after_us
             limit_ms = limit_us // 1_000
+            # `left_ms` is not positive here, so the silence has lasted `limit_ms - left_ms`.
             grace_ms = self._outages.grace_left_ms(limit_ms - left_ms, limit_ms) if self._outages else None
             left_ms = grace_ms or await self._input_grace_ms(
                 stream.stream_id, sensor, limit_ms, had_grace=grace_ms == 0
@@ -523,6 +534,7 @@ class WatchedSensors:
         return until_ms - uptime.total_ms
 
     async def _without_events(self, name: str, sensor: _Sensor) -> Loss | None:
+        """Handle a stream that has no events. It is forgotten, unless the alarm names it or has no other sensor."""
         had_event = await self._store.streams.had_event(name, 0)
         if await self._store.streams.exists(name):  # Its first event has arrived since the read.
             sensor.due_ms = sensor.read_ms

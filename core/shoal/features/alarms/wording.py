@@ -81,6 +81,7 @@ def mismatch(condition: ValueCondition, value: object, wording: Wording) -> str 
 
 
 def _states_called(word: str, field: ShownField) -> list[str]:
+    """Return the stored states that are shown as `word`. With the words {"ON": "open"}, "Open" gives ["ON"]."""
     # A stored text keeps its meaning, even if it is also the word for another state.
     if not field.words or word in field.words:
         return []

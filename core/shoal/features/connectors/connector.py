@@ -59,12 +59,14 @@ class Activity:
         self._mask = Mask(secret, user)
         self._started_s = clock.monotonic_ms() // 1_000
         self._per_second: deque[list[int]] = deque(maxlen=RATE_WINDOW_S)
+        """A pair [monotonic second, events transferred] for each of the latest seconds that had a success."""
         self._started_us = clock.wall().epoch_us
         self._connected_at_ms = self._earlier_uptime_ms = 0
         self._transferred = 0
         self._success_us: int | None = None
         self._error_us: int | None = None
         self.error: str | None = None
+        """The latest failure. It stays after the connector works again, so None means that it has never failed."""
         self.state: Literal["starting", "running", "failing"] = "starting"
 
     def succeeded(self, count: int = 0) -> None:

@@ -41,7 +41,9 @@ class Mask:
     def __init__(self, secret: str = "", user: str = "") -> None:
         self._forms = _forms_of(secret, user) if secret else set()
         self._joined = b"\xff\xff".join(sorted(self._forms))
+        """All forms in one string, so that one search tells whether some bytes are part of any form."""
         self._parts = {form[at : at + _CUT_BYTES] for form in self._forms for at in range(len(form))}
+        """The pieces of `_CUT_BYTES` with which a part of a form can begin."""
 
     def apply(self, text: str) -> str:
         """Return `text` with `***` in place of each form of the secret, and of each recognisable part of one."""
@@ -52,6 +54,7 @@ class Mask:
             (places[start], places[end]) for layer, places in _layers(raw) for start, end in self._find(layer)
         )
         shown = bytearray()
+        # `done` is the end of the last mask, and -1 before the first. Spans that overlap or touch share one mask.
         done = -1
         for start, end in spans:
             if start > done:
@@ -60,11 +63,13 @@ class Mask:
         return (shown + raw[max(done, 0) :]).decode(errors="ignore")
 
     def _find(self, text: bytes) -> Iterator[_Span]:
+        """Yield (start, end) for each whole form in `text`, and then for each revealing part of one."""
         for form in self._forms:
             anywhere = len(form) >= (_UNUSUAL_BYTES if _ORDINARY.fullmatch(form) else _CUT_BYTES)
             start = -1
             while (start := text.find(form, start + 1)) >= 0:
                 end = start + len(form)
+                # A short form counts only as a whole word: the secret "on" is not masked in "connection".
                 if anywhere or not (text[start - 1 : start].isalnum() or text[end : end + 1].isalnum()):
                     yield start, end
         end = 0

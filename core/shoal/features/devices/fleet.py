@@ -51,7 +51,9 @@ class FleetNode(Protocol):
 class _Outcome(NamedTuple):
     mark: HighWaterMark
     extra: bytes
+    """The end of the response: a part of a file, or the result of `_pending_changes`."""
     contradicted: bool = False
+    """Whether the device's records conflict with those that are already stored."""
 
 
 class _Contact(msgspec.Struct):
@@ -59,6 +61,7 @@ class _Contact(msgspec.Struct):
 
     in_flight: bool = False
     version: int | None = None
+    """The version of the application that the device runs."""
     seen_us: int | None = None
     address: str | None = None
     error: str | None = None
@@ -162,6 +165,7 @@ class Fleet:
         raise Unauthorized("the device is not registered with this key (`shoal mp provision` registers one)")
 
     async def _execute(self, action: Action, source: Uploader, device: Device, key: bytes) -> _Outcome:
+        # The request is authentic, so any other key is the new one of a rotation, which the device has now adopted.
         if device.keys is not None and key != device.keys.key:
             await self.registry.end_rotation(source.device, device.keys)
         if action == "file":

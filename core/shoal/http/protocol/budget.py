@@ -51,6 +51,7 @@ class _Waiter:
     size: int
     incoming: bool
     place: tuple[bool, int]
+    """The sort key in the line: (whether the share is not admitted yet, its `arrival`)."""
     granted: asyncio.Future[None]
 
 
@@ -154,6 +155,7 @@ class MemoryBudget:
         return {waiter.share for waiter in self._line}.issuperset(others)
 
     def _grant(self) -> None:
+        """Serve the line in order. Only requests that fit into the reserve may overtake one that does not fit."""
         blocked = False
         for waiter in tuple(self._line):
             share = waiter.share
@@ -179,6 +181,7 @@ class MemoryBudget:
             self._trim_now()
         reserve_wanted = any(waiter.size <= MODEST_BYTES for waiter in self._line)
         for share in self._holders - {waiter.share for waiter in self._line}:
+            # A share in the reserve holds up only the requests that are small enough for the reserve.
             if reserve_wanted or (self._line and share.admitted):
                 share.fall_behind(_TICK_S)
         self._keep_ticking()
@@ -197,8 +200,10 @@ class Share:
         self.incoming = False
         """Whether the share is for a body that needs more memory later, to be decoded."""
         self.arrival = 0
+        """A serial number, drawn when an empty share begins to wait or gets memory. Lower numbers go first."""
         self._cut_off: Callable[[], None] | None = None
         self._grace_s = 0.0
+        """How much further the client may fall behind. Waiting requests use it up, and transferred bytes renew it."""
 
     def try_grow(self, size: int) -> bool:
         """Hold at least `size` bytes if that is possible without waiting, and return whether it was."""

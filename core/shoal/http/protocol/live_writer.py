@@ -23,6 +23,7 @@ from shoal.system.aiohttp_private import write_without_waiting
 HOLD_S: Final = 1.0
 """How long unsent events stay in memory while the socket is full. This also limits how often they are reread."""
 _JOINED_BYTES: Final = 32 * 1024
+"""Small blocks are joined into writes of up to this size. So much may also be kept outside the memory budget."""
 
 
 class LiveWriter:
@@ -55,6 +56,7 @@ class LiveWriter:
         size = sum(map(len, blocks))
         sent = 0
         time = asyncio.get_running_loop().time
+        # Blocks for which the budget has no room are dropped as soon as the socket is full.
         held = size <= _JOINED_BYTES or self._reads.hold(size)
         began = time()
         try:

@@ -25,6 +25,8 @@ _SPACED_OFFSET: Final = re.compile(
     r"^([\d-]{8,10}[T ]\d\d:?\d\d[\d:.,]*(?: ?\(?(?:UTC|GMT))? ?) (\d[\d:]*(?: \(?[A-Z]{3,5})?\)?)\Z",
     re.ASCII | re.IGNORECASE,
 )
+"""Matches a time with a space in place of its offset's plus sign, such as `2026-12-12T18:00:00 01:00`."""
+# These three take apart msgspec's messages, such as "Object missing required field `x` - at `$.events[0]`".
 _WHERE: Final = re.compile(r" - at `\$(.*)`$")
 _STEP: Final = re.compile(r"\[(\d+)\]|\.([^.\[]+)|\[\.\.\.\]")
 _FIELD: Final = re.compile(r"Object (contains unknown|missing required) field `(.*)`", re.DOTALL)
@@ -142,6 +144,7 @@ def parse(struct: type[Q], query: str) -> Q:
             known = ", ".join(readers) or "no parameters"
             raise InvalidRequest(f"{name!r} is not a parameter; this resource takes {known}", pointer=name)
         earlier = values.get(name)
+        # Only a list may be repeated: `a=1&a=2` means the same as `a=1,2`.
         if not isinstance(earlier, tuple | None):
             raise InvalidRequest(f"the parameter {name!r} is given twice", pointer=name)
         if not equals or not raw_value:
@@ -187,6 +190,7 @@ def time_bounds(query: msgspec.Struct) -> dict[str, str | None]:
 
 @lru_cache
 def _time_fields(struct: type[msgspec.Struct]) -> tuple[tuple[str, str], ...]:
+    """Return (name in the query, name of the attribute) for each `Time` parameter, such as ("from", "since")."""
     return tuple(
         (field.encode_name, field.name)
         for field in msgspec.structs.fields(struct)
@@ -205,6 +209,7 @@ def invalid(error: msgspec.ValidationError, subject: str = "") -> InvalidRequest
     if field:
         steps.append(field[2])
     escaped = [step.replace("~", "~0").replace("/", "~1") for step in steps]
+    # With a `subject`, the error is about a query parameter, whose pointer is its bare name.
     pointer = escaped[0] if subject and escaped else "".join(f"/{step}" for step in escaped)
     if field and field[1] == "missing required":
         return InvalidRequest(_missing(field[2], inside, subject), pointer=pointer)

@@ -273,6 +273,7 @@ def _members(value: dict[str, Any], pointer: str) -> dict[str, Any]:
 
 
 def _member(value: Any, pointer: str) -> Any:
+    """Normalise what a field must match: a value, nested fields, or operators such as `{"$gt": 5}`."""
     if type(value) is not dict:
         return _exact(value, pointer)
     marked = sum(key.startswith(OPERATOR_PREFIX) for key in value)
@@ -327,6 +328,7 @@ def _check_in(value: Any, pointer: str) -> list[Any]:
 
 
 _RANKS: dict[type, int] = {type(None): 0, bool: 1, int: 2, float: 2, Decimal: 2, str: 3}
+"""The scalar types, with their order in a normalised `$in`. All numbers share a rank, and so sort by value."""
 
 
 def _scalar(value: Any, pointer: str) -> Any:

@@ -62,6 +62,7 @@ class Delivery:
         self.replays_wanted = True
         """Whether parked events are due for replay but have not been loaded yet."""
         self._missed_replays = False
+        """Whether a replay was offered while its event was still settling, so that it must be loaded again."""
         self._window = Window()
         self._changes = UnreplicatedChanges(state.checkpoint, state.settled)
         self._ranges = LeasedRanges()
@@ -78,13 +79,18 @@ class Delivery:
         """Whether the last `lease` call returned nothing because a possible poison event must be delivered alone."""
         self._term = term
         self._failures = dict(state.attempts)
+        """The replicated number of failures by position, for the events that are not in the window yet."""
         self._maybe_poison_through = self._maybe_poison_replays_through = maybe_poison_through
         self._maybe_poison_left = max(0, self.options.max_in_flight + AHEAD_ITEMS - len(state.settled))
+        """How many more events may be suspected. The previous leader cannot have held more than its capacity."""
         self.last_expired: Item | None = None
         """The last event whose lease expired, so that the caller can report it."""
         self._isolated: Item | None = None
+        """The last event that was delivered alone. While it is leased, no other event is delivered."""
         self._extended = dict(extended or {})
         self._with_rows: list[Item] = []
+        # `_highest` is the highest position leased, apart from replays. `_rescan_through` is how far the scan had come
+        # with a former selector, so a rescan lasts while `scanned` is below it.
         self._highest = self._rescan_through = 0
 
     def next_generation(self, state: SubscriptionState) -> Delivery:
@@ -164,6 +170,7 @@ class Delivery:
         return self._before(self._window.first() or self._ranges.first())
 
     def _before(self, unsettled: int | None) -> int:
+        """Return the checkpoint that is possible if `unsettled` is the first unsettled position, or there is none."""
         return max(self.checkpoint, self.scanned if unsettled is None else min(self.scanned, unsettled - 1))
 
     @property
@@ -365,6 +372,7 @@ class Delivery:
         if not item.replay and item.position > self._highest:
             self._highest = item.position
         if item.maybe_poison:
+            # The failure is recorded in advance, because a node that crashes cannot record it afterwards.
             self._events.record(item, item.failures + 1, NODE_STOPPED, replaying=False)
             if item.needs_isolation(self.options.max_retries):
                 self._isolated = item
@@ -544,6 +552,7 @@ class Delivery:
         self._settle_all(items)
 
     def _leased(self, leases: Sequence[Lease], head: int) -> tuple[list[Item], set[int]]:
+        """Return the items of `leases`, and the *early* positions: those that this leader has not read yet."""
         self._split_ranges()
         if any(lease.term < self._term for lease in leases):
             self.consumers.record_former_activity(self._events.now_ms)
@@ -576,6 +585,8 @@ class Delivery:
 
     def take_settlement(self) -> Settlement:
         """Return the pending changes as one batch to replicate. Only one batch may be in flight."""
+        # If too much has piled up behind slow events, the checkpoint passes them. They are stored as parked events that
+        # are being replayed.
         through = self.scanned if self.is_full else self._changes.overflow_position()
         if through is not None:
             self._events.overtake_unsettled(min(through, self.scanned))

@@ -38,7 +38,9 @@ class _Lane:
         self.redeliveries: list[Item] = []
         self.new: deque[Item] = deque()
         self.holders: dict[str, int] = {}
+        """Maps each consumer that has reserved the stream to its number of reservations (see `ReadyQueues.hold`)."""
         self.queue_name: str | None = None
+        """The consumer in whose queue the lane waits, or ANY_CONSUMER. It is None while the lane is in no queue."""
         self.sort_key: SortKey | None = None
         self.ready = 0
         self.size = 0
@@ -90,10 +92,13 @@ class ReadyQueues:
         self._by_stream = options.ordered or options.strategy == "by_stream"
         self._lanes: dict[str, _Lane] = {}
         self._queues: dict[str, list[SortKey]] = {}
+        """A heap of lanes for each queue name. A lane that moves leaves an outdated key behind, which is skipped."""
         self._ready: dict[str, int] = {}
+        """The number of ready events in the lanes of each queue."""
         self._call = 0
         self.busy_streams: frozenset[str] = frozenset()
         self._passed_over: dict[str, list[Item]] = {}
+        """The events that `first` has left out because their stream was busy, by stream id."""
 
     @classmethod
     def of(cls, options: SubscriptionOptions, window: Window, held: set[int]) -> ReadyQueues:
@@ -135,6 +140,7 @@ class ReadyQueues:
         These are the events assigned to it, plus an equal share of the events that any consumer may take.
         """
         own, shared = self.ready(consumer)
+        # The double negation rounds the share up.
         return own - (-shared // consumers)
 
     def begin_call(self) -> None:

@@ -195,8 +195,11 @@ class Window:
     def __init__(self) -> None:
         self._items: dict[int, Item] = {}
         self._order: deque[int] = deque()
+        """The sorted positions of the items that were not added as replays. Those of removed items may linger."""
         self._due: list[tuple[int, int]] = []
+        """A heap of (`due_ms`, position). A deadline that no longer applies stays, and `_due_item` skips it."""
         self._last: dict[str, Item] = {}
+        """The end of each stream's linked list of items, in an ordered subscription."""
         self._removed: deque[tuple[int, str, str]] = deque(maxlen=REMOVED_ITEMS)
         """The position, `consumer` and `former` of the delivered items that have left since the window was empty."""
         self.overtaken: dict[int, Item] = {}

@@ -28,7 +28,9 @@ class DescriptionIndex:
         self.exact: dict[str, list[StreamDescription]] = defaultdict(list)
         self.patterns: list[StreamDescription] = []
         self._by_ending: dict[str, list[tuple[Callable[[str], bool], StreamDescription]]] = defaultdict(list)
+        """The patterns by their last level: `home/*/door` is under "door". A level with a wildcard is under ""."""
         self._devices: dict[str, tuple[str | None, str | None]] = {}
+        """Maps each device's id to the first name and the first group that any description gives it."""
         self._cached: dict[str, StreamDescription] = {}
         for each in descriptions:
             if each.is_pattern:
@@ -64,6 +66,7 @@ class DescriptionIndex:
     def continued(self, stream_id: str) -> str | None:
         """Return the stream that has this stream's earlier readings, if there is one."""
         chosen = self.overrides.get(stream_id, Override()).continues
+        # An override of "" means that the stream continues nothing, whatever its description says.
         return (self.described(stream_id).continues if chosen is None else chosen) or None
 
     def chain(self, stream_id: str, allows: Callable[[str], bool]) -> list[str]:
@@ -108,4 +111,5 @@ def _merged(first: StreamDescription, second: StreamDescription) -> StreamDescri
 
 
 def _completed(first: D, second: D) -> D:
+    """Return `first`, with the values of `second` in the fields that are None."""
     return replace(second, **{name: value for name, value in asdict(first).items() if value is not None})

@@ -71,6 +71,7 @@ RESET: Final = OverrideChange(None, None, None, None, None)
 
 def changed(override: Override, change: OverrideChange) -> Override:
     """Return `override` after `change`. Raises InvalidRequest."""
+    # None removes the overrides of all fields. UNSET is false too, but keeps them.
     fields = {} if change.fields is None else dict(override.fields)
     for written, each in (change.fields or {}).items():
         name = field_name(field_path(written, "/fields"))
@@ -110,6 +111,7 @@ def sieve_of(override: FieldOverride, pointer: str = "") -> Sieve | None:
 
 
 def _given(change: FieldChange | OverrideChange, pointer: str) -> dict[str, Any]:
+    """Return the attributes that `change` sets or resets, with the shown texts trimmed. Raises InvalidRequest."""
     given = {name: value for name, value in asdict(change).items() if value is not UNSET}
     for name, value in given.items():
         if not isinstance(value, str) or name == "continues":

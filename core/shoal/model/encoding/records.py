@@ -25,6 +25,7 @@ from shoal.errors import InvalidRequest
 
 _MINUTE = timedelta(minutes=1)
 _NEED_A_TYPE = (date, time, timedelta, Enum, set, frozenset)
+"""Types that are accepted only inside a dataclass, model or Struct, which is where `typed` is true."""
 
 
 def refusal(reason: str, pointer: str) -> InvalidRequest:
@@ -86,6 +87,7 @@ def scalar_of(value: Any, pointer: str, *, typed: bool) -> Any:
     """Convert a number or boolean of numpy, and if `typed` also a time, UUID, enum or bytes. Refuse anything else."""
     numpy = sys.modules.get("numpy")  # a program that has not imported numpy has none of its values
     if numpy is not None and isinstance(value, numpy.generic):
+        # These are numpy's letters for booleans, signed integers and unsigned integers.
         if value.dtype.kind in "biu":
             return value.item()
         if value.dtype.kind == "f":

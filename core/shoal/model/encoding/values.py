@@ -40,6 +40,7 @@ OnTyped = Callable[[Any, bytes], None]
 
 _TEXT = frozenset({str})
 _EXACT = frozenset({str, int, bool, type(None)})
+"""The types that msgspec writes faithfully. A float is not among them, because NaN would become null."""
 _FLAT = _EXACT | {float}
 _CONTAINERS = frozenset({dict, list, tuple})
 _unreadable = re.compile(rb"-[0-9]{%d}" % MAX_DIGITS).search
@@ -72,6 +73,7 @@ def encode_value(
         and _TEXT.issuperset(map(type, value))
     ):
         raw = _encode_json(value, limits, pointer)
+        # NaN and the infinities are written as null, so JSON without a null needs no check of its numbers.
         if not _null(raw) or _all_finite(value.values()):
             return raw, None
     if isinstance(value, BYTES):
@@ -240,7 +242,9 @@ class _Plain:
 
     def __init__(self) -> None:
         self.binary = False
+        """Whether the result contains bytes, and so must be stored as CBOR."""
         self.instances: list[tuple[Any, Any]] = []
+        """Each outermost dataclass, model or Struct, paired with its converted value."""
         self._containers = 0
         self._in_model = False
 

@@ -297,6 +297,8 @@ def _append(
                 own_ids = True
                 break
     freed: list[tuple[str, bytes | str]] = []
+    # Only ids that the client has supplied are checked for duplicates. That comes before the expected versions, which a
+    # repeat of a stored append would no longer meet.
     if own_ids:
         stored = [_stored_ids(view, write) for write in writes]
         if level >= DELETED_IDS_REFUSED:
@@ -355,6 +357,10 @@ def _append_and_save(
 def _record(
     state: StoreState, writes: list[Write], heads: list[Head | None], epoch_us: int, reading_us: int
 ) -> Decision:
+    """Turn accepted writes into rows, and advance `state`. `heads` has each stream's head before its write.
+
+    `epoch_us` is the store's timestamp, which never goes back. `reading_us` is the leader's estimate of the real time.
+    """
     rows: list[Row] = []
     own: list[bool] = []
     new_heads: list[tuple[str, Head]] = []
@@ -439,6 +445,7 @@ def _free_deleted_ids(
                 found[place] = removed_duplicate(event, each)
                 continue
             event_id = event.event_id
+            # `reuse_ids` names a deletion by the last version that it deleted.
             if each.version >= known_from and reused != head.recreated_from - 1:
                 raise EventDeleted(write.stream_id, unpack(event_id), head.recreated_from - 1)
             found[place] = None

@@ -98,4 +98,5 @@ def merge(
         waits_for=waits_for,
         incarnation=before.incarnation,
     )
+    # A missing token file is not created as long as the cluster's tokens have never changed.
     return Shared(None if held is None and shared.index == 0 else tokens, record, made, revoked)

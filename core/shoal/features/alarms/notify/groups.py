@@ -39,6 +39,7 @@ def combine(waiting: Sequence[Notification], room: int, when: _When = lambda _: 
         end = when(waiting[0])
         return replace(only, message=only.message + end, text=shorten(only.text, room - len(end)) + end)
     groups = _by_subject(waiting)
+    # Firing subjects come first, so the heading shows an alarm as firing if any of its subjects is.
     states: dict[str, str] = {}
     for group in groups:
         states.setdefault(group[-1].alarm, group[-1].state)
@@ -88,6 +89,7 @@ def _lines(groups: Sequence[Sequence[Notification]], room: int, when: _When) -> 
     firsts = {each.alarm: each for each in reversed(latest)}  # each alarm gets a line before any gets two
     kept: dict[Notification, str] = {}
     for each in sorted(latest, key=lambda each: each is not firsts[each.alarm]):
+        # Each line gets an equal share of the remaining room, less its ending and its line break.
         share = room // (len(latest) - len(kept)) - len(end := when(each)) - 1
         line = _shortened(each, max(_SHORTEST_LINE, share)) + end
         if (room := room - len(line) - 1) < 0:

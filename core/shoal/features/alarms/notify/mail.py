@@ -27,6 +27,7 @@ CONFIRMATION_S: Final = 600.0
 QUIT_S: Final = 1.0
 
 _CLOSING: Final = 421
+"""The SMTP code with which a server ends the whole session. It says nothing about a recipient."""
 _FULL_NAME: Final = re.compile(r"([a-z0-9]([a-z0-9-]*[a-z0-9])?\.)+(?!(local|localdomain|lan)$)[a-z]{2,}")
 _CAUSES: Final = {
     rb"helo|ehlo|greeting": "the server does not accept the board's greeting",
@@ -45,6 +46,8 @@ many servers postpone all rejections until RCPT.
 
 
 class _Responses(io.RawIOBase):
+    """The file from which smtplib reads. It passes each read through the `Attempt`, which enforces the limits."""
+
     def __init__(self, connection: socket.socket, attempt: Attempt) -> None:
         self._connection = connection
         self._attempt = attempt
@@ -189,6 +192,7 @@ def _transfer(smtp: _LimitedSmtp, target: Mailbox, mail: bytes, reached: frozens
 
 
 def _refusal(what: str, code: int, text: bytes | str) -> str:
+    # smtplib reports -1 for a response that does not begin with a number.
     if code < 0:
         return "the server's response is not valid SMTP: check the scheme and the port"
     # Drop e-mail addresses before searching the response for keywords. Otherwise relay@example.org would match the

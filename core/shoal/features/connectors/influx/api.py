@@ -155,6 +155,8 @@ class InfluxApi:
         text = await bodies.parse(line_protocol.decode, raw)
         del raw
         points = Points(text, unit_ns, context.limits, access, context.event_ids(in_thread=large))
+        # In InfluxDB, the last write for a time wins. A known point that another has overwritten must therefore be
+        # stored again, and `returns` collects such points.
         returns = Returns(points)
         async for part in self._each(points.parts(), in_thread=large):
             skipped = await self._append_part(store, part, points)
@@ -224,6 +226,7 @@ class InfluxApi:
     async def _append(self, store: LocalStore, streams: dict[str, Lines], points: Points) -> set[str]:
         """Do one append of `_append_part`. If the store refuses some events, drop them and retry with the rest."""
         level = store.feature_level
+        # These are the ids that a refused attempt has found to be stored already, by stream.
         known: dict[str, set[bytes | str]] = {}
         while writes := [
             Write(stream_id, ANY_VERSION, events)

@@ -48,12 +48,15 @@ _VALUE: Final = (
     r"(?:(-?(?:[0-9]++(?:\.[0-9]*+)?|\.[0-9]++)(?:[eE][+-]?[0-9]++)?)|(-?[0-9]{1,99}i|[0-9]{1,99}u)"
     rf'|"({STRING_CONTENT})"|(t|T|true|True|TRUE)|f|F|false|False|FALSE)'
 )
+"""A field's value. The four groups are a float, an integer, a string and true. False sets none of them."""
 _VALUE_END: Final = r"(?=[, \r\n]|\Z)"
 _BETWEEN_POINTS: Final = r"[ \r\n]*+" + repeated(r"#[^\n]*+[ \r\n]*+")
 _SERIES: Final = r"[^ \n]*+" + repeated(r"(?<=\\) [^ \n]*+")
+"""The measurement with its tags, up to the first space that is not escaped. `parse_series` validates it."""
 
 _start: Final = re.compile(rf"{_BETWEEN_POINTS}({_SERIES}) *+").match
 _field: Final = re.compile(rf"({_KEY})={_VALUE}(?:(,)|(?: ++(-?[0-9]{{1,99}}))? *+\r?(?:\n|\Z))").match
+"""Matches one field, and then either a comma, or an optional timestamp and the end of the line."""
 _rest: Final = re.compile(repeated(rf'[^\n=]++|="{STRING_CONTENT}"{_VALUE_END}|=')).match
 _field_key: Final = re.compile(rf"({_KEY})=").match
 _field_value: Final = re.compile(_VALUE + _VALUE_END).match
@@ -174,5 +177,6 @@ def _why_no_field(text: str, at: int) -> str:
 
 
 def _excerpt(text: str, at: int) -> str:
+    # A character takes up to four bytes in UTF-8.
     found = _from_utf_8(text[at : at + 4 * 40])[:40].partition("\n")[0]
     return repr(found) if found else "the end of the line"

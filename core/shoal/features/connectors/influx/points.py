@@ -30,11 +30,14 @@ _POINT_BYTES: Final = 2_000
 """The memory for each point of a part, apart from its text. One part is parsed while the previous one is stored."""
 _UUID_8: Final = 8 << 76 | 2 << 62
 _HASH_BITS: Final = (1 << 76) - 1 & ~(3 << 62)
+"""The 74 bits of an id that hold the hash. The others hold the time, and the version and variant (`_UUID_8`)."""
 _MILLISECONDS: Final = (1 << 48) - 1
 _encode: Final = msgspec.json.Encoder(order="sorted").encode
 
 
 class _Series(NamedTuple):
+    """What the points of one series key share. `encoded` is the stream id in UTF-8, and `metadata` has the tags."""
+
     stream_id: str
     encoded: bytes
     event_type: str
@@ -69,6 +72,7 @@ class Points:
         self._access = access
         self._ids = ids
         self._shown: list[tuple[int, str]] = []
+        """The offset and the cause of the first `_SHOWN` refused lines, in the order of the text."""
         self._lines = self._forbidden = self._refused = 0
         self.dated_1970: set[str] = set()
         """The streams with a point dated 1970 in the latest part. That usually means that `precision` is wrong."""

@@ -17,6 +17,7 @@ from shoal.outbound.urls import Server
 from shoal.sensors.inputs import Uptime
 
 OFFLINE_MS: Final = 20_000
+"""How long an `offline` must stand before it counts, so that a brief restart is no interruption."""
 KNOWN_OFFLINE_MS: Final = 10_000
 """A new leader must find a dead bridge again before the alarms call its problem solved."""
 STALE_OFFLINE_MS: Final = 3_600_000
@@ -38,7 +39,9 @@ class _Bridge:
     was_offline: bool = False
     """Whether the input's predecessor has left it offline. Its finding continues while it is checked again."""
     back_ms: int = 0
+    """When it last returned after it had counted as offline, or 0 if it never has."""
     missed_ms: int = 0
+    """How long it has counted as offline in all, without an outage that still lasts."""
 
 
 class Bridges:
@@ -54,6 +57,7 @@ class Bridges:
         self._exclude = exclude
         self._bridges: dict[str, _Bridge] = {}
         self._unlisted: set[str] = set()
+        """The base topics that have said `offline`, but are not known to belong to Zigbee2MQTT yet."""
         self.waits: dict[str, int] = {}
 
     def add(self, base: str, wait_ms: int = OFFLINE_MS) -> None:
@@ -81,6 +85,7 @@ class Bridges:
         elif self._bridges and message.size and not (message.replayed or message.dup):
             topic = message.topic.decode(errors="replace")
             base = self.base_of(topic)
+            # A new reading from behind a bridge contradicts the bridge's `offline`.
             if base and self._bridges[base].due_ms and not is_noise(_USUAL_BASE + topic.removeprefix(base)):
                 self._came_back(base, STALE_OFFLINE_MS)
 

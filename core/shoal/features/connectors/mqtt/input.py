@@ -44,6 +44,7 @@ _TAKEOVER_CONNECTIONS: Final = 3
 """After this many short-lived connections in a row, assume that another MQTT client uses the same client id."""
 _CHECKED_AT_ONCE: Final = 200
 _TAKEN_OVER: Final = 0x8E
+"""MQTT 5's reason code for a disconnection because another client has taken over the session."""
 _INTERRUPTED_FETCHES: Final = 2
 """After this many interruptions in a row, assume that a second connection makes the broker close the first."""
 _CROWDED: Final = Refusal(
@@ -66,6 +67,7 @@ class MqttInput:
         self._mapping = Mapping(context.name, definition, context.store.limits)
         self._recorder = Recorder(self._mapping, context, sparing=definition.gather_ms > 0)
         self._filters = self._own_filters = without_covered(definition.topics)
+        """`_own_filters` are those of the definition, whereas `_filters` also has those that discovery wants."""
         self._largest = self._mapping.max_bytes
         self._discoverer: Discoverer | None = None
         if definition.discover:
@@ -76,6 +78,7 @@ class MqttInput:
         self._gather_ms = definition.gather_ms
         self._inbox: Inbox | None = None
         self._denied: dict[str, str] = {}
+        """Maps each filter that the broker has denied to the reason."""
         self._short_connections = self._interrupted_fetches = self._uncounted = 0
         self._one_connection = self._crowded = False
 
@@ -186,6 +189,7 @@ class MqttInput:
         await cancel_and_wait(reading)
         inbox.close()
         await asyncio.wait([storing], timeout=STORE_WAITING_S)
+        # Only messages of QoS 0 have no packet id.
         if count := sum(not each.packet_id for each in inbox.unstored):
             _log.warning(
                 "%s had to stop while %d messages of QoS 0 waited, so they may be lost: publish at QoS 1, or set "
@@ -312,6 +316,7 @@ class MqttInput:
         """Return whether a denial is a failure. An ACL may leave out the makes of sensors that a home lacks."""
         if self._discoverer is None or not denied:
             return bool(denied)
+        # Only the standing filters of discovery may be denied, and not all of them.
         return not denied.keys() < {*STANDING}.intersection(self._filters).difference(self._own_filters)
 
     async def _retry_denied(self, receiver: Receiver) -> None:
@@ -341,6 +346,7 @@ class MqttInput:
                 self._succeeded()
 
         await self._recorder.change_session(fetched=missed_nothing)
+        # The fetch counts as interrupted until `done` resets the count.
         self._interrupted_fetches += separately
         await receiver.fetch_retained(
             filters, connect if separately else None, done, missed_nothing=missed_nothing, newer=newer
@@ -361,6 +367,7 @@ class MqttInput:
                 link.mark()
             link.flush()
             inbox.done()
+            # These events enter the status at the next call of `_succeeded`.
             self._uncounted += stored
             # A new input counts as running once it has the retained messages.
             if self._context.activity.state != "starting" and (stored or not self._is_failure(self._denied)):

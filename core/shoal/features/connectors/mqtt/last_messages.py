@@ -104,6 +104,7 @@ async def without_known(
     table, changes = await _load(context, changes, sparing=sparing)
     changed = dict(changes.last)
     keys = [short_digest(message.topic) for message, _ in messages]
+    # If nothing is remembered about a replayed message's topic, the message is compared with the stream instead.
     searched = await _search(
         context,
         (
@@ -151,6 +152,7 @@ async def _load(
     # The fewest bytes are written if the table is saved when repeating the changes has cost as much as that will.
     if len(changes.last) <= _FEW_CHANGES or changes.repeated < len(table) + _PAGE_ENTRIES:
         return table, changes
+    # Changed topics move to the end, so a full table forgets those that have not changed for the longest time.
     unchanged = (each for each in table.items() if each[0] not in changes.last)
     table = dict([*unchanged, *changes.last.items()][-_TOPICS:])
     await documents.save(base, packed(Topics(changes.generation, table), sparing=sparing))
@@ -159,6 +161,7 @@ async def _load(
 
 async def _search(context: ConnectorContext, events: Iterable[Mapped]) -> dict[bytes | None, str]:
     """Find the last stored event for the topic of each given event. Return the digests of their data by metadata."""
+    # An event's metadata names its topic, and so tells apart the topics that share a stream.
     wanted: dict[str, set[bytes | None]] = {}
     for stream_id, event, _ in events:
         wanted.setdefault(stream_id, set()).add(event.metadata)

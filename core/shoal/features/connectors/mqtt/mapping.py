@@ -25,7 +25,9 @@ from shoal.types import Limits
 
 _BY_TOPIC: Final = "{name}/{topic}"
 _SAMPLE_TOPIC: Final = "/".join("x" * 9)
+"""A topic of nine levels, with which the templates are tried before any message arrives."""
 _NOTIFICATION: Final = re.compile(rb'\{"id":"([0-9a-f-]{36})","state":')
+"""The beginning of an alarm's notification. Its id shows which store has sent it (see `marked_id`)."""
 
 
 class Mapped(NamedTuple):
@@ -69,6 +71,7 @@ class Mapping:
         self._by_topic = (
             Template(_BY_TOPIC, name, "/stream_template") if self._stream.fields else self._stream
         )
+        """The template that needs only a topic. It is the fallback if `_stream` names fields that a message lacks."""
         self._type = Template(definition.type_template or "message", name, "/type_template")
         check_event_type(self._type.fill(_SAMPLE_TOPIC), limits, "/type_template")
         if definition.time_zone and not definition.time_field:

@@ -20,6 +20,7 @@ from shoal.types import BINARY, Limits
 _STRING_OR_NAN: Final = re.compile(
     rf'("{STRING_CONTENT}"?)|[-+]?\b(?:nan|inf|infinity)\b'.encode(), re.IGNORECASE
 )
+"""Matches whole strings too, as group 1, so that a "nan" inside a string is left alone."""
 _CONTROL: Final = re.compile(rb"[\x00-\x08\x0b\x0c\x0e-\x1f\x7f]")
 _INVALID_BYTE: Final = re.compile(r"[\udc80-\udcff]")
 _SAMPLE_BYTES: Final = 1_024
@@ -33,6 +34,7 @@ def data_of(payload: bytes, limits: Limits) -> tuple[bytes, str | None, Any]:
     # Firmware in C often sends the NUL that ends a string. One byte before NULs is more likely a binary number.
     if len(terminated := text.rstrip(b"\0").rstrip()) > 1:
         text = terminated
+    # The first attempt, `bytes`, takes the text as it is.
     for repair in (bytes, _repaired, _from_latin_1):
         with suppress(InvalidRequest, ValueError, RecursionError):
             data = repair(text)
@@ -71,6 +73,7 @@ def _from_latin_1(text: bytes) -> bytes:
 def fallback_of(payload: bytes, value: Any) -> str | None:
     """Return a warning if the payload looks like text or JSON, but `data_of` gave `value` without reading it so."""
     if value is None:
+        # Apart from NUL and ESC, text is taken to be more than half ASCII, with at most 5 % control characters.
         start = payload[:_SAMPLE_BYTES].replace(b"\0", b"")
         mostly_ascii = 2 * len(start.decode("ascii", "ignore")) > len(start)
         if mostly_ascii and len(_CONTROL.findall(start.replace(b"\x1b", b""))) <= len(start) // 20:
@@ -89,6 +92,7 @@ def time_of(value: Any, zone: tzinfo | None, now_us: int) -> int:
     if isinstance(value, str) and re.fullmatch(r"[0-9]{9,19}(\.[0-9]+)?", value):
         value = float(value)
     if type(value) in (int, float):
+        # The plausible ranges of the four units do not overlap, so the size of the number reveals its unit.
         for per_second in (1, 10**3, 10**6, 10**9):
             if first * per_second <= value < last * per_second:
                 return int(

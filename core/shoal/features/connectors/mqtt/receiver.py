@@ -51,6 +51,7 @@ def _batches(filters: Sequence[str]) -> list[list[str]]:
 
 
 def _request(link: Link, filters: Sequence[str], options: SubscribeOptions, ids: dict[str, int]) -> Requests:
+    # A request can carry only one subscription id, so the filters are grouped by their ids. 0 stands for none.
     groups: dict[int, list[str]] = {}
     for text in filters:
         groups.setdefault(ids.get(text, 0), []).append(text)
@@ -116,8 +117,10 @@ class Receiver:
         self._ids_for_all = has_ids and changing
         self._subscribed = {*filters}
         self._requests: Requests = {}
+        """The requests from `add` whose responses `added` has not collected yet."""
         self.retained: set[bytes] = set()
         self._replaying = self._missed_nothing = False
+        """`_replaying` is true from a subscription that replays retained messages until the end of `catch_up`."""
         self._received = 0
         self.crowded = False
         # The topics that have had a new message, which is at least as new as the retained one. Until `catch_up` has
@@ -141,6 +144,7 @@ class Receiver:
             await self._put(marked)
 
     def _marked(self, message: Message) -> Message:
+        """Set the flags by which the recorder tells old messages from new ones. `Message` explains them."""
         # A message of QoS 1 was queued for the session when it was published.
         old = (self._missed_nothing and bool(message.packet_id)) or message.topic in (self._newer or ())
         return message._replace(

@@ -70,10 +70,13 @@ class _LastBatch(msgspec.Struct):
 
     id: bytes = b""
     recent: dict[int, str] = {}
+    """`Redeliveries.recent`, by which the next connection recognises the messages that the broker repeats."""
     topics: Topics = msgspec.field(default_factory=Topics)
+    """The changes that are not in the table of last messages yet (see `last_messages`)."""
 
 
 def _known(earlier: Sequence[str], filters: Sequence[str]) -> list[str]:
+    """Return the latest former filters, followed by the current ones. The broker may still have any of them."""
     current = {*filters}
     return [*[each for each in earlier if each not in current][-_FORMER_FILTERS:], *filters]
 
@@ -108,6 +111,7 @@ class Recorder:
         self._copies = Copies(())
         self._resumed = self._has_new_id = False
         self._timed: set[int] = set()
+        """The hashes of the topics on which a message has had a valid time field."""
 
     async def session(self) -> Revision[SavedSession]:
         """Load the MQTT session state that is saved under this input connector's name. Raises Unavailable.
@@ -292,6 +296,7 @@ class Recorder:
 
 
 def _describe_gap(since_ms: int, until_ms: int, *, has_new_id: bool) -> str:
+    # The times are cut to seconds. The end is rounded up, so that they cover the whole gap.
     since, until = (f"{timestamp(each * 1_000)[:19]}Z" for each in (since_ms, until_ms + 999))
     cause = (
         "A restore or a salvage has given the input a new client id"

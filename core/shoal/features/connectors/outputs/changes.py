@@ -51,6 +51,7 @@ async def carry_over(
     moved = destination(former, "output") != destination(new, "output")
     if saved is None:
         return state, f"It had not started yet, and starts from {new.start}."
+    # The ledger is kept only if the target is a shoal store, and nothing but the URL has changed.
     if replace(former, url=new.url) != new or not new.is_to_shoal:
         saved = replace(saved, ledger=Ledger())
     elif former.url != new.url:  # A fence keeps copies out only at one target, and under one token.
@@ -59,6 +60,7 @@ async def carry_over(
         if saved.ledger.entries:
             said = f"Its destination changed. {_BY_RECEIPT} Otherwise it sends all events again, from the beginning."
             return msgspec.json.encode(replace(saved, target_id="")), said
+        # Without a saved state, the output starts like a new one.
         return b"null", "Its destination changed, so it sends all events again, from the beginning."
     reached = saved.after
     first_parked = None
@@ -67,6 +69,7 @@ async def carry_over(
         first_parked = await store.output_progress.first_parked(name)
     changed = saved
     if new.start == "now" and (moved or former.start != "now"):
+        # `since` stays before the parked events, so that a later rewind does not skip them.
         since = reached if first_parked is None else min(reached, first_parked - 1)
         changed = replace(saved, since=since, target_id=None if moved else saved.target_id)
     elif new.start != former.start:

@@ -70,12 +70,15 @@ class Output:
         self._timeout_factor = 1
         self._failures = 0
         self._sent_ahead: set[int] = set()
+        """The positions that the target has accepted in `_look_ahead`, and whose progress is not saved yet."""
         self._warn_after_ms = 0
         self._counting = asyncio.Lock()
         self._lost = self._lost_version = 0
+        """`_lost` counts the lost events in the records of `LOSSES` before the version `_lost_version`."""
 
     async def run(self) -> None:
         """Send events until cancelled. Errors of the local store are raised; errors of the destination are retried."""
+        # Nothing has succeeded yet, so even the first outage must be reported.
         self._failures = 1
         while True:
             self._history = self._store.history
@@ -166,6 +169,7 @@ class Output:
                 self._failures = 0
                 self._timeout_factor = 1
                 await asyncio.sleep(LINGER_S)
+                # After `CONFIRM_S` without an event, the next pass confirms the receipt again.
                 is_confirmed = await _woken_within(feed, CONFIRM_S if keeper else None)
                 continue
             if keeper:
@@ -206,6 +210,7 @@ class Output:
         async with asyncio.timeout(SEND_S):
             keeper.last_receipt = await keeper.confirm(ledger.sender, Progress(ledger.round, place.reached))
             while place.owed:  # The target is refilled, and this store's backups know only the former names.
+                # A receipt's id is the id of an access token, a dot, and the output's name.
                 name, former = place.owed.popitem()
                 await keeper.confirm(name.partition(".")[2], Progress(former.round, former.limit or 0))
         await place.note(keeper.last_receipt)

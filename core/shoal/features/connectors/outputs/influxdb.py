@@ -150,6 +150,7 @@ class Influxdb:
 
         Splitting would cost two requests for each event of a history that is older than the retention policy.
         """
+        # InfluxDB has said how many points it dropped. Sending that many of the oldest alone shows if it meant those.
         if count := reply.dropped:
             if count == len(points):
                 return count

@@ -45,6 +45,8 @@ class _Disconnected(Exception):
 
 
 class _Published(event_json.RecordedEvent, frozen=True):
+    """An event as it is published. By `origin`, an input of the same store recognises it, and does not store it."""
+
     origin: str = ""
 
 
@@ -107,6 +109,7 @@ class MqttBroker:
                 event = in_flight.pop(number)
                 if reason.is_failure:
                     refused[event.position] = _refusal(reason, self._topic(event))
+                    # This is one of `_RULES`, so it is in doubt whether the event or the setup is at fault.
                     if str(reason) not in MESSAGE_REFUSALS:
                         doubt = doubt or refused[event.position]
         if doubt is not None:
@@ -145,6 +148,7 @@ class MqttBroker:
 def _problem(topic: str, payload: bytes, link: Link) -> str | None:
     """Return why the MQTT broker would refuse this message and disconnect, or None if the message is acceptable."""
     topic_bytes = len(topic.encode())
+    # A packet adds up to 5 bytes of header, 2 for the topic's length, 2 for its id and 1 for its empty properties.
     size = topic_bytes + len(payload) + 10
     limit = link.limit("MaximumPacketSize", 1 << 28)
     if size > limit:

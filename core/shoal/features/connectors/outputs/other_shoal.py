@@ -68,11 +68,13 @@ class OtherShoal:
             self._headers["Authorization"] = f"Bearer {token}"
         self._origin = origin
         self._denied: dict[str, str] = {}
+        """Maps the streams that the token may not write to the target's reason."""
         self._session: aiohttp.ClientSession | None = None
         self.ledger: Ledger | None = None
         self.first_receipts: Mapping[str, Progress] = {}
         self.last_receipt: Mapping[str, Progress] = {}
         self._given: Mapping[str, Progress] = {}
+        """The receipts that the target has saved on this connection."""
 
     async def connect(self) -> str:
         """Send an empty batch, and return the target store's history id, which changes when a backup is restored."""
@@ -125,6 +127,7 @@ class OtherShoal:
         return saved
 
     def _claim(self, sender: str, at: Progress) -> dict[str, str]:
+        """Return the headers that ask for a receipt, on condition that the target is not behind its known receipts."""
         given = self._given or self.first_receipts
         return {PROGRESS: encode_progress({sender: at}), RECEIPTS: encode_progress(given)}
 
@@ -199,6 +202,7 @@ def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
         or isinstance(error, OtherHistory)
     ):
         return Outage(f"the target is unavailable: {detail}")
+    # A JSON pointer blames the body. Any other pointer names something else, such as a parameter.
     if isinstance(error, InvalidRequest) and error.pointer[:1] in {"", "/"}:
         return Refused(detail)
     if not from_shoal:

@@ -97,12 +97,14 @@ class Place:
         Return whether that was so.
         """
         ledger = self.saved.ledger.compared_with(receipts)
+        # A receipt that covered events which this store has lost has gone back, so neither side may have them now.
         if any(ledger.ahead.get(name, 0) < position for name, position in self.saved.ledger.ahead.items()):
             self.warnings.add(_LOST_AT_BOTH_ENDS)
         await self._save(replace(self.saved, ledger=ledger))
         if target_id in (None, self.saved.target_id) and not is_behind(receipts, self._given):
             return False
         held = self.saved.ledger.held(receipts, self.reached)
+        # No target was recorded, so this one replaces none.
         if held is None and self.saved.target_id is None:
             await self._save(replace(self.saved, target_id=target_id))
             return False

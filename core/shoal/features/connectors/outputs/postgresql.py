@@ -132,6 +132,7 @@ class Postgresql:
             raise WrongSetup(
                 f"the user lacks a privilege on the table; run GRANT INSERT, SELECT ({KEY}) ON {table.name} TO {user}"
             )
+        # Inserting no rows checks that the table has the key which the statement relies on.
         await connection.execute(table.insert, *[[]] * len(COLUMNS))
 
     def _tls_context(self) -> ssl.SSLContext | None:
@@ -231,6 +232,7 @@ async def _check_values(connection: asyncpg.Connection[asyncpg.Record], row: Row
         async with connection.transaction():
             await connection.execute(READ_VALUES, *row)
     except asyncpg.PostgresError as error:
+        # Class 22 is "data exception", and class 54 is "program limit exceeded".
         if (fields := _fields(error))["sqlstate"].startswith(("22", "54")):
             raise Refused(reason_for_value(fields)) from None
         raise
@@ -241,6 +243,7 @@ def _fields(error: asyncpg.PostgresError) -> dict[str, Any]:
 
 
 def _since_2000(epoch_us: int) -> tuple[int]:
+    """Encode a time as PostgreSQL stores it, in microseconds since the start of the year 2000."""
     return (epoch_us - 946_684_800_000_000,)
 
 

@@ -381,6 +381,7 @@ def _refuse_oversized(raw: bytes, shape: Any, limits: Limits) -> None:
 
 
 def _parts(sent: _Writes) -> Sequence[SentWrite[SentEvent] | SentWrite[SentValue]]:
+    """Return the writes under one type, so that the type checker can follow a loop over either kind."""
     return sent.writes
 
 
@@ -407,6 +408,7 @@ def propose_all(sent: _Sent, limits: Limits, ids: EventIds, pointer: str) -> lis
         for event, new_id in zip(sent, ids.take(len(sent)), strict=True):
             proposed.append(_propose(event, new_id, limits))
     except InvalidRequest as error:
+        # The number of accepted events is the index of the one that failed.
         raise type(error)(error.detail, pointer=f"{pointer}/{len(proposed)}{error.pointer}") from error
     if len(proposed) > 1:
         refuse_repeated_ids(proposed, pointer)

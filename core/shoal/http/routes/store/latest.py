@@ -90,6 +90,8 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
         search = await asyncio.to_thread(only_described, search, index)
     elif query.search:
         search = await asyncio.to_thread(with_candidates, search, index, query.search)
+    # These two conditions drop streams after the listing, so more than `limit` may be needed to fill the page. One
+    # further name shows whether there is a next page.
     searched = SEARCHED_STREAMS if query.with_values or query.search else limit
     names = await call.store.scans.stream_ids(search, scope, searched + 1)
     found: list[ShownStream] = []
@@ -103,6 +105,7 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
             for each in await read_latest(call.store, wanted, scope)
             if each.fields or each.incomplete or not query.with_values
         )
+    # The next page begins after the last stream returned if the page overflows, and else after the last examined.
     following = (
         found[limit - 1].stream_id if len(found) > limit else names[done - 1] if done < len(names) else None
     )
@@ -110,6 +113,7 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
     namesakes = namesakes_of(call.store)
     with suppress(DatabaseCorrupt):  # damage to other streams is reported by health, and must not hide these
         await namesakes.refresh(call.store, found)
+    # For a limited token, equal titles are told apart only among the streams that it may see.
     if (parts := namesakes.qualifiers) and call.access.patterns:
         parts = await asyncio.to_thread(qualifiers_of, namesakes.titles, call.access.allows)
     found = [msgspec.structs.replace(each, qualifier=parts.get(each.stream_id, UNSET)) for each in found]

@@ -207,6 +207,7 @@ async def series(call: Call, query: SeriesRead) -> web.StreamResponse:
 
 
 async def _previewed(call: Call, query: SeriesQuery, change: str) -> Sieve:
+    """Return what the field's override would take out of the series after `change`, without saving anything."""
     if query.stream_id is None:
         raise InvalidRequest("an override belongs to one stream: add stream=...", pointer="preview")
     try:
@@ -289,6 +290,7 @@ async def _series_of_streams(
     span = None if query.every else await _shared_span(call, query, queries, scope, limit + 1, damaged)
     previous = requested.previous and query.since_us is not None
     found: list[SeriesPoints] = []
+    # This has (`rolled_up_until`, `roll_up_us`) of each stream whose roll-ups do not fit into the intervals.
     coarse: list[tuple[str, int]] = []
     sampled = False
     without_value = 0
@@ -364,6 +366,7 @@ async def _shared_span(
         else:
             if found.ignored and found.span:
                 times += found.span
+            # An outline has at most one point, so `limit` counts streams.
             for start_us, summary in found.points.items():
                 times += (start_us, summary.last.clock_us)
                 limit -= 1
@@ -423,6 +426,7 @@ async def _csv(
                 await asyncio.sleep(0)  # a large table must not block other requests
     columns = ("stream_id", "time", "min", "max", "mean", "last", "count", "sampled", *added)
     table = CsvWriter(columns, bom=query.bom)
+    # Without a row, the table could not show that events were lost.
     if lost and not rows:
         table.add((query.stream, *[None] * 5, 0, False, *map({"lost": lost}.get, added)))
     # Grafana splits a table into one line for each stream only if the rows are sorted by time.

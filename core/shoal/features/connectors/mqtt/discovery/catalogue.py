@@ -44,6 +44,8 @@ class Changes(NamedTuple):
 
 @dataclass
 class _Usage:
+    """How much of its limits one system uses. `topics` counts the descriptions of each topic."""
+
     descriptions: int = 0
     size_bytes: int = 0
     topics: Counter[str] = field(default_factory=Counter)
@@ -87,12 +89,14 @@ class Catalogue:
             restored.sort(key=lambda each: each.stream)
             self._usage[_system(source)].add(restored, 1)
             self._set(source, restored)
+        # What was restored must not count as a change.
         self.changes()
 
     def read(self, topic: str, payload: bytes) -> list[str]:
         """Learn from any message, and return the reasons why it or parts of it were refused."""
         limit = description_limit(topic)
         try:
+            # Only the topics of descriptions have a limit. Any other message may be a measurement.
             if limit is None:
                 self._learn(topic, payload)
                 return []
@@ -141,6 +145,7 @@ class Catalogue:
         return changes
 
     def _read_description(self, source: str, payload: bytes) -> list[str]:
+        # An empty message removes the descriptions of its source.
         parsed: Parsed | None = Parsed([], [])
         if payload.strip():
             check_topic(source)
@@ -215,6 +220,7 @@ def _topics(descriptions: Sequence[StreamDescription]) -> list[str]:
 
 
 def _system(source: str) -> str:
+    """Return the group of sources with which this one shares its limits."""
     if description_limit(source) is None:
         return "measurements"
     first = source.partition("/")[0]

@@ -121,6 +121,8 @@ def parse(source: str, payload: bytes) -> Parsed | None:
             for topic, name, field in _values(platform, entity, device_name):
                 fields = by_topic.setdefault(topic, {})
                 if name is not None:
+                    # If several entities read one field, a plain one wins over one from `_calculated`, whose unit is
+                    # "". After that, one that is no diagnostic wins.
                     both = (fields.get(name, field), field)
                     fields[name] = min(both, key=lambda each: (each.unit == "", bool(each.diagnostic)))
         except ValueError as error:
@@ -147,6 +149,7 @@ def _identifier(device: dict[str, Any]) -> str | None:
 
 
 def _entities(platform: str, root: dict[str, Any]) -> list[tuple[str, dict[str, Any]]]:
+    """Return (platform, entity) for each entity. A message of the platform `device` describes several at once."""
     if platform != "device":
         return [(platform, root)]
     components = root.get("components")
@@ -192,6 +195,7 @@ def _values(
 
 
 def _topic(value: Any, entity: dict[str, Any]) -> str | None:
+    """Expand a `~` at either end of a topic: with the base topic `hall`, `~/state` becomes `hall/state`."""
     base = entity.get("~")
     if type(value) is not str:
         return None

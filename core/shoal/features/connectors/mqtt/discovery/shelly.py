@@ -36,6 +36,7 @@ _MOTION: Final = FieldDescription("Motion", quantity="motion", on="true", off="f
 _SWITCH: Final = FieldDescription("Switch", quantity="switch", on="true", off="false")
 
 _GEN1_TOPIC: Final = re.compile(r"shellies/([^/]+)/([a-z_]+)(?:/([0-9]))?(/[a-z_]+)?")
+"""Matches a topic such as `shellies/DEVICE/relay/0/power`, which is channel 0 of `relay/power` in `_GEN1`."""
 _GEN1: Final = {
     **dict.fromkeys(("relay", "light", "white", "color"), replace(_SWITCH, on="on", off="off")),
     **{f"{part}/power": _POWER for part in ("relay", "light", "white", "color", "roller", "emeter")},
@@ -76,6 +77,7 @@ _GEN1_STATUS: Final = {
 
 _COMPONENT: Final = re.compile(r"([a-z0-9]+):([0-9]{1,3})")
 _GEN2_TOPIC: Final = re.compile(r"(?:shellies/)?([^/]+)/(?:events/rpc|status/([a-z0-9]+:[0-9]{1,3}))")
+"""The groups are the device, and a component such as `switch:0`. A notification's topic has no component."""
 _METER: Final = {
     "output": _SWITCH,
     "apower": _POWER,
@@ -114,6 +116,7 @@ _GEN2: Final = {
     "smoke": {"alarm": _SMOKE},
     "flood": {"alarm": _LEAK},
 }
+"""Maps each kind of component to its measurements, by their dotted paths in the component's status."""
 
 
 def measurements(topic: str, payload: bytes) -> StreamDescription | None:

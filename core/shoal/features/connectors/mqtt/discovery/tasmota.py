@@ -63,6 +63,7 @@ _STATE: Final[dict[FieldPath, FieldDescription]] = {
 def parse(_source: str, payload: bytes) -> Parsed:
     """Read a device's discovery message. Raises ValueError."""
     config = object_in(payload)
+    # The pattern is like `%prefix%/%topic%/`. The third prefix is that of telemetry, which is usually `tele`.
     pattern = config.get("ft")
     own = config.get("t")
     prefixes = as_list(config.get("tp"))
@@ -81,6 +82,7 @@ def parse(_source: str, payload: bytes) -> Parsed:
         "/"
     )
     check_topic(f"{base}/SENSOR")
+    # `fn` has the names of the relays, and `dn` is the name of the device.
     names = [as_text(each) for each in as_list(config.get("fn"))[:_MAX_RELAYS]]
     # A device that its owner has not named calls itself Tasmota.
     names = [None if each and re.fullmatch(r"Tasmota\d*", each) else each for each in names]
@@ -149,6 +151,7 @@ def _sensor_fields(data: dict[str, Any]) -> dict[str, FieldDescription]:
         elif field := (_ENERGY if path[0] == "ENERGY" else _SENSORS).get(key):
             label = f"{field.label} {channel}" if channel else field.label
             found[path] = replace(field, label=label, unit=units.get(key, field.unit))
+    # Equal labels get the name of their sensor, as in "Temperature DS18B20-1".
     uses = Counter(field.label for field in found.values())
     return {
         field_name(path): replace(field, label=as_text(f"{field.label} {' '.join(path[:-1])}"))

@@ -29,9 +29,11 @@ MAX_DEVICES: Final = 1_000
 _ENTRIES: Final = 20_000
 _DEVICE_BYTES: Final = 256 << 10
 _FIELD_BYTES: Final = 1 << 20
+"""The limit on the descriptions of the fields of all devices together, as JSON."""
 _COMMAS: Final = 600_000
 """Limits the memory for the entries of a list. A real one has a comma in every 20 bytes or so."""
 _DEPTH: Final = 4
+# These are bits of `access` in an *expose*, which is Zigbee2MQTT's description of one capability of a device.
 _PUBLISHED = 1
 _SETTABLE = 2
 _COUNTERS: Final = frozenset({"energy", "produced_energy", "water_consumed", "precipitation"})
