@@ -203,7 +203,7 @@ class CatchUp:
         return importer
 
     def _step(self) -> bool:
-        """Note that the importer is still working. This is a progress handler of SQLite, so False means to go on."""
+        """Note that the importer is still working. This is a progress handler of SQLite, in which False continues."""
         if self._closing and self._importer is not None:
             raise ShuttingDown("the node is closing")
         self._has_worked = True

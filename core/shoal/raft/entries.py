@@ -74,6 +74,7 @@ class LogView:
         self.commit = max(start.applied, start.committed)
         self.delivered = max(start.applied, start.last_index - len(self._entries))
         self._to_disk = start.last_index
+        """The last entry that was handed to the driver for saving. It need not be durable yet."""
 
     # -- queries ---------------------------------------------------------------------------------
 
@@ -89,7 +90,7 @@ class LogView:
         return self._terms[bisect_right(self._starts, index) - 1]
 
     def contradicts(self, index: int, term: int) -> bool:
-        """Return whether no log can have both this entry and the committed entries here."""
+        """Return whether a log with this entry must have forked from the committed entries here."""
         nearest = max(min(index, self.commit), self.first_index - 1)
         return exclude((index, term), (nearest, self._terms[bisect_right(self._starts, nearest) - 1]))
 

@@ -81,7 +81,7 @@ class StoreSalvage:
         )
 
     def salvage(self, store: DamagedStore) -> Losses:
-        """Write the new file of a store. It does not say yet which entry it has reached, or whose it is."""
+        """Write the new file of a store. The caller later adds the last applied entry, and the node's identity."""
         with ExitStack() as stack:
             examination = self._examine(store, stack)
             path = self.path_of(store)
@@ -100,6 +100,7 @@ class StoreSalvage:
         return losses
 
     def _export(self, examination: Examination, losses: Losses, store: DamagedStore, new: StoreDb) -> None:
+        """Write the events that were found, but have no place in the new store, to a file that can be imported."""
         key = (store.name, store.created_index)
         report = losses.report
         backups = [each for each in self._backups if key in each.stores]
@@ -147,10 +148,17 @@ class StoreSalvage:
         return losses
 
     def _examine(self, store: DamagedStore, stack: ExitStack) -> Examination:
-        """Take the store from the journal alone if that is possible, because a replay cannot miss any damage."""
+        """Choose what the journal is replayed onto. The first of these that is possible wins.
+
+        1. Nothing, if the journal has the store's whole life, because a replay cannot miss any damage.
+        2. The damaged file with its gaps filled from backups, if that loses nothing.
+        3. An intact backup that the journal continues, or that is no older than the file.
+        4. The damaged file with its losses.
+        """
         directory = self._directory
         key = (store.name, store.created_index)
         reached = max(store.applied_index, directory.catalog_index)
+        # If the journal may lack its last entries, only the file's meta table can tell how far the store had come.
         ends_well = not directory.end_may_be_lost or store.meta is not None
         backups = [each for each in self._backups if key in each.stores]
         examination = self._begin(store, stack)
@@ -167,8 +175,9 @@ class StoreSalvage:
             return examination
         level = min(self._level, directory.level_after(reached))
         if store.schema is not None:
+            # The file's schema limits its level. The journal does so only if a configuration has survived in it.
             level = min(
-                level if directory.configuration.members else self._level,  # which the schemas imply
+                level if directory.configuration.members else self._level,
                 max((n for n, each in SCHEMAS.items() if each.store <= store.schema), default=FIRST_LEVEL),
             )
         examination.of_file(backups, level, self._throttled(f"reading {store.name}"))
@@ -209,6 +218,7 @@ class StoreSalvage:
         return Examination(evidence, self._directory, store, self._earlier, self._step)
 
     def _rebuild(self, examination: Examination, new: StoreDb) -> list[str]:
+        """Fill the new file from the evidence. Return the private documents that had to be taken from a backup."""
         evidence = examination.evidence
         rebuilder = Rebuilder(evidence, examination.names, new, partial(_commit, new))
         new.db.begin()
@@ -266,7 +276,7 @@ class StoreSalvage:
 
 
 def _lacks_secrets(store: StoreDb, document_id: str) -> bool:
-    """Whether a document from a backup is still in force, because the journal has not replaced it."""
+    """Whether a document from a backup still lacks the metadata with its secrets, which a replay may restore."""
     sql = "SELECT metadata IS NULL FROM snapshot WHERE stream = ? ORDER BY version DESC LIMIT 1"
     return bool(store.connection.execute(sql, (document_id,)).get)
 

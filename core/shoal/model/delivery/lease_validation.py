@@ -37,6 +37,9 @@ class LeaseChecks:
         this node has not read yet. A lease on an acknowledged event is ignored, because the consumer may be retrying
         its request.
 
+        `head` is the store's last position, and `scanned` the last that this leader has read. `capacity` limits the
+        number of `positions`, because the earlier leader cannot have leased more events.
+
         Raises LeaseExpired if a lease is no longer valid, InvalidRequest if it was never issued, and NoLeader if a
         newer leader issued it.
         """
@@ -69,10 +72,12 @@ class LeaseChecks:
         if lease.generation != self._generation:
             return False
         if lease.term == self._term:
+            # `since` is the first of the attempts that went to the current consumer in a row.
             return item.since <= lease.attempt <= item.attempt
         return item.grant is NO_GRANT
 
     def _is_early(self, lease: Lease, scanned: int) -> bool:
+        """Return whether an earlier leader issued `lease` since the last reset, for an event that is not read yet."""
         known = (
             lease.generation != self._generation
             or lease.position <= scanned

@@ -1,4 +1,8 @@
-"""Finds the values in events that a series could chart, and chooses the fields for which a roll-up has room."""
+"""Finds the values in events that a series could chart, and chooses the fields for which a roll-up has room.
+
+A *row* holds the roll-ups of one stream for some time, with a *column* for each field. The event
+`{"celsius": 21.5, "door": "open", "humidity": null}` has a *number*, a *state* and a *blank*.
+"""
 
 from __future__ import annotations
 
@@ -86,6 +90,7 @@ def _walk(reading: Reading, parent: dict[Any, Any] | list[Any], prefix: str, lef
         if len(name) > _LONGEST_NAME:
             continue
         if isinstance(value, dict | list):
+            # An object such as `{"$sum": 5}` counts as its number.
             reading.add(name, value_at(value, ()))
             _walk(reading, value, name, left_out)
         else:
@@ -126,7 +131,7 @@ def _choose(admitted: set[Key], counts: dict[Key, int], limit: int, taken: int, 
     """Admit the most frequent fields first, and the items of arrays last.
 
     The last quarter of the room is not for items of arrays, nor for a field that only one event has, which may be
-    an id. It stays free for readings that begin in a later step.
+    an id. It stays free for readings that first appear in a later removal.
     """
     ranks = {}
     for key, count in counts.items():

@@ -2,6 +2,7 @@
 
 A board may boot in 1970 or in 2106, so an event has two timestamps. `epoch_us` orders events and never decreases.
 `reading_us` is the best estimate of when the event happened, and may go backwards when a clock is corrected.
+`Times` calls them `order_us` and `time_us`. A `WallReading` has an `epoch_us` too, which is the unchecked clock.
 
 - A clock reading is *plausible* if it lies within the 20 years after the build date.
 - A plausible NTP reading is *trusted*. So is a reading that an operator approves through `allow`.
@@ -62,6 +63,7 @@ class ClockHistory(NamedTuple):
     synchronised: bool = False
     ceiling: int | None = None
     latest_us: int = LAST_US
+    """The latest plausible time. An operator's approval can raise it."""
 
 
 class Times(NamedTuple):
@@ -87,6 +89,7 @@ def evaluate_reading(
     if last_us <= 0 and known.ceiling is None:
         first_us = reading.epoch_us if _plausible(known, reading.epoch_us) else BUILD_EPOCH_US
         return first_us, known._replace(ceiling=first_us - now_us + SLACK_US), False
+    # With this offset, the current time would be that of the last event.
     reached = last_us - now_us
     if known.ceiling is None:
         ceiling = reached + SLACK_US

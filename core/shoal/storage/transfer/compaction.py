@@ -69,6 +69,7 @@ class Compaction(Job):
         self._retry_timer: asyncio.TimerHandle | None = None
         self._postponed = ""
         self._next_generation = threading.Lock()
+        """Guards the next generation's directory. An install keeps it for good, because the node then reopens."""
 
     def committed(self) -> None:
         """Start a compaction if a database file contains enough unused space. Called after each SQLite commit."""
@@ -91,7 +92,7 @@ class Compaction(Job):
             self._stopped_for_install = True
 
     def discard_unfinished(self) -> None:
-        """Remove a copy of the databases that an earlier process began to receive, unless it is in use. Blocks."""
+        """Remove a Raft snapshot that an earlier process began to receive, unless it is in use. Blocks."""
         if self._next_generation.acquire(blocking=False):
             try:
                 later = next_generation(self._engine.directory.name)

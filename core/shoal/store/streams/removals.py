@@ -70,6 +70,7 @@ def expiry_test(before_us: int, clock: ClockState) -> Callable[[int, int], bool]
     as having happened when it arrived.
     """
     now_us, quality = clock.reading
+    # These are the last two arguments of `capped_us`. With `MAX_VERSION` as the second, no arrival time is trusted.
     trust: tuple[int | None, int]
     if clock.steady_us is not None:
         trust = now_us, clock.since_us
