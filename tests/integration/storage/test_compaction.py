@@ -262,7 +262,7 @@ async def test_a_failed_copy_changes_nothing(
         monkeypatch.setattr(live_copy, "ROUNDS", 0)
     async with filled(config) as node:
         if why == "appends need the room":
-            node._free_space._needed_bytes = 1 << 60
+            node._free_space._segment_bytes = 1 << 60
         elif why == "it closes":
             node.jobs.compaction._make_copy.keywords["stopping"] = lambda: True
         await node.store("main").streams.delete("gone", hard=True)
