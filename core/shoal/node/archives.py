@@ -27,7 +27,6 @@ from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.files import NO_SPACE
 from shoal.storage.disk.marked import MARKER, NotMounted
 from shoal.storage.disk.workers import Worker
-from shoal.storage.transfer.archive_files import ArchiveDirectory
 from shoal.store.common.archives import Archived, ArchiveUnavailable
 from shoal.system.ownership import reason_of
 
@@ -86,6 +85,9 @@ class _Archive:
     """One archive directory. Health checks run on their own thread, so that they never wait for a write."""
 
     def __init__(self, path: Path, dependencies: Dependencies) -> None:
+        # Imported late, because only a node with an archive needs the format of exports and its compression.
+        from shoal.storage.transfer.archive_files import ArchiveDirectory
+
         self.directory = ArchiveDirectory(dependencies.files, path, dependencies.entropy(6).hex())
         self.checks = _Thread(dependencies.workers("archive-check", 1))
         self.writes = _Thread(dependencies.workers("archive", 1))

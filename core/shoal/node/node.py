@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import ExitStack
 from functools import partial
 from random import Random
-from typing import Any, Final, Self
+from typing import TYPE_CHECKING, Any, Final, Self
 
 from shoal import telemetry
 from shoal.base.clock import Clock
@@ -56,14 +56,16 @@ from shoal.storage.node_setup import setup_of
 from shoal.storage.recovery import Lock, Opened, for_operator, mark_damaged, mark_diverged, recover
 from shoal.storage.series.summaries_db import SummariesDb
 from shoal.storage.tables.database import require_safe_sqlite
-from shoal.storage.transfer.exporter import Exporter
-from shoal.storage.transfer.importer import Importer, ManifestOnly
 from shoal.storage.verify import Findings, Verification, verify_catalogue, verify_file
 from shoal.store.common.ports import Consensus
 from shoal.store.local import LocalStore
 from shoal.store.pipeline.forwarding import Forwarding
 from shoal.store.pipeline.sequencer import Sequencer
 from shoal.store.state.memory import StoreMemory
+
+if TYPE_CHECKING:
+    from shoal.storage.transfer.exporter import Exporter
+    from shoal.storage.transfer.importer import Importer, ManifestOnly
 
 __all__ = ["Dependencies", "Node"]
 
@@ -457,6 +459,8 @@ class Node:
 
     def make_exporter(self, *, anonymous: bool = False) -> Exporter:
         """Return an exporter for one copy of the databases, which is `anonymous` for a backup."""
+        from shoal.storage.transfer.exporter import Exporter  # late, because many nodes never need it
+
         return Exporter(self._engine, anonymous=anonymous)
 
     def wants_copy(self) -> bool:
@@ -468,6 +472,8 @@ class Node:
 
         Does blocking I/O. Raises OSError, StorageError.
         """
+        from shoal.storage.transfer.importer import Importer  # late, because a single node never needs it
+
         self.jobs.compaction.stop_for_install()
         return Importer(
             self.dependencies.files, self._layout, self._journal.identity, vfs=self.dependencies.vfs

@@ -18,7 +18,6 @@ from shoal.node.backups.forked import ForkedBackups
 from shoal.node.backups.ports import BackedUpNode
 from shoal.raft.entry_ids import TERM_IDS
 from shoal.raft.history import history_id
-from shoal.storage.backups.changes import changes_after
 from shoal.storage.disk.workers import run_job
 from shoal.storage.journal.journal import Journal
 from shoal.storage.journal.segment import SegmentError
@@ -124,6 +123,9 @@ class NodeSource:
         return await run_job(node.helper, partial(self._read, cursor, decider.applied_index))
 
     def _read(self, cursor: Cursor, applied: int) -> Changes:
+        # Imported late, because LZ4 takes memory that most single nodes can save.
+        from shoal.storage.backups.changes import changes_after
+
         self._node.engine.write_ahead()
         try:
             return changes_after(cursor, self._journal, self._tail, applied)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
-from typing import Final, Literal
+from typing import TYPE_CHECKING, Final, Literal
 
 import msgspec
 from aiohttp import web
@@ -20,9 +20,11 @@ from shoal.http.protocol.routing import Response, RouteTable
 from shoal.http.routes.store.events import confined
 from shoal.store.common.checks import check_stream_texts
 from shoal.store.common.read_memory import charged_to
-from shoal.store.transfer.export_file import Writer, compression_of
-from shoal.store.transfer.exporting import Export
 from shoal.types import Event, EventFilter
+
+if TYPE_CHECKING:
+    from shoal.store.transfer.export_file import Writer
+    from shoal.store.transfer.exporting import Export
 
 EXPORTS_AT_ONCE: Final = 4
 """The limit on concurrent exports. Each has a compressor and a list of streams, besides its page."""
@@ -104,6 +106,10 @@ async def export(call: Call, query: ExportQuery) -> web.StreamResponse:
 
 
 async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
+    # Imported late, because most nodes never export, and the format with its compression takes memory.
+    from shoal.store.transfer.export_file import Writer, compression_of
+    from shoal.store.transfer.exporting import Export
+
     selection = EventFilter(
         types=query.types or (),
         stream_pattern=query.stream_pattern,
