@@ -49,7 +49,9 @@ async def released_node(data_dir, release):
 
 
 async def firing(node):
-    return {each["name"]: each["firing"] for each in (await node.call("GET", "/v1/alarms")).json["alarms"]}
+    """Each alarm's incidents, without their latest readings: other tests change how full the disk is."""
+    alarms = (await node.call("GET", "/v1/alarms")).json["alarms"]
+    return {each["name"]: [incident | {"latest": None} for incident in each["firing"]] for each in alarms}
 
 
 @pytest.mark.slow
