@@ -50,7 +50,7 @@ def stored_ids(
         size = 1 << (len(some) - 1).bit_length()
         rows = sound_rows(
             connection,
-            f"SELECT ?, {fields(connection)} FROM event e INDEXED BY event_by_id JOIN type t ON t.id = e.type "  # noqa: S608
+            f"SELECT ?, {fields(connection)} FROM event e INDEXED BY event_by_id JOIN type t ON t.id = e.type "  # noqa: S608 - constants
             f"WHERE e.stream=? AND e.event_id IN ({','.join('?' * size)})",
             (stream_id, number, *some, *[None] * (size - len(some))),
         )
@@ -92,7 +92,7 @@ def events_of_id(
 
     If `patterns` is not empty, only streams that match one of the patterns are searched.
     """
-    sql = f"SELECT s.name, {fields(connection)} FROM event e {JOINS} WHERE e.event_id = ? AND {READABLE}"  # noqa: S608
+    sql = f"SELECT s.name, {fields(connection)} FROM event e {JOINS} WHERE e.event_id = ? AND {READABLE}"  # noqa: S608 - constants
     arguments: tuple[Any, ...] = (event_id,)
     if stream_id is not None:
         sql += " AND s.name = ?"

@@ -128,7 +128,7 @@ def _page_from_range(
         positions.update(position for (position,) in found)
     chosen = sorted(positions, reverse=bounds.direction == "backward")[: bounds.limit]
     rows = connection.execute(
-        f"SELECT s.name, {fields(connection)} FROM json_each(?) j JOIN event e ON e.position = j.value {JOINS} "  # noqa: S608
+        f"SELECT s.name, {fields(connection)} FROM json_each(?) j JOIN event e ON e.position = j.value {JOINS} "  # noqa: S608 - constants
         "ORDER BY j.key",
         (json.dumps(chosen),),
     )
