@@ -25,7 +25,7 @@ from shoal.model.delivery.consumers import Consumers
 from shoal.model.delivery.lease_tokens import Lease, expired, first_tokens
 from shoal.model.delivery.lease_validation import LeaseChecks
 from shoal.model.delivery.leased_ranges import LeasedRanges
-from shoal.model.delivery.parked_streams import ParkedStreams
+from shoal.model.delivery.parked_streams import Blockage, ParkedStreams
 from shoal.model.delivery.settlement import NODE_STOPPED, Settlement, UnreplicatedChanges
 from shoal.model.delivery.transitions import BEHIND_PARKED, Transitions
 from shoal.model.delivery.window import LEASED, NO_GRANT, READY, SETTLING, WAITING, Grant, Item, Window
@@ -40,7 +40,7 @@ AHEAD_ITEMS: Final = 8_192
 class Delivery:
     """The leader's record of which events of a subscription are ready, leased or waiting for a retry.
 
-    For an ordered subscription, `blocked` maps each stream to its number of parked events. Events up to position
+    For an ordered subscription, `blocked` describes the parked events of each stream. Events up to position
     `maybe_poison_through` are possible poison events: one of them may have crashed the previous leader. `extended`
     holds the deadlines of leases that were extended before this node became leader, by event position.
     """
@@ -51,7 +51,7 @@ class Delivery:
         term: int,
         *,
         maybe_poison_through: int = 0,
-        blocked: Mapping[str, int] | None = None,
+        blocked: Mapping[str, Blockage] | None = None,
         extended: Mapping[int, int] | None = None,
         consumers: Consumers | None = None,
     ) -> None:
@@ -89,9 +89,10 @@ class Delivery:
         """The last event that was delivered alone. While it is leased, no other event is delivered."""
         self._extended = dict(extended or {})
         self._with_rows: list[Item] = []
-        # `_highest` is the highest position leased, apart from replays. `_rescan_through` is how far the scan had come
-        # with a former selector, so a rescan lasts while `scanned` is below it.
-        self._highest = self._rescan_through = 0
+        self._highest = 0
+        """The highest position that was leased, apart from replays."""
+        self._rescan_through = 0
+        """How far a former selector or leader is known to have scanned. A rescan lasts while `scanned` is below it."""
 
     def next_generation(self, state: SubscriptionState) -> Delivery:
         """Return a new `Delivery` for use after the subscription is reset, with the same consumers and no leases."""
@@ -101,15 +102,15 @@ class Delivery:
         self.is_replaced = True
         return new
 
-    def block(self, blocked: Mapping[str, int]) -> None:
-        """Set the number of parked events in each stream. Call this only when no changes await replication."""
+    def block(self, blocked: Mapping[str, Blockage]) -> None:
+        """Set which streams have parked events. Call this only when no changes await replication."""
         self._events.parked = ParkedStreams(blocked, self._window)
 
     def park_blocked(self) -> None:
         """Park the loaded events that still await delivery, if their stream is blocked by an earlier parked event."""
         parked = self._events.parked
         for item in list(self._window):
-            if item.state in (READY, WAITING) and not item.replay and parked.blocks(item.stream_id):
+            if item.state in (READY, WAITING) and not item.replay and parked.holds_back(item):
                 self._events.park(item, BEHIND_PARKED, joins=parked.joins(item.stream_id))
 
     def change(self, options: SubscriptionOptions) -> None:
@@ -233,7 +234,7 @@ class Delivery:
 
     def _offer(self, row: Row) -> None:
         item = self._admit(row)
-        if self.options.ordered and self._events.parked.blocks(item.stream_id):
+        if self.options.ordered and self._events.parked.holds_back(item):
             self._events.park(item, BEHIND_PARKED, joins=self._events.parked.joins(item.stream_id))
         elif item.maybe_poison and item.failures > self.options.max_retries:
             self._events.park_stream_from(item, NODE_STOPPED)
@@ -266,6 +267,9 @@ class Delivery:
                 item = Item(position, stream_id, -1, failures)
                 item.replay = True
                 item.maybe_poison = position <= self._maybe_poison_replays_through
+                if self.options.ordered:
+                    # Earlier events of the stream may be unsettled, and a new leader may not have read them yet.
+                    self._rescan_through = max(self._rescan_through, position)
                 self._split_ranges()
                 self._events.add(item)
                 self._honour_extension(item)
@@ -304,7 +308,7 @@ class Delivery:
         while len(taken) < count:
             item = self._events.ready_queues.first(consumer)
             if item is None or (self.scanned < item.position <= rescanned and (ordered or not item.queued)):
-                break  # `rescan` may still find events that must be delivered before this one.
+                break  # The rescan may still find events that must be delivered before this one.
             if item.pending_failure and self._events.count_failure(item):
                 continue
             if item.maybe_poison and self.in_flight and item.needs_isolation(self.options.max_retries):

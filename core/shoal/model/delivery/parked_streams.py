@@ -3,20 +3,40 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
+from typing import NamedTuple
 
-from shoal.model.delivery.window import Item
+from shoal.model.delivery.window import SETTLING, Item
+
+
+class Blockage(NamedTuple):
+    """How many events of one stream are parked, and the position of the first."""
+
+    events: int
+    first: int
+
+
+def blockages(parked: Iterable[tuple[str, int]]) -> dict[str, Blockage]:
+    """Group parked events, each given as (stream id, position), by their stream."""
+    found: dict[str, Blockage] = {}
+    for stream_id, position in parked:
+        events, first = found.get(stream_id, (0, position))
+        found[stream_id] = Blockage(events + 1, min(first, position))
+    return found
 
 
 class ParkedStreams:
     """Counts the parked events of each stream, including those whose parking is not replicated yet.
 
-    - A stream with parked events is *blocked*: its later events are parked too.
+    - A stream with parked events is *blocked*: its later events are parked too. Its earlier events are not.
     - If all parked events of a stream are being replayed, a later event *joins* the replay.
     - The replay of a stream *stops* when a replayed event is parked again.
     """
 
-    def __init__(self, totals: Mapping[str, int], window: Iterable[Item] = ()) -> None:
-        self._counts = {stream_id: (total, 0) for stream_id, total in totals.items()}
+    def __init__(self, blocked: Mapping[str, Blockage], window: Iterable[Item] = ()) -> None:
+        self._counts = {stream_id: (each.events, 0) for stream_id, each in blocked.items()}
+        """For each blocked stream, how many events are parked, and how many of those are being replayed."""
+        self._first = {stream_id: each.first for stream_id, each in blocked.items()}
+        """For each blocked stream, the lowest position that was parked since it became blocked."""
         self._joined: set[int] = set()
         self._stopped: set[str] = set()
         self.skipping: dict[int, str] = {}
@@ -28,6 +48,13 @@ class ParkedStreams:
     def blocks(self, stream_id: str) -> bool:
         """Whether the stream has parked events."""
         return stream_id in self._counts
+
+    def holds_back(self, item: Item) -> bool:
+        """Whether an event must be parked because an earlier event of its stream is."""
+        if not self.blocks(item.stream_id) or item.position < self._first[item.stream_id]:
+            return False
+        # An event in the middle of a replay waits in its place. If it were parked, the rest would overtake it.
+        return not any(each.replay and each.state != SETTLING for each in item.later())
 
     def stops(self, stream_id: str) -> bool:
         """Return whether the replay of the stream has stopped because a replayed event was parked again."""
@@ -51,7 +78,7 @@ class ParkedStreams:
             self._stopped.add(item.stream_id)
             self._count(item.stream_id, 0, -1)
         else:
-            self._count(item.stream_id, 1, int(joins))
+            self._add(item, replaying=joins)
             if joins:
                 self._joined.add(item.position)
 
@@ -59,7 +86,7 @@ class ParkedStreams:
         """Undo the bookkeeping for parking or settling an event, after that change failed to replicate."""
         if not was_parked:
             if item.replay:
-                self._count(item.stream_id, 1, 1)
+                self._add(item, replaying=True)
         elif item.replay:
             self._stopped.discard(item.stream_id)
             self._count(item.stream_id, 0, 1)
@@ -90,7 +117,12 @@ class ParkedStreams:
         """Forget a stream that was deleted together with its parked events."""
         self.skipping = {at: each for at, each in self.skipping.items() if each != stream_id}
         self._counts.pop(stream_id, None)
+        self._first.pop(stream_id, None)
         self._stopped.discard(stream_id)
+
+    def _add(self, item: Item, *, replaying: bool) -> None:
+        self._first[item.stream_id] = min(item.position, self._first.get(item.stream_id, item.position))
+        self._count(item.stream_id, 1, int(replaying))
 
     def _count(self, stream_id: str, more: int, more_replaying: int) -> None:
         total, replaying = self._counts.get(stream_id, (0, 0))
@@ -100,3 +132,4 @@ class ParkedStreams:
         else:
             # `total` can be negative if the `ordered` option was just enabled and the counts are not loaded yet.
             self._counts.pop(stream_id, None)
+            self._first.pop(stream_id, None)

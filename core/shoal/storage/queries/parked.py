@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections import Counter
 from collections.abc import Sequence
 from typing import Any
 
 import apsw
 
+from shoal.model.delivery.parked_streams import Blockage, blockages
 from shoal.model.rows import Row
 from shoal.storage.extents import (
     Extent,
@@ -140,7 +140,8 @@ def parked_among(connection: apsw.Connection, name: str, positions: Sequence[int
 
 
 @reads(no_payloads)
-def parked_streams(connection: apsw.Connection, name: str) -> dict[str, int]:
-    """Map each stream to the number of its events that subscription `name` has parked."""
-    rows = connection.execute("SELECT stream FROM parked WHERE subscription = ?", (name,))
-    return Counter(stream for (stream,) in rows)
+def parked_streams(connection: apsw.Connection, name: str) -> dict[str, Blockage]:
+    """Describe the events of each stream that subscription `name` has parked."""
+    return blockages(
+        connection.execute("SELECT stream, position FROM parked WHERE subscription = ?", (name,))
+    )

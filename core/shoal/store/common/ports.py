@@ -8,6 +8,7 @@ from typing import Any, NamedTuple, Protocol, TypeVar, TypeVarTuple
 
 import msgspec
 
+from shoal.model.delivery.parked_streams import Blockage
 from shoal.model.delivery.selectors import Selector
 from shoal.model.machine.commands import CatalogCommand, Definition, RollUpRow
 from shoal.model.machine.head import Head
@@ -587,8 +588,8 @@ class Queries(Protocol):
     def parked_among(self, connection: Any, name: str, positions: Sequence[int]) -> list[int]:
         """Return those of `positions` that the subscription `name` has parked."""
 
-    def parked_streams(self, connection: Any, name: str) -> dict[str, int]:
-        """Map each stream id to the number of its events that the subscription has parked."""
+    def parked_streams(self, connection: Any, name: str) -> dict[str, Blockage]:
+        """Describe the events of each stream that the subscription has parked."""
 
     def events_at(
         self, connection: Any, positions: Iterable[int], max_bytes: int

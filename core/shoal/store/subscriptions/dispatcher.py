@@ -18,6 +18,7 @@ from shoal.base.text import escape_controls
 from shoal.errors import LeaseExpired, NotFound, ShoalError
 from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.lease_tokens import Lease, read_lease
+from shoal.model.delivery.parked_streams import Blockage
 from shoal.model.machine.commands import ExtendLeases, Settle
 from shoal.model.machine.feature_levels import EXTENSIONS_SHARED
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionState, subscription_not_found
@@ -53,7 +54,7 @@ class Dispatcher:
         state: SubscriptionState,
         *,
         resumed: bool,
-        blocked: dict[str, int],
+        blocked: dict[str, Blockage],
         extended: dict[int, int],
         is_awaited: Callable[[], bool],
     ) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from shoal.errors import InvalidRequest
+from shoal.model.delivery.parked_streams import Blockage
 from shoal.model.machine.commands import ReplayParked
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.store.common.checks import check_range
@@ -54,8 +55,8 @@ async def require_first_of_stream(context: StoreContext, name: str, position: in
         )
 
 
-async def blocked_streams(context: StoreContext, name: str) -> dict[str, int]:
-    """Map each stream to the number of its events that the subscription has parked."""
+async def blocked_streams(context: StoreContext, name: str) -> dict[str, Blockage]:
+    """Describe the events of each stream that the subscription has parked."""
 
     def version() -> tuple[int, int | None]:
         state = context.memory.subscriptions.get(name)

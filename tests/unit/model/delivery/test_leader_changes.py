@@ -410,3 +410,19 @@ def test_only_the_first_event_of_an_expired_batch_counts_as_failed() -> None:
     assert bench.lease() == [2, 3]
     bench.settle()
     assert bench.parked() == [1]
+
+
+def test_an_unsettled_event_between_replayed_ones_keeps_its_place() -> None:
+    """The checkpoint has overtaken event 1, which is therefore stored as replayed. Event 2 is not parked."""
+    bench = Bench("aaa", ordered=True)
+    bench.lease()
+    bench.nack(3, action="park")
+    bench.delivery._events.overtake_unsettled(1)
+    bench.settle()
+    bench.replay()
+    assert bench.parked() == [1, 3]
+    bench.restart()
+    assert bench.lease(count=2) == [1, 2]
+    bench.ack(1, 2)
+    bench.settle()
+    assert bench.lease() == [3]

@@ -258,7 +258,7 @@ def test_queries_return_parked_positions_replaying_events_and_counts(full):
     assert queries.parked_positions(full, "a", 2, 3) == [6, 10, 14]
     assert queries.replaying(full, "a", 4, 2) == [(8, "s", 2), (12, "t", 2)]
     assert (queries.parked_count(full, "a"), queries.parked_count(full, "none")) == (10, 0)
-    assert queries.parked_streams(full, "a") == {"s": 5, "t": 5}
+    assert queries.parked_streams(full, "a") == {"s": (5, 2), "t": (5, 12)}
 
 
 def test_events_at_positions_are_those_that_can_be_read_in_order(store):
