@@ -151,6 +151,7 @@ async def _keep_input(commit: str, environ: Mapping[str, str], folder: Path) -> 
                 "url": f"mqtt://ada:secret@127.0.0.1:{refusing.getsockname()[1]}",
                 "topics": ["home/#"],
                 "exclude": ["home/debug/#"],
+                "stream_template": "home/{data.id}",
                 "time_field": "time",
                 "time_zone": "UTC",
                 "max_message_bytes": 1_000,

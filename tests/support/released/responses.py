@@ -38,6 +38,7 @@ async def get_response(session: aiohttp.ClientSession, url: str, path: str) -> A
                 del output["status"]  # It describes the running process, and is not stored.
         if path == "/v1/alarms" and response.status == 200:
             for alarm in body["alarms"]:
+                alarm.pop("mutes", None)  # The mutes of a recording have ended by the time it is read.
                 if "has been silent since" in (alarm.get("warning") or ""):
                     alarm["warning"] = None  # The sensors of a recording have been silent ever since.
         return [response.status, body if response.status == 200 else body["code"]]

@@ -113,6 +113,7 @@ async def write_first_run(writer: Writer) -> None:
     await _use_level_five(writer, 1)
     await _use_level_six(writer, 1)
     await _use_level_seven(writer, 1)
+    await _use_level_eight(writer, 1)
 
 
 async def write_second_run(writer: Writer) -> None:
@@ -136,6 +137,7 @@ async def write_second_run(writer: Writer) -> None:
     await _use_level_five(writer, 2)
     await _use_level_six(writer, 2)
     await _use_level_seven(writer, 2)
+    await _use_level_eight(writer, 2)
 
 
 async def _use_level_two(writer: Writer, run: int) -> None:
@@ -238,6 +240,15 @@ async def _use_level_seven(writer: Writer, run: int) -> None:
     """Exempts an alarm from the default targets. The targets themselves are recorded with the other secrets."""
     condition = {"kind": "value", "field": "celsius", "stream": f"imported-{run}", "below": -90}
     await writer.call("PUT", f"alarms/cold-{run}", {"condition": condition, "notify": ["none"]})
+
+
+async def _use_level_eight(writer: Writer, run: int) -> None:
+    """Uses reminders and mutes. A stream template with a field is recorded with the input."""
+    stream_id = f"imported-{run}"
+    condition = {"kind": "value", "field": "celsius", "stream": stream_id, "above": 95}
+    await writer.call("PUT", f"alarms/muted-{run}", {"condition": condition, "remind_ms": 3_600_000})
+    for subject in (None, stream_id):
+        await writer.call("PUT", f"alarms/muted-{run}/mute", {"for_ms": 7_200_000, "subject": subject})
 
 
 async def _append_every_kind(writer: Writer) -> None:
