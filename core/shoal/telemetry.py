@@ -135,6 +135,7 @@ def attach(
     InvalidRequest for an unknown event.
     """
     if callable(events):
+        # This is the short form: `events` holds the handler, and `fn` holds a `config` that was passed by position.
         events, fn, config = None, events, config if fn is None else fn
     if not callable(fn) or iscoroutinefunction(fn):
         raise InvalidRequest("the handler must be a plain function, not `async def`", pointer="fn")

@@ -130,6 +130,7 @@ class DeviceApi:
         try:
             body = await self._bodies.read(request, share)
         finally:
+            # Give the memory back to the budget, which thus limits only the bodies that are still arriving.
             share.keep(0)
         if route.body is None and body:
             raise InvalidRequest("this request takes no body")
@@ -137,6 +138,7 @@ class DeviceApi:
             body = decode(body, request.headers.get("Content-Type"), route.body.type, _LIMITS)
         handler = self._handlers[route.method, route.path.removeprefix(PREFIX)]
         result = await handler(Request(ids, params.parse(route.query, query), body, request.headers))
+        # Each of these routes declares exactly one status code.
         (status,) = route.responses
         if result is None:
             return web.Response(status=status)
@@ -198,6 +200,7 @@ class DeviceApi:
     async def _order(
         self, start: Callable[[Any, SystemStatus, UpdateStatus | None], None], request: Request
     ) -> None:
+        """Ask for a salvage or a restore. `start` checks the request, and leaves an order that init carries out."""
         system = await system_status(self._paths)
         updater = await self._updates.updater_if_any(system)
         update = None if updater is None else updater.status()

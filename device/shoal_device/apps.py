@@ -29,11 +29,13 @@ MAX_ENTRIES: Final = 20_000
 _MAX_DEPTH: Final = 32
 _BLOCK_BYTES: Final = 4096
 _EXTENSION: Final = re.compile(r".+\.cpython-3([0-9]+)-.+\.so")
+"""Matches a compiled module such as `x.cpython-311-aarch64-linux-gnu.so`, and captures Python's minor version."""
 
 
 def installed(paths: BoardPaths) -> str | None:
     """Return the SHA-256 of the installed program's archive, or None if no program is installed."""
     try:
+        # The link points to a directory that `install` has named `<SHA-256>-<random suffix>`.
         return paths.current_app.readlink().name.partition("-")[0]
     except FileNotFoundError:
         return None
@@ -50,6 +52,7 @@ def _compiled_packages(directory: Path) -> dict[str, str]:
     for folder, _, names in os.walk(directory):
         for extension in filter(None, map(_EXTENSION.fullmatch, names)):
             path = Path(folder, extension[0]).relative_to(directory).as_posix().removeprefix(".packages/")
+            # The package is the top folder, or the module itself if it lies at the top.
             found[path.partition("/")[0].partition(".cpython-")[0]] = f"3.{extension[1]}"
     return found
 
@@ -136,6 +139,7 @@ def _checked_size(entries: list[ZipInfo]) -> int:
             raise InvalidRequest(
                 f"{name!r} must be a path inside the program, at most {_MAX_DEPTH} levels deep"
             )
+        # The upper 16 bits hold the Unix mode. The file type is 0 if the archive does not record it.
         if stat.S_IFMT(entry.external_attr >> 16) not in {0, stat.S_IFREG, stat.S_IFDIR}:
             raise InvalidRequest(f"{name!r} is a link or a special file: send only files and directories")
         if entry.compress_type not in {ZIP_STORED, ZIP_DEFLATED} or entry.header_offset < 0:

@@ -30,7 +30,7 @@ ANNOUNCEMENTS: Final = (
     "tasmota/discovery/#",
     "zigbee2mqtt/bridge/devices",
 )
-"""Discovery reads these topics, and they are no readings."""
+"""The topics on which sensors describe themselves. Discovery reads them, but they are not stored as readings."""
 
 
 class BrokerInput:
@@ -52,6 +52,7 @@ class BrokerInput:
         activates that level, because that would prevent a rollback. Raises ShoalError, OSError, ValueError.
         """
         settings, applied = await asyncio.to_thread(self._read)
+        # A restore deletes the file with the applied URL, so that the input is set up again.
         if self._done and applied:
             return
         if settings is not None and (settings.mqtt_password is not None or applied):
@@ -99,6 +100,7 @@ async def _define(store: RemoteStore, name: str, url: str, *, url_changed: bool)
         # operator wants to keep.
         streams = f"{name}/*"
         patterns = [policy.pattern for policy in await store.retention.list()]
+        # Look for a policy for some of these streams (`NAME/kitchen`), or for all of them (`*`).
         if not any(each.startswith(f"{name}/") or compile_wildcard(each)(streams) for each in patterns):
             await store.retention.set(streams, max_bytes=KEPT_BYTES)
         discovers = (await store.ask("GET", "/v1/cluster/level"))["confirmed"] >= DISCOVERY

@@ -15,11 +15,13 @@ import psutil
 from shoal_device.paths import BoardPaths
 
 GROUP: Final = ("224.0.0.251", 5353)
+# The types of DNS records.
 _A = 1
 _AAAA = 28
 _NSEC = 47
 _ANY = 255
 _HEADER: Final = struct.Struct("!6H")
+"""A DNS header: id, flags, and the numbers of questions, answers, authority records and additional records."""
 _MAX_QUESTIONS: Final = 64
 _MAX_LABELS: Final = 64
 
@@ -55,6 +57,7 @@ def _read_name(packet: bytes, offset: int) -> tuple[bytes, int]:
     for _ in range(_MAX_LABELS):
         length = packet[offset]
         if length >= 0xC0:
+            # This is a pointer of two bytes, whose low 14 bits give the offset of the rest of the name.
             end = end or offset + 2
             offset = (length & 0x3F) << 8 | packet[offset + 1]
             continue
@@ -71,10 +74,12 @@ def response(name: bytes, addresses: Sequence[str], query_id: int = 0, question:
     Pass `question` when responding to a unicast resolver, which expects its question to be echoed.
     """
     record_class, ttl_s = (1, 10) if question else (0x8001, 120)  # class IN (1), plus mDNS's cache-flush bit
+    # The NSEC record ends with a bitmap of the types that the name has, in which only A is set.
     records = [*((_A, socket.inet_aton(address)) for address in addresses), (_NSEC, name + b"\0\x01\x40")]
     body = b"".join(
         name + struct.pack("!HHIH", kind, record_class, ttl_s, len(data)) + data for kind, data in records
     )
+    # The flags 0x8400 mean an authoritative response.
     return _HEADER.pack(query_id, 0x8400, bool(question), len(addresses), 0, 1) + question + body
 
 
@@ -152,6 +157,7 @@ class _Protocol(asyncio.DatagramProtocol):
         question = question_about(self._name, data)
         if question is None or cast("asyncio.WriteTransport", self._transport).get_write_buffer_size():
             return
+        # An mDNS client asks from port 5353 and gets a multicast. An ordinary resolver gets a direct response.
         if addr[1] == GROUP[1]:
             self._announce()
         else:

@@ -135,6 +135,7 @@ class OccurredAtFallback:
         self._clock = clock
         self._without_until_ms: int | None = None
         self._sent_without: str | None = None
+        """The id of the first event in the latest batch that was sent without `occurred_at`."""
 
     async def append(self, stream_id: str, expected_version: int, events: Sequence[NewEvent]) -> int:
         """Append through the wrapped sink."""
@@ -216,6 +217,7 @@ class Monitor:
             self._put(MEASURED, measured(now, before, wall.epoch_us), wall)
             before = now
             now_ms = clock.monotonic_ms()
+            # Advance by as many intervals as it takes to reach the present, and at least one. `-(-a // b)` rounds up.
             due_ms += interval_ms * max(1, -(-(now_ms - due_ms) // interval_ms))
 
     def _put(self, event_type: str, data: dict[str, Any], wall: WallReading) -> None:

@@ -63,6 +63,7 @@ class RepairPort:
         self._report = report
         self._authenticator = Authenticator(TokenFile(paths.store), needs_tokens=True)
         self._ready_s: float | None = None
+        """When the store was last seen ready, or else the time of the first `update`."""
         self._reason = ""
         self._listening: AsyncExitStack | None = None
 
@@ -113,6 +114,7 @@ class RepairPort:
             self._report(f"the repair port cannot use the store's settings: {error}")
         keys = self._paths.keys
         http = config.HttpConfig()
+        # If both certificates exist, the one for HTTPS wins, because it comes last.
         for prefix in ("", "https-"):
             if (keys / f"{prefix}cert.pem").exists():
                 http = config.HttpConfig(

@@ -102,6 +102,7 @@ class Summaries:
     def _reset(self) -> None:
         """Discard the in-memory state. The next poll resumes after the last stored one-minute summary of readings."""
         self._next: int | None = None
+        """The version of the next reading to summarise, or None until `_resume` has found it."""
         self._minutes = Minutes(self._readings_id)
         self._readings_saved = PeriodicSnapshots(self._store, self._readings_id, READINGS_PER_SNAPSHOT)
         self._minutes_saved = PeriodicSnapshots(self._store, self._minutes_id, SUMMARIES_PER_SNAPSHOT)
@@ -168,5 +169,6 @@ class Summaries:
         except EventDeleted:
             if len(summaries) == 1:
                 return None
+        # One deleted summary makes the store refuse the whole batch, so send them one by one.
         versions = [await self._append([summary]) for summary in summaries]
         return max((version for version in versions if version is not None), default=None)

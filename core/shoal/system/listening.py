@@ -32,6 +32,7 @@ async def bind_address(address: str) -> list[socket.socket]:
     found = await asyncio.get_running_loop().getaddrinfo(
         host, port, type=socket.SOCK_STREAM, flags=socket.AI_PASSIVE
     )
+    # Keep the family and the socket address of each result, without duplicates.
     endpoints = list(dict.fromkeys((each[0], each[4]) for each in found))
     bound = _bind(endpoints, missing=False)
     if not bound:

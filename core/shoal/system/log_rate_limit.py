@@ -30,11 +30,16 @@ _NUMBERS: Final = re.compile(r"(?<![\w-])[0-9]+(?![\w-])")
 @dataclass(slots=True)
 class _Repeats(Generic[T]):
     times: int = 0
+    """How often the message was logged."""
     pause_s: float = PAUSE_S_MIN
+    """The length of the next pause."""
     suppressed: int = 0
     last: T | None = None
+    """The latest suppressed record, or None if none is waiting to be reported."""
     last_s: float = 0.0
+    """When the message last occurred, whether it was logged or not."""
     until_s: float = 0.0
+    """The message is suppressed until this time."""
 
 
 class LogRateLimiter(Generic[T]):

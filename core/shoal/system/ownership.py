@@ -116,4 +116,5 @@ def remedy(error: Exception) -> str:
         return ""
     file = Path(os.fsdecode(error.filename))
     chown = f"chown --reference={file.parent} {file}"
+    # `fitting` picks the second text if this process runs on a shoal card.
     return f"{file} belongs to another user: " + fitting(f"sudo {chown}", card=f"over SSH, run {chown}")

@@ -22,6 +22,7 @@ def open_standard_files() -> None:
 
     Otherwise the next file that is opened gets that descriptor, and printed text goes into that file.
     """
+    # A new file gets the lowest free descriptor, so this fills each gap among 0, 1 and 2.
     while (descriptor := open_file(os.devnull, os.O_RDWR)) <= STDERR:
         pass
     os.close(descriptor)

@@ -58,6 +58,8 @@ class ClockLoop:
         self._timers: list[_Timer] = []
         self._waiting: dict[Callable[[], object], _Outcome] = {}
         self._host: asyncio.AbstractEventLoop | None = None
+        """The event loop that used the store last, on which the callbacks run."""
+        # The alarm is a real timer on that event loop, set for the earliest of `_timers`.
         self._alarm: asyncio.TimerHandle | None = None
         self._running = False
         self.moved: Callable[[], None] = lambda: None
@@ -78,6 +80,7 @@ class ClockLoop:
 
     def create_future(self) -> asyncio.Future[Any]:
         self.follow()
+        # `_running` is true inside `_run_due`, so the caller is then one of the callbacks and not a task.
         return _Outcome(self._waiting) if self._running else asyncio.get_running_loop().create_future()
 
     def create_task(self, work: Coroutine[Any, Any, T], /) -> asyncio.Task[T]:
@@ -95,7 +98,10 @@ class ClockLoop:
             self._run_soon()
 
     def catch_up(self) -> None:
-        """If a timer is due, run it now. Otherwise queued commands stay queued, so that writers can conflict."""
+        """Run everything that is due, but only if that includes a timer.
+
+        Otherwise the queued commands stay queued, so that concurrent writers in a test can still conflict.
+        """
         now_ms = self._clock.monotonic_ms()
         if any(timer.due_ms <= now_ms for timer in self._timers):
             self._run_due()

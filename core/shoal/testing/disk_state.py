@@ -13,11 +13,15 @@ class DiskState:
     """Replays a write log entry by entry."""
 
     def __init__(self) -> None:
+        # The durable bytes of each file, and the operations on it since its last sync, by the file's id.
         self.contents: dict[int, bytearray] = {}
         self.unsynced: dict[int, list[Write | Resize]] = {}
+        # The durable names, and the changes to them that no directory sync has covered yet.
         self.tree: Tree = {ROOT: {}}
         self.changes: list[Change] = []
+        # The values of the `Note` entries so far.
         self.marks: list[object] = []
+        # The latest (parent, name) of each file and directory, whether durable or not.
         self._places: dict[int, tuple[int, str]] = {}
 
     def advance(self, entry: Entry) -> None:

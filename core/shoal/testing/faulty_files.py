@@ -55,6 +55,7 @@ class FaultyFiles:
         self._files = files or RealFiles()
         self._sleep = sleep
         self._stalled = 0
+        """The value of `DiskFaults.stall` that caused the latest stall."""
 
     def create(self, path: Path) -> int:
         self._may_fail("create", grows=True)

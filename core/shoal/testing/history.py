@@ -31,6 +31,7 @@ class HistoryEvent(msgspec.Struct, frozen=True):
     stream_id: str
     event_id: str
     content: str = ""
+    """Stands for the event's content when events are compared. The lab uses a digest of the type and the data."""
     version: int = -1
     position: int = 0
 

@@ -28,6 +28,7 @@ class RecordingFiles:
         self._recorder = recorder
         self._real = RealFiles()
         self._open: dict[int, int] = {}
+        """Maps each open file descriptor to the file's id in the write log."""
 
     def create(self, path: Path) -> int:
         with self._recorder.lock:
@@ -86,6 +87,7 @@ class RecordingFiles:
     def unlink(self, path: Path) -> None:
         with self._recorder.lock:
             self._real.unlink(path)
+            # SQLite's shared-memory file is never recorded, so the log has no name to remove.
             if not path.name.endswith("-shm"):
                 self._recorder.unlink(path)
 

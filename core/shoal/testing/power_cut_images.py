@@ -29,6 +29,7 @@ class Decision(NamedTuple):
 
     path: str
     fate: Fate
+    """The rule that chose the surviving changes, such as "lost" (none) or "kept" (all)."""
     kept: int
     total: int
     size: int | None
@@ -67,6 +68,8 @@ def images(log: WriteLog, target: Path, count: int, seed: int) -> Iterator[Image
     state = DiskState()
     done = 0
     for number in range(count):
+        # Divide the cuts into `count` equal parts, and take a random one from each. They never go backwards, so one
+        # replay of the log serves all images.
         cut = cuts[int((number + rng.random()) * len(cuts) / count)]
         for entry in log.entries[done:cut]:
             state.advance(entry)
@@ -103,6 +106,7 @@ class _Builder:
         self._tree = self._names()
 
     def _names(self) -> Tree:
+        """Return the directory tree after the cut: the durable names, with the unsynced changes that survive."""
         state = self._state
         if not state.changes:
             return state.tree

@@ -23,6 +23,7 @@ class RecordingVFS(apsw.VFS):
     def __init__(self, recorder: Recorder) -> None:
         self.name = f"shoal-power-cut-{next(_names)}"
         self._recorder = recorder
+        # Here and below, the name "" stands for SQLite's default VFS, which does the real I/O.
         super().__init__(self.name, "")
 
     def xOpen(self, name: str | apsw.URIFilename | None, flags: list[int]) -> apsw.VFSFile:  # noqa: N802

@@ -101,6 +101,7 @@ class WriteLog:
 class _Node:
     id: int
     content: bytearray | None
+    """None for a directory."""
     children: dict[str, _Node] = field(default_factory=dict)
 
 
@@ -172,6 +173,7 @@ class Recorder:
             content.extend(bytes(offset - len(content)))
         content[offset:end] = data
         first = offset - offset % SECTOR
+        # `n + -n % SECTOR` rounds n up to a whole number of sectors.
         sectors = bytes(content[first : end + -end % SECTOR])
         padded = sectors.ljust(len(sectors) + -len(sectors) % SECTOR, b"\0")
         self.log.entries.append(Write(node, first, padded, len(content)))

@@ -58,6 +58,8 @@ class ApprovedDisk:
         self._mounts = mounts
         self._lock = threading.Lock()
         self._mounted: Volume | None = None
+        # The volumes that were attached at the last attempt to mount. While they stay the same, the next attempt waits
+        # until the time `_retry_s`.
         self._tried: list[Volume] | None = None
         self._retry_s = 0.0
         self.problem: str | None = None
@@ -68,6 +70,7 @@ class ApprovedDisk:
         with self._locked():
             approval = self._approval()
             disks = tuple(map(describe, attached(self._paths)))
+            # The approved id is reported as "" if its record is damaged, and as None if no disk is approved.
             unreadable = "" if self._paths.disk_approval.exists() else None
             return UsbDisks(disks, unreadable if approval is None else approval.id, self.problem)
 
@@ -143,6 +146,7 @@ class ApprovedDisk:
         return problem
 
     def _give_to_node(self, volume: Volume, approval: _Approval) -> bool:
+        """Mount the disk's folder `shoal` for the node. Return False if the disk lacks the key."""
         with self._opened(volume, writable=True) as top:
             if not _has_key(top, approval):  # another disk has taken the device's name meanwhile
                 return False
@@ -153,6 +157,7 @@ class ApprovedDisk:
         return True
 
     def _prepare(self, top: Path) -> None:
+        """Create the folders for backups and archives, with the marker that tells them from an empty mount point."""
         # Imported late, because the agent runs all the time and rarely needs the storage code.
         from shoal.storage.disk.marked import MARKER
 

@@ -81,6 +81,7 @@ class Broker:
         salt = os.urandom(12)
         hashed = hashlib.pbkdf2_hmac("sha512", password.encode(), salt, _HASH_ROUNDS)
         passwords.touch(0o600)
+        # In Mosquitto's password file, `$7$` stands for PBKDF2 with SHA-512.
         passwords.write_text(
             f"{MQTT_USER}:$7${_HASH_ROUNDS}${b64encode(salt).decode()}${b64encode(hashed).decode()}\n"
         )

@@ -19,9 +19,12 @@ counts as full after those 32 MiB are freed.
 """
 
 _TABLE: Final = 446
+"""The offset of the four partition entries in the sector of a partition table."""
 _ENTRY: Final = struct.Struct("<8sII")  # flags and type, first sector, number of sectors
 _MBR_LIMIT: Final = 2**32 * SECTOR - ERASE_BLOCK
+"""An MBR counts sectors in 32 bits, so the part of a card beyond this size stays unused."""
 _FSCK_UNCORRECTED: Final = 4
+"""A lower exit code of e2fsck means that it found no errors, or has corrected them all."""
 
 
 class Kernel(Protocol):
@@ -58,6 +61,8 @@ def grow(card: Card, card_size: int, data: Partition) -> int:
     end = min(card_size, _MBR_LIMIT) // ERASE_BLOCK * ERASE_BLOCK
     if end < data.offset + data.size:
         raise OSError("the card is smaller than its image")
+    # Follow the chain of logical partitions, each of which has its own table. Entry 0 locates the partition, relative
+    # to that table. Entry 1 locates the next table, relative to the extended partition.
     extended = table = _first_sector(card, 0, EXTENDED_PARTITION - 1)
     for _ in range(data.number - EXTENDED_PARTITION - 1):
         table = extended + _first_sector(card, table, 1)
@@ -74,6 +79,7 @@ def mount(data: Partition, directory: Path, kernel: Kernel) -> None:
     command = ("mount", "-t", "ext4", data.device, str(directory), "-o")
     intact = 0 <= kernel.run("/sbin/e2fsck", "-p", data.device) < _FSCK_UNCORRECTED
     if not intact or kernel.run(*command, "noatime,nosuid,nodev,errors=remount-ro") != 0:
+        # Without `noload`, even a read-only mount would write to the card, to replay ext4's journal.
         kernel.run(*command, "ro,noload,nosuid,nodev")
 
 
@@ -88,6 +94,7 @@ def state_of(directory: Path) -> DataState:
 
 
 def _first_sector(card: Card, table: int, index: int) -> int:
+    """Return the start that entry `index` records, in the partition table at sector number `table`."""
     sector = card.read(table * SECTOR, SECTOR)
     if sector[510:] != b"\x55\xaa":
         raise OSError("the partition table is damaged")

@@ -15,6 +15,7 @@ from shoal_device.logs import log_tail
 from shoal_device.paths import BoardPaths
 
 TRIAL_STARTS: Final = 3
+"""New firmware fails its trial once the store or the agent has ended this many times."""
 START_S: Final = 180.0
 """Extra time for the store to become ready after a start. On a slow board, even loading Python is slow."""
 Action = Literal["none", "restart-store", "reset-board"]
@@ -98,15 +99,18 @@ class StoreHealth:
         if store is None or store.pid is None:
             heartbeat.ended(uptime_s)
         ready_s = heartbeat.ready_since_s
+        # After an hour of being ready, earlier resets no longer count towards `RESET_LIMIT`.
         if ready_s is not None and uptime_s - ready_s > WINDOW_S:
             with self._problems.trying("write its crash notes"):
                 notes.start_counting_again()
+        # How the store last ended, such as "exit code 2". It counts only until the store is ready again.
         failure = store.last_exit if store is not None and ready_s is None else None
         too_many = notes.too_many(self._release.version)
         self._report(data, failure, too_many=too_many)
         card_stops_store = data in {"read-only", "missing"} or (data == "full" and failure is not None)
         self.repair = store is None or too_many or card_stops_store or failure == _CONFIGURATION_REFUSED
-        if store is None:  # the time of a salvage must not count against the start that follows it
+        if store is None:
+            # The store is also absent during a salvage, whose time must not count against the start that follows it.
             heartbeat.expect_start(uptime_s)
         if not heartbeat.is_overdue(uptime_s):
             return "none"

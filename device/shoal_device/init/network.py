@@ -14,6 +14,7 @@ from shoal_device.init.processes import Service
 from shoal_device.paths import BoardPaths
 
 _GET_ADDRESS: Final = 0x8915
+"""Linux's ioctl SIOCGIFADDR. It fills a `struct ifreq` of 40 bytes, with the IPv4 address at offset 20."""
 _WIFI_ADVICE: Final = (
     "Check the SSID, password, country and signal. Wi-Fi must allow WPA2 without protected management frames."
 )
@@ -41,6 +42,7 @@ def network_services(paths: BoardPaths, settings: Provisioning) -> dict[str, Ser
     """Return the network services for the interfaces that exist now. A USB adapter may appear later."""
     services = {"time": Service(("chronyd", "-d", "-u", "chrony", "-f", "/etc/chrony.conf"))}
     if settings.ssh_keys:
+        # Stay in the foreground (-F), log to stderr (-E), create missing host keys (-R) and refuse passwords (-s).
         services["ssh"] = Service(("dropbear", "-F", "-E", "-R", "-s"))
     for name in interfaces(paths):
         if name.startswith("wl"):

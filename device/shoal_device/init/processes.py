@@ -43,6 +43,7 @@ class _Supervised:
     """The time at which the running process started, or at which the stopped process is due to start."""
     failures: int = 0
     kill_s: float | None = None
+    """When the process gets SIGKILL, or None if it has not been asked to stop."""
     last_exit: str | None = None
 
 
@@ -101,6 +102,8 @@ class Processes:
     def reap_orphans(self) -> None:
         """Reap the exited processes that the kernel reparented to init."""
         own = {status.pid for status in self.status().values()}
+        # WNOWAIT looks at an exited child without reaping it. The loop ends at a service's own process, because
+        # `reconcile` still needs its exit code.
         with suppress(ChildProcessError):
             while (
                 ended := os.waitid(os.P_ALL, 0, os.WEXITED | os.WNOHANG | os.WNOWAIT)

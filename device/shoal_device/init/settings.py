@@ -42,8 +42,9 @@ def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
     credentials = pending or Credentials()
     tokens = TokenFile(paths.store)
     owner = _new_owner(card, layout, paths)
+    # True if the waiting credentials came from `--new-credentials`, and so replace the board's own.
     replaces = any(token.id == owner for token in credentials.tokens)
-    # With a new authority, a board that has got other members since it was flashed would be cut off from them.
+    # A board that has had other members keeps its cluster's keys, because a new authority would cut it off from them.
     kept = _CLUSTER_FILES if replaces and load_peers(paths.store) else ()
     for name in get_args(KeyFile):
         if name in kept:
@@ -72,6 +73,7 @@ def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
 
 
 def _new_owner(card: Card, layout: Layout, paths: BoardPaths) -> str:
+    """Return the id of the admin token that `--new-credentials` has made, or "" if there is none."""
     try:
         found = read_record(card, layout.blocks["provisioning"], Provisioning)
     except ValueError:  # init has reported the damage
@@ -81,11 +83,12 @@ def _new_owner(card: Card, layout: Layout, paths: BoardPaths) -> str:
 
 
 def _revoke_others(paths: BoardPaths, owner: str, credentials: Credentials) -> None:
+    """Revoke all tokens but the one with the id `owner`. This happens once for each id, so later tokens stay valid."""
     done = paths.system / "owner"
     tokens = TokenFile(paths.store)
     if done.exists() and done.read_bytes() == owner.encode():
         return
-    # An earlier release has imported the token without revoking the others.
+    # Without waiting tokens, look among the stored ones: an earlier release imports the token, but revokes no others.
     for token in credentials.tokens or tokens.tokens():
         if token.id == owner:
             tokens.keep_only(token)

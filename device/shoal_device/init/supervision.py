@@ -43,6 +43,7 @@ class Supervision:
         self._health = StoreHealth(paths, boot.release, boot.slot, self._heartbeat, boot.notes, boot.problems)
         self._time_saved_s = now_s
         self._connected_s = dict.fromkeys(expected_interfaces(boot.settings), now_s)
+        """For each pattern of interface names, the last time at which a matching interface had an address."""
         # Assume that the firmware is an unconfirmed update. `_check_trial` checks this assumption only after a failure.
         self._on_trial = True
         self._status: SystemStatus | None = None
@@ -92,6 +93,7 @@ class Supervision:
     def _clean_up(self, service: Service) -> None:
         """Kill any processes that the user's program left behind, so that two copies never drive the same hardware."""
         if service.user == APP_USER:
+            # The process id -1 means every process that the sender may signal, here all those of the program's user.
             with self._boot.problems.trying("end the processes of the program"):
                 subprocess.run(
                     ("/bin/sh", "-c", "kill -KILL -1"), user=APP_USER, capture_output=True, check=False
@@ -101,6 +103,7 @@ class Supervision:
         deadline_s = time.monotonic() + seconds
         while (left_s := deadline_s - time.monotonic()) > 0:
             for key, _ in self._selector.select(left_s):
+                # Each pipe and socket was registered with the function that reads it.
                 key.data()
 
     def _receive_heartbeat(self) -> None:

@@ -47,6 +47,7 @@ _PROGRESS_S: Final = 0.5
 
 def carry_out(paths: BoardPaths, progress: Progress) -> None:
     """Carry out the order, from wherever an earlier start has stopped. The node must be stopped. Raises OSError."""
+    # The order is the file in which the agent has left the accepted request.
     order = read_order(paths)
     if order is None:
         print_line("the order for a salvage is damaged, so it is dropped")
@@ -56,6 +57,7 @@ def carry_out(paths: BoardPaths, progress: Progress) -> None:
         except (ShoalError, OSError) as error:
             _give_up(paths, order, str(error))
             return
+    # Since the exchange, this path holds the former data.
     if order is not None and paths.salvaged_store.exists():
         sync_directory(paths.data)
         move_durably(paths.salvaged_store, order.aside(paths))
@@ -64,13 +66,17 @@ def carry_out(paths: BoardPaths, progress: Progress) -> None:
 
 
 def _is_exchanged(paths: BoardPaths, order: AnyOrder) -> bool:
+    """Return whether an earlier start has put the new directory into place.
+
+    The former directory, which has `order.inode`, is then at the path `salvaged_store`, or already set aside.
+    """
     other = paths.salvaged_store
     return order.aside(paths).exists() or (other.exists() and other.stat().st_ino == order.inode)
 
 
 def _replace_store(paths: BoardPaths, order: AnyOrder, progress: Progress) -> None:
     """Build the new directory and exchange it with the damaged one. An error means that nothing was exchanged."""
-    # Never reuse an earlier result: firmware that knows no orders may have run the node in between.
+    # Never reuse an earlier result: older firmware, which ignores the order, may have run the node in between.
     _remove(paths.salvaged_store)
     if order.starts >= MAX_STARTS:
         raise StorageError(f"the job was interrupted {MAX_STARTS} times: see `shoal device logs salvage`")
@@ -99,6 +105,7 @@ def _restored(paths: BoardPaths, request: StartRestore, progress: Progress) -> R
 
     progress("unpacking the backup", 0, 0)
     files = _split(backup_uploads(paths).file(request.sha256 or ""), request.sizes)
+    # A sealed file holds the node's secrets, encrypted with the backup key.
     secrets = [*filter(is_sealed, files)]
     sealed = Sealed(request.backup_key, secrets) if request.backup_key else None
     backups = [each for each in files if each not in secrets]
@@ -111,6 +118,7 @@ def _restored(paths: BoardPaths, request: StartRestore, progress: Progress) -> R
     if sealed:
         save_key(paths.backup_key, sealed.key)
     paths.broker_url.unlink(missing_ok=True)  # so that the agent gives the restored input this board's URL
+    # List what the owner has to set up again. The agent itself looks after the input of the board's broker.
     set_again = [each for each in restored.set_again or () if not each.startswith(f"input {own_input}:")]
     if not paths.disk_approval.exists():
         set_again.append("the USB disk for backups: approve it with `shoal device disk`")

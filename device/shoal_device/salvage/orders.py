@@ -66,6 +66,7 @@ class SalvageOrders:
         """Order a salvage. A refused request changes nothing, and the node keeps running."""
         paths = self._paths
         with self._lock:
+            # A request with the id of the latest one is a retry.
             if self._latest().id == request.id:
                 return
             self._require_idle()
@@ -99,6 +100,7 @@ class SalvageOrders:
                     f"the restore needs at least {missing // MIB + 1} MiB more on the card: use a larger one, or "
                     "delete data that was set aside, with `shoal device salvage --delete-damaged`"
                 )
+            # Without an upload, the request only asks whether the board would refuse.
             if request.sha256 is not None:
                 if _size(self.backups.file(request.sha256)) != sum(request.sizes):
                     raise InvalidRequest("the sizes must add up to that of the upload", pointer="sizes")
@@ -107,6 +109,7 @@ class SalvageOrders:
                 self._place(request)
 
     def _place(self, request: StartSalvage | StartRestore) -> None:
+        """Write the order, upon which init stops the node and starts `shoal_device.salvage.job`."""
         paths = self._paths
         order = Order(request, paths.store.stat().st_ino)
         paths.salvage.mkdir(0o700, exist_ok=True)

@@ -29,6 +29,7 @@ class UBootSelector:
         self._write(BOOT_ORDER=self.preferred())
 
     def try_once(self, slot: Slot) -> str:
+        # The boot script erases BOOT_TRY before it starts that slot, so the next reset follows BOOT_ORDER again.
         self._write(BOOT_ORDER=" ".join(self._order()), BOOT_TRY=slot)
         return ""
 

@@ -39,6 +39,7 @@ class AppCheck:
             return "stopped"
         if service.pid is not None and (service.last_exit is None or self._has_run(service, LATER_RUN_S)):
             return "running"
+        # "finishing" describes a program that does its work and exits without an error, instead of running on.
         return "finishing" if service.last_exit == CLEAN_EXIT else "stopped"
 
     def examine(self, before: AppState) -> FailedCheck | None:

@@ -33,6 +33,8 @@ class Gate:
 
         Faults of the firmware itself are checked before external causes, such as a missing network.
         """
+        # `before` is what the previous firmware could reach, and no more is demanded of the new one. `own_fault` blames
+        # the firmware, whose bundle the board then bans.
         if not system.store_ready:
             return FailedCheck(
                 " ".join(("The store is not ready.", *system.problems)), own_fault=system.data == "ok"
@@ -48,6 +50,7 @@ class Gate:
             return FailedCheck(
                 f"The board has no contact with {', '.join(sorted(missing))}.", own_fault=False
             )
+        # A witness has no stores, and a cluster that had no quorum before either cannot be expected to append.
         if cluster["role"] == "witness" or not (before.quorum or now.quorum):
             return None
         return await self._examine_writing(system, alone=len(cluster["members"]) == 1)

@@ -92,6 +92,7 @@ class RaucEngine:
         names = (
             Path(each.device).resolve().name for each in (self._layout.boot(slot), self._layout.root(slot))
         )
+        # The seventh field of `stat` counts the sectors written.
         return (
             sum(int(Path(f"/sys/class/block/{name}/stat").read_text().split()[6]) for name in names) * SECTOR
         )

@@ -17,6 +17,7 @@ from shoal_device.updates.record import AppState, Connectivity, FailedCheck, Pen
 KEPT_FAILURES: Final = 10
 KEPT_BANS: Final = 100
 UNEXPLAINED_TRIES: Final = 3
+"""A bundle is banned once this many of its trial boots have fallen back without a recorded reason."""
 _UNEXPLAINED: Final = (
     "The board restarted before the version was confirmed: the power failed, or the version does not boot."
 )
@@ -55,10 +56,12 @@ class UpdateSteps:
         if pending is None or self.on_trial:
             return
         if pending.slot == self._system.slot:
+            # The new firmware runs and its slot is preferred, but the record does not say so yet.
             self.confirm()
         elif pending.stage == "writing":
             self._fail(pending, FailedCheck("The installation was interrupted.", own_fault=False))
         elif pending.stage == "restarting" and pending.boot_id != self._system.boot_id:
+            # The board has restarted for the trial, and is back on the previous firmware.
             self._fail(pending, pending.objection or self._explain_fallback(pending))
 
     def admit(self, sha256: str, *, force: bool) -> None:
@@ -163,6 +166,7 @@ class UpdateSteps:
         return record.working.get(slot, Firmware(release.version, release.feature_level))
 
     def _explain_fallback(self, pending: Pending) -> FailedCheck:
+        # `last_crash` is the latest crash from before the trial, so only those after it can explain the fallback.
         for crash in reversed(self._system.crashes):
             if crash == pending.last_crash:
                 break

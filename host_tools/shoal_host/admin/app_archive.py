@@ -19,6 +19,7 @@ from shoal_host.terminal.exits import USAGE, Failure
 
 _PACKAGES: Final = ".packages"
 _SHOAL_BY_NAME: Final = re.compile(rb"(?im)^\s*shoal\s*(\[.*?\])?\s*([<>=!~;#]|$)")
+"""Matches a requirement such as `shoal` or `shoal[host]>=1`, but not one that gives a path or a URL."""
 _EXCLUDED: Final = frozenset({".git", "__pycache__", ".mypy_cache", ".pytest_cache", ".ruff_cache"})
 
 

@@ -15,6 +15,7 @@ from shoal_host.terminal.exits import UNAVAILABLE, Failure
 
 T = TypeVar("T")
 Show = Callable[[str, int, int], None]
+"""Shows progress: the name of the step, how much is done, and the total, which is 0 if it is unknown."""
 
 POLL_S: Final = 1.0
 SILENCE_S: Final = 600.0
@@ -38,6 +39,7 @@ class BoardJob:
             for _ in range(len(self._clients)):
                 try:
                     return await call(self._clients[0])
+                # DiskFull is a kind of Unavailable, but the board has responded, so another port would not help.
                 except DiskFull:
                     raise
                 except Unavailable as error:

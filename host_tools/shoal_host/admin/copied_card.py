@@ -73,6 +73,7 @@ def _has_entries(journal_dir: Path) -> bool:
     if not journal_dir.exists():
         # An interrupted earlier run may have moved the journal away, so check for the databases instead.
         return (journal_dir.parent / "db").exists()
+    # Only a new journal would need an identity, and none is created here.
     nobody = Identity("", "", b"")
     journal = open_journal(
         RealFiles(), journal_dir, lambda: nobody, segment_bytes=0, floor_bytes=0, may_create=False

@@ -81,6 +81,7 @@ async def times_in(store: Store, events: EventRange) -> Times:
             page = await store.streams.read_all(after, count, direction, consistency="linearizable")
             new = [each for each in page if first <= each.position <= last and each.position not in found]
             found |= {each.position: each.clock_us for each in new if not each.lost}
+            # The read has left the store or the range, or has met the events that were read from the other end.
             if not page or len(new) < len(page):
                 return Times(found, is_whole=True)
             after = page[-1].position
@@ -129,11 +130,13 @@ async def of_time(store: Store, since_us: int, until_us: int) -> EventRange:
     Raises InvalidRequest if no event matches, or if a non-matching event lies between two matching events.
     """
     read = store.streams.read_all
+    # A read by time also returns the placeholders of lost events, which `first_survivor` skips.
     begin = await first_survivor(partial(read, None, since=since_us, until=until_us))
     end = await first_survivor(partial(read, None, direction="backward", since=since_us, until=until_us))
     if not begin or not end:
         raise InvalidRequest("no event has a time in this range", pointer="--events-of")
     first, last = begin.position, end.position
+    # Find the first event after position `first` whose time is too early, and the first whose time is too late.
     before = await first_survivor(partial(read, first, until=since_us - 1))
     after = await first_survivor(partial(read, first, since=until_us + 1))
     for other in (before, after):

@@ -27,6 +27,7 @@ def shares_tokens(
     """
     until_s = now_s() + _STARTUP_S
     while (record := load_record(data_dir)) is None:
+        # Waiting is of use only for a node that runs and belongs to a cluster.
         if now_s() >= until_s or not (
             (_on_jetstream(data_dir) or other_nodes(data_dir)) and in_use(data_dir)
         ):
@@ -93,6 +94,8 @@ def wait_for_all_nodes(
 
 def _pending_nodes(record: TokenRecord, token_id: str, *, made: bool) -> str:
     """Describe the nodes that have yet to apply the token's creation or revocation. Return "" if there are none."""
+    # Either the change has not reached the cluster, or this node's record does not show it yet: a new token must be in
+    # `seen`, and a revoked one must have left it.
     if token_id in record.unshared or (token_id in record.seen) is not made:
         return "a majority of the nodes to agree"
     return ", ".join(one_line(node_id) for node_id in record.waits_for)

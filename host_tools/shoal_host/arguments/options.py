@@ -249,6 +249,7 @@ class _FormerOption(click.Option):
         self.now = now
 
     def add_to_parser(self, parser: Any, ctx: click.Context) -> None:
+        # Register a copy of the current option under the old spelling, so that both fill the same parameter.
         option = copy.copy(next(param for param in ctx.command.params if self.now in param.opts))
         option.opts = self.opts
         option.add_to_parser(parser, ctx)

@@ -21,7 +21,7 @@ def document(rows: Sequence[Row], machine: dict[str, Any], *, quick: bool, secon
         "quick": quick,
         "seconds": round(seconds, 1),
         "machine": machine,
-        # Nothing is judged, but scripts written for earlier releases read "met", "judged" and "targets".
+        # The benchmark has no targets to meet, but scripts for earlier releases read "met", "judged" and "targets".
         "met": None,
         "judged": None,
         "rows": [{**msgspec.to_builtins(row), "targets": [], "met": None} for row in rows],
@@ -72,7 +72,7 @@ def _cells(row: Row) -> tuple[str, ...]:
 
 
 def number(value: float) -> str:
-    """Format a number with three significant digits."""
+    """Format a number with fewer decimals the larger it is: 1.234, 12.3, 123 or 1,234."""
     if abs(value) >= 1_000:
         return f"{value:,.0f}"
     return f"{value:.0f}" if abs(value) >= 100 else f"{value:.1f}" if abs(value) >= 10 else f"{value:.3f}"

@@ -16,6 +16,7 @@ Sectors = dict[int, bytes]
 """Maps a byte offset on the card to the data to write there. The data is a whole number of sectors."""
 
 _FIRST_SECTORS: Final = struct.Struct("<446x" + "8xI4x" * 4 + "2x")
+"""Unpacks the sector of a partition table into the first sector of each of its four entries."""
 
 
 def image_pieces(layout: Layout, image: Path) -> Sectors:
@@ -60,6 +61,8 @@ def partition_tables(layout: Layout, card: Card, name: Path) -> Sectors:
             raise damaged
         return [sector * SECTOR for sector in _FIRST_SECTORS.unpack(tables[offset])]
 
+    # The MBR's last entry is the extended partition, which holds a chain of tables. Each locates its own partition,
+    # relative to that table, and the following table, relative to the extended partition.
     *found, extended = starts(0)
     table = extended
     for _ in range(layout.data.number - EXTENDED_PARTITION):

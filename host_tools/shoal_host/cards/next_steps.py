@@ -61,6 +61,7 @@ def print_next_steps(provisioner: Provisioner, boards: Sequence[BoardRecords]) -
     for board in boards:
         name = board.provisioning.node_id
         expected = board.provisioning.shoald["bootstrap_expect"]
+        # A card that gets neither a node's key nor a join token keeps the identity that it has.
         if board.credentials.files.keys().isdisjoint({"key.pem", "join-token"}):
             note(f"{name} keeps its events, its identity and its tokens.")
         elif board.provisioning.new_owner:

@@ -111,6 +111,7 @@ def as_config_error(key: str) -> Iterator[None]:
     try:
         yield
     except (ValueError, OSError, msgspec.ValidationError) as error:
+        # Reword msgspec's messages, which use the terms of JSON, for someone who edits TOML.
         reason = str(error).replace("`$.", "`").replace(" | null", "")
         reason = reason.replace("Expected `array`", "Expected a list in [brackets]").replace(
             "Expected `str`,", "Expected text in quotes,"

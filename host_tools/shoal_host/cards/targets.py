@@ -67,6 +67,7 @@ def examine(path: Path, root: Path = Path("/")) -> Disk | None:
         return disk
     real = path.resolve()
     among_devices = real.is_relative_to(root / "dev") and not real.is_relative_to(root / "dev/shm")
+    # A mistyped device must not become a new image file. On Windows, the paths of devices begin with `\\.\`.
     if among_devices or str(path).startswith("\\\\.\\") or (path.exists() and not path.is_file()):
         require_linux(root)
         raise Failure(f"there is no disk at {path}: `shoal flash` lists what can be written", USAGE)
@@ -84,6 +85,7 @@ def open_target(path: Path, disk: Disk | None, *, new_size: int | None = None) -
     if examine(path) != disk:
         raise Failure(f"{path} is no longer the same disk, and was not written: run the command again", USAGE)
     is_new = not path.exists()
+    # On a block device, O_EXCL makes Linux refuse a disk that is in use, such as a mounted one.
     descriptor = _open(path, os.O_EXCL | DIRECT if disk else os.O_CREAT if new_size else 0)
     try:
         if disk is None:

@@ -88,6 +88,7 @@ def _check_capacity(target: Target, size: int, nonce: bytes) -> None:
     card, and reads each sector back. It is a sample: it finds addresses that wrap around at a power of two, but not
     single bad sectors.
     """
+    # The stride is a power of two, so that a write that wraps around lands on another probe and destroys it.
     stride = 1 << (size // _EVEN_PROBES).bit_length()
     powers = (1 << bit for bit in range(MIB.bit_length(), (size - 1).bit_length()))
     offsets = sorted({*range(0, size, stride), *powers, size - SECTOR})

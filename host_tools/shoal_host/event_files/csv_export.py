@@ -33,6 +33,9 @@ CHUNK_CHARACTERS: Final = 64 * 1024
 _NEEDS_MARK: Final = (
     "the table has characters outside ASCII: add --bom if it is for Excel, which misreads them otherwise"
 )
+# Matches the apostrophe that keeps a spreadsheet from running text as a formula, as in `'=1+1`. It stands at the start
+# of a cell or after a possible separator, before one of `=+-@` or their full-width forms. A cell that begins with a tab
+# or a carriage return has one too.
 _FORMULA_ESCAPE: Final = re.compile(
     r"""(?:^|(?<=[;\t\r\n]))'(?=[ "']*[=+\-@\uff1d\uff0b\uff0d\uff20])|^'(?=[\t\r])"""
 )
@@ -117,6 +120,7 @@ def _row(event: Event) -> dict[str, object]:
         data = exact_value(bytes(data), None)
     for name, value in _flat(data) if isinstance(data, Mapping) else (("data", data),):
         column = name
+        # A field whose name is taken gets a prefix: `time` becomes `data.time`.
         while column in row or column == LOST_COLUMN:
             column = f"data.{column}"
         row[column] = value

@@ -23,6 +23,8 @@ _NAMESPACE: Final = UUID("5a3c9c1e-62f7-5d0b-9d5e-6f1f0c8f4b2a")
 _CHAINED: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-5[0-9a-f-]{21}")
 """Matches UUIDs of version 5, which `with_chained_ids` generates."""
 _PAGE: Final = 1000
+# A digest stands for a row's time and content. `counts` says how often the file has had each digest so far, and
+# `chained` holds the stored events whose ids came from `with_chained_ids`.
 _TABLES: Final = """
 CREATE TABLE counts (digest BLOB PRIMARY KEY, rows INTEGER) WITHOUT ROWID;
 CREATE TABLE chained (digest BLOB, version INTEGER, id TEXT, PRIMARY KEY (digest, version)) WITHOUT ROWID;
@@ -37,6 +39,7 @@ def with_chained_ids(records: Iterable[Record], stream_id: str) -> Iterator[Reco
     """
     last = uuid5(_NAMESPACE, stream_id)
     for record in records:
+        # `misread` is the event as older releases stored it, with a wrongly parsed time. Hashing it gives their ids.
         event = record.misread or record.event
         time = () if event.occurred_at is None else (event.occurred_at,)
         content = (event.event_type, msgspec.Raw(event.data), event.metadata, event.tags, *time)
@@ -59,8 +62,11 @@ class RowIds:
         self._stream_id = stream_id
         self._key = blake2b(stream_id.encode()).digest()
         self._read: Span | None = None
+        """The range of time whose stored events have been read so far."""
         self._has_chained = False
         self._is_new = False
+        """Whether the stream was found not to exist, so that there are no stored ids to look for."""
+        # The empty name gives a temporary database, which spills to the disk when it grows.
         self._db = sqlite3.connect("")
         self._db.executescript(_TABLES)
 
@@ -114,6 +120,7 @@ class RowIds:
 
         Parts of the range that were read before are skipped.
         """
+        # At first the range is empty. The loop reads what must be added before it, and then after it.
         read = self._read or Span(span.since_us, span.since_us - 1)
         self._read = Span(min(span.since_us, read.since_us), max(span.until_us, read.until_us))
         for since_us, until_us in ((span.since_us, read.since_us - 1), (read.until_us + 1, span.until_us)):

@@ -17,7 +17,9 @@ EVENTS: Final = "an export or an archive file"
 _START_BYTES: Final = 256 * 1024
 _HEADER: Final = b'{"shoal":"header"'
 _LINE_END: Final = re.compile(rb',"check":"[0-9a-f]{8}"}\r?\n')
+"""The checksum at the end of a line in an export."""
 _CHUNK: Final = re.compile(rb"SRSC[\0-\x10]\0\0\0")
+"""The start of one of a backup's first chunks: its magic bytes, and a chunk number from 0 to 16."""
 _PACKED: Final = "unpack it, and check the files in it"
 _OTHERS: Final = {
     rb"\Z": "empty: if it should be a backup or an export, copy or make it again",
@@ -45,6 +47,7 @@ def kind_of(path: Path) -> str:
         return _kind_of_compressed(path, compression)
     if _CHUNK.search(start):  # The first sectors are lost.
         return BACKUP
+    # The file's suffix may name a compression whose magic bytes are nearly there. It is then a damaged export.
     named = next((each for suffix, each in SUFFIXES.items() if path.name.lower().endswith(suffix)), None)
     damaged_magic = any(
         each == named and _resembles(start, magic) for magic, each in COMPRESSION_MAGIC.items()
@@ -73,4 +76,5 @@ def _has_events(start: bytes) -> bool:
 def _resembles(start: bytes, magic: bytes) -> bool:
     """Whether `start` begins with `magic`, apart from one wrong byte, or is a part of it."""
     wrong = sum(one != other for one, other in zip(start, magic, strict=False))
+    # The comparison counts as 1 or 0: a `start` that is shorter than `magic` may have no wrong byte.
     return bool(start) and wrong <= (len(start) >= len(magic))

@@ -25,8 +25,10 @@ def is_totals(row: list[str], first_row: list[str], times: list[int]) -> bool:
         return False
     times = times or [at for at, cell in enumerate(first_row) if TIME.match(cell)]
     if times:
+        # A row of totals has no digit in any time column, unless that cell is the label, as in "Total 2025".
         return not any(at not in labels and re.search(r"\d", row[at]) for at in times if at < len(row))
-    # Further right, a word such as "max" may be what a sensor reports when it is out of range.
+    # Without times, the label must be in the first column, where the first row has a value. Further right, a word such
+    # as "max" may be what a sensor reports when it is out of range.
     is_label = _PLAIN_LABEL.fullmatch(row[0]) or (labels[0] == 0 and any(map(VALUE.match, row)))
     return bool(is_label and first_row and VALUE.match(first_row[0]))
 

@@ -75,6 +75,7 @@ def _bootloader(board: BoardModel, tree: Path, directory: Path) -> list[Path]:
     files = list(matching(tree, (f"usr/lib/u-boot/{board.u_boot}/u-boot.bin", *board.bootloader_files)))
     for file in files:
         shutil.copy(file, directory)
+    # Only the Raspberry Pis have such files, which their own firmware needs in order to start U-Boot.
     if board.bootloader_files:
         shutil.copy(SOURCES / "config.txt", directory)
         add_file(directory, "u-boot.bin", unattended_u_boot((directory / "u-boot.bin").read_bytes()))
@@ -92,6 +93,7 @@ def unattended_u_boot(u_boot: bytes) -> bytes:
     The patch changes the default environment inside the binary. Changing `uboot.env` would not be enough, because
     U-Boot silently uses its defaults whenever that file is unreadable.
     """
+    # The environment is a run of `name=value` strings, each ending in a zero byte. The new one must fit in its place.
     found = re.search(rb"bootcmd=[^\0]+\0bootdelay=(?:[^\0]+\0)+", u_boot)
     if found is not None and b"\0nulldev\0" in u_boot:
         variables = dict(entry.split("=", 1) for entry in found[0][:-1].decode().split("\0")) | _UNATTENDED

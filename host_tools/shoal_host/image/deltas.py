@@ -93,6 +93,7 @@ def _encode(path: Path, bundle: Bundle, boot: bytes, root: bytes) -> bytes:
             patch = _make_patch(base[offset : offset + WINDOW_BYTES], segment)
             patches += [PATCH.pack(offset, len(patch)), patch]
         file.seek(bundle.payload_bytes + bundle.tree_bytes)
+        # The bundle ends with its signature, which is sent as it is. The hash tree before it is rebuilt by the board.
         end = file.read()
     sizes = (bundle.payload_bytes, bundle.tree_bytes, len(end), len(boot), len(root))
     header = Header(bytes.fromhex(sha256_of(path)), bundle.salt, *sizes)
@@ -108,6 +109,7 @@ def _window_offset(base: bytes, segment: bytes, position: int) -> int:
     starts = []
     for at in range(0, len(segment), SEGMENT_BYTES // 8):
         sample = segment[at : at + _SAMPLE_BYTES]
+        # A sample of only zeros could match any padding, so it is skipped.
         if any(sample) and (found := base.find(sample)) >= 0:
             starts.append(found - at)
     offset = median_low(starts or [position]) - (WINDOW_BYTES - SEGMENT_BYTES) // 2

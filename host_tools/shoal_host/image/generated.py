@@ -23,6 +23,7 @@ def genimage_config(layout: Layout) -> str:
     for name, area in layout.areas.items():
         lines += [f"  partition {name} {{", f"    offset = {area.offset}", f"    size = {area.size}"]
         if isinstance(area, Partition):
+            # In an MBR, 0x0c is the type for FAT, and 0x83 the type for Linux.
             lines.append(f"    partition-type = {'0x0c' if area.filesystem == 'vfat' else '0x83'}")
         else:
             lines.append("    in-partition-table = false")
@@ -83,12 +84,14 @@ def pi_kernel_script(board: BoardModel, trees: Mapping[str, DeviceTree]) -> str:
             f'if test "${{shoal_model}}" = "{tree.root.strings("compatible")[0]}"; then setenv shoal_file {name}; fi'
             for name, tree in trees.items()
         ),
+        # The scratch memory below the tree holds the compressed kernel, and later the initramfs.
         TREE_ADDRESS=hex(board.scratch_address + 31 * MIB),
         COPY_PROPERTIES="\n".join(
             f"    setenv shoal_property {path} {name}; run shoal_copy"
             for path, name in FROM_FIRMWARE
             if path in nodes
         ),
+        # The two registers with which the script starts the Pi's watchdog for a trial boot.
         WATCHDOG_CONTROL=hex(watchdog_address(first) + 0x1C),
         WATCHDOG_TIME=hex(watchdog_address(first) + 0x24),
     )

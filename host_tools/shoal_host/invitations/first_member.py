@@ -35,9 +35,11 @@ from shoal_host.terminal.output import note
 
 def is_single(board: Board) -> bool:
     """Return whether the node still has to become a cluster. Raises ConfigError if it has no data."""
+    # This is called only for its error.
     owner_of(board.data_dir)
     config = board.config()
-    # A member that was set up by hand may have its mode only on its command line.
+    # A member that was set up by hand may have its mode only on its command line, so look at its files too.
+    # `DamagedDirectory` reads the role from healthy files as well.
     return config.mode == "single" and DamagedDirectory(config, open_source).role == "single"
 
 
@@ -79,6 +81,7 @@ def become_cluster(board: Board, ca_dir: Path) -> None:
     except ShoalError:
         note("the node cannot run as a cluster, so it stays a single node")
         move_durably(final, draft)
+        # `system` is set if a systemd service runs the node.
         if board.system is not None:
             board.restart()
         raise

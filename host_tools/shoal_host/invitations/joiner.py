@@ -44,7 +44,7 @@ class Joiner:
         self._addresses = invitation.addresses
         self._final = board.data_dir / MEMBER_DIR
         self._receipt = self._final / f"invitation-{invitation.id}"
-        """Empty while the node joins, and then the last report."""
+        """The file that records the progress: missing at first, empty while the node joins, then the last report."""
 
     def run(self, confirm: Callable[[str], None]) -> str:
         """Join, and return a report. `confirm` asks a question, and raises on a no. Raises ShoalError, OSError."""
@@ -54,6 +54,7 @@ class Joiner:
         if report := self._receipt.read_text("utf-8"):
             note("this board has used the invitation already; `shoal cluster status` shows the present state")
         else:
+            # A service (`system`) is always restarted. Otherwise `restart` asks the owner to start the node.
             if board.system is not None or not in_use(board.data_dir):
                 board.restart()
             report = self._follow()
@@ -65,6 +66,7 @@ class Joiner:
         return report
 
     def _prepare(self, confirm: Callable[[str], None]) -> None:
+        """Get keys and settings from the inviter, stop the node, and move its former data aside."""
         board = self._board
         data_dir = self._board.data_dir
         if board.system is None and in_use(data_dir):
@@ -75,6 +77,7 @@ class Joiner:
                 USAGE,
             )
         aside = data_dir / f"before-join-{self._invitation.id}"
+        # The inviter is told whose data would be given up, so that it can refuse if that is one of its members.
         former = ""
         with suppress(ConfigError):  # the directory is new, or its journal is damaged
             owner = owner_of(data_dir)
@@ -125,7 +128,10 @@ class Joiner:
             time.sleep(POLL_S)
 
     def _ask(self, directory: Path, stage: Stage, former: str = "") -> Welcome:
-        """Raises EnrolmentRefused, Unreachable."""
+        """Report `stage` to the inviter, and return its response. Raises EnrolmentRefused, Unreachable.
+
+        Later calls use only the first address that has responded.
+        """
         invitation = self._invitation
         problems = []
         token = TokenText(invitation.fingerprint, invitation.secret)

@@ -23,7 +23,7 @@ from shoal_host.terminal.exits import one_line
 from shoal_host.terminal.output import note
 
 CLIENTS_FILE: Final = "clients.pem"
-"""Separate from `ca.pem`, whose authorities may sign for members."""
+"""The certificates that clients trust. It is separate from `ca.pem`, whose authorities may sign for members."""
 
 
 async def require_own_authority(view: View, authority: Authorities, ca_dir: Path) -> None:
@@ -32,7 +32,8 @@ async def require_own_authority(view: View, authority: Authorities, ca_dir: Path
     tls.check_hostname = False
     addresses = [address for each in view["members"] if each["alive"] for address in each["addresses"]]
     refusals = await asyncio.gather(*(_refusal(address, tls) for address in addresses))
-    # Earlier releases list no authorities, and a firewall may keep this machine from the peer ports.
+    # There are two checks, and either may be impossible: earlier releases list no authorities, and a firewall may keep
+    # this machine from the peer ports. A refusal of "" means that a member's certificate was accepted.
     listed = view.get("authorities")
     is_verified = "" in refusals
     is_unlisted = listed and fingerprint(authority.signing.certificate).hex() not in listed
@@ -51,7 +52,8 @@ def trusted_by_clients(ca_dir: Path, others: Sequence[Path]) -> str:
     own = _certificates(ca_dir / CA_FILE)
     file = ca_dir / CLIENTS_FILE
     earlier = _certificates(file) if file.exists() else []
-    # A file from before a rotation would keep the retired authority trusted.
+    # The file begins with the authority's own certificates. If they differ, it is from before a rotation and is
+    # dropped, because it would keep the retired authority trusted.
     kept = earlier if earlier[: len(own)] == own else own
     added = [each for other in others for each in _certificates(other)]
     return "\n".join(dict.fromkeys(kept + added)) + "\n"

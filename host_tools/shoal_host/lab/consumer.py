@@ -74,6 +74,7 @@ async def drain(caller: Caller, retry_s: float) -> None:
     """
     consumer = Consumer(caller)
     deadline_s = time.monotonic() + retry_s
+    # An empty list means that nothing is left, and None that the pull has failed.
     while (events := await consumer.pull_and_ack()) != []:
         if events is not None:
             deadline_s = time.monotonic() + retry_s

@@ -24,6 +24,7 @@ _NET: Final = "198.18"
 """The prefix of the lab's IP addresses. RFC 2544 reserves it for benchmarks, so no real network uses it."""
 _NAMESPACE: Final = re.compile(r"shoal-lab-(\d+)-\d+")
 _LINK: Final = re.compile(r"shl(\d+)(?:b|n\d+)")
+"""Matches the name of a lab's bridge, `shl<pid>b`, or of a node's link, `shl<pid>n<node>`."""
 
 
 class Namespaces:

@@ -102,6 +102,7 @@ class Replacer:
         return self._authority is not None and self._count % 2 == 1
 
     async def _replace_member(self, old: LabNode, leader: LabNode, fault: Fault) -> LabNode:
+        # A fault without a target is meant to hit the leader.
         if fault.target is None:
             await self._make_leader(old)
         if fault.removed_first:
@@ -122,6 +123,7 @@ class Replacer:
             name = f"n{len(self._founders) + self._count}"
             tls_dir = place.tls_dir and place.tls_dir.with_name(name)
             place = replace(place, node_id=name, data_dir=place.data_dir.with_name(name), tls_dir=tls_dir)
+        # "old name" keeps the old key too. The other successors, "new name" and "old name, new key", need a new one.
         if self._authority is not None and place.tls_dir is not None and fault.successor != "old name":
             await asyncio.to_thread(issue, self._authority, place.node_id, place.tls_dir, renew=True)
         return await self._cluster.start_instead(old, place, keeps_journal=self._successor_keeps_journal())

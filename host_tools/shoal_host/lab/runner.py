@@ -186,6 +186,7 @@ class _Run:
             begin_us = recorder.now_us()
             await asyncio.sleep(PROGRAMS_START_S if plan.programs else episodes[0].begin_s)
             await self._until_acknowledged(begin_us)
+            # The time before the first fault gets its own row in the report, under the name "none".
             recorder.add(FaultRecord(NONE, "", (NONE,), begin_us, recorder.now_us(), recorder.now_us()))
             for episode in episodes:
                 workload.check()
@@ -298,6 +299,7 @@ async def _without_unsupported_faults(plan: Plan, log: Callable[[str], None]) ->
     """
     if plan.network != "namespaces" or plan.kinds_requested or "delay" not in plan.kinds:
         return plan
+    # Leaving delays out is of no use if namespaces do not work at all, or if they work even with delays.
     if await namespaces.why_unavailable(delays=False) or not await namespaces.why_unavailable(delays=True):
         return plan
     log("delays are left out: this kernel has no netem; --network proxies supports delays")

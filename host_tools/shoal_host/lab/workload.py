@@ -43,9 +43,11 @@ class Client:
         self._rng = caller.rng
         self._sent = 0
         self._own_version: int | None = NO_STREAM
+        """The version of this client's own stream, or None after an append with an unknown outcome."""
         self._seen: dict[str, int] = {}
         self._head = 0
         self._unconfirmed: tuple[str, list[dict[str, Any]], int] | None = None
+        """The stream, events and expected version of an append with an unknown outcome, which may be retried next."""
 
     async def run(self, stop: asyncio.Event) -> None:
         """Perform operations until `stop` is set."""

@@ -36,6 +36,7 @@ class Place:
 
 
 Options = Callable[[Place, Sequence[Place]], list[str]]
+"""Returns the `shoald` options for one node, given its own place and those of all nodes."""
 
 
 def shoald_arguments(data_dir: Path, listen: str, options: Sequence[str] = ()) -> list[str]:

@@ -88,6 +88,7 @@ class ServiceRestore:
             self._system.command("systemctl", action, NODE, AGENT).apply()
 
     def _is_exchanged(self) -> bool:
+        """Return whether the new databases are in place, but `_finish` has not completed."""
         return self._new.exists() and self._current.exists() and self._current.read_bytes() == _INCOMPLETE
 
     def _discard_new(self) -> None:
@@ -100,6 +101,7 @@ class ServiceRestore:
         # A node that is started on the former data must still demand tokens.
         copy_kept_files(self.data_dir, self._former)
         write_durably(self._new / "db" / CURRENT, _INCOMPLETE)
+        # Put the new databases where the former ones are to be kept, so that one exchange brings both into place.
         move_durably(self._new / "db", self._former / "db")
         sync_directory(self._new)
         exchange(self._former / "db", self.data_dir / "db")
@@ -115,5 +117,6 @@ class ServiceRestore:
         aside = next(each for each in names if not each.exists())
         if self._former.exists():
             move_durably(self._former, aside)
+        # This comes last, because it removes the mark that keeps the node from starting.
         write_durably(self._current, FIRST_GENERATION.encode())
         return aside

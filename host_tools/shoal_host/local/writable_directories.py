@@ -32,6 +32,7 @@ class Directory(NamedTuple):
     real: Path
     here: Path
     is_archive: bool
+    """True for a directory of archives or of backups, and false for one that holds a store."""
     has_backups: bool = False
 
 
@@ -57,7 +58,8 @@ def directories_of(config: Config, state_dir: Path, root: Path) -> list[Director
         real = "/" / resolved.relative_to(root) if resolved.is_relative_to(root) else path
         if re.search(r"[\x00-\x1f\x7f\ud800-\udfff]", f"{path}{real}"):
             raise Failure(f"systemd cannot use the path {str(real)!r}: rename the directory", USAGE)
-        # Only root can make this link, so its target counts as named by root.
+        # `state_dir` itself may be a link straight to another directory. Only root can make that link, so its target
+        # counts as the configured path, and `is_unused` does not distrust it.
         if (
             path == state_dir
             and here.is_symlink()
@@ -82,9 +84,10 @@ def with_access(unit: str, directories: list[Directory]) -> str:
     granted += [f"BindPaths={quoted(f'-{path}')}\n" for path in paths if _is_below(path, HOMES + TEMPORARY)]
     # Nothing can be mounted below ProtectHome=yes. An empty tmpfs hides the rest of the homes just as well.
     protection = "tmpfs" if any(_is_below(path, HOMES) for path in paths) else "yes"
-    # A store must not start empty on the bare mount point. An archive has its marker against that, and may be absent.
+    # A store's disk is required, or the store would start empty on the bare mount point. An archive's disk may be
+    # absent, because the node recognises it by a marker file.
     mounts = [f"RequiresMountsFor={quoted(str(each.real))}\n" for each in directories if not each.is_archive]
-    # The last round needs its disk, which systemd would otherwise unmount while the node stops.
+    # A node makes a last backup while it stops, so systemd must not unmount that disk before the node has ended.
     for real in (each.real for each in directories if each.has_backups):
         mounts += [f"After={_mount_unit(path)}\n" for path in (real, *real.parents[:-1])]
     return unit.replace("\nProtectHome=yes\n", f"\nProtectHome={protection}\n{''.join(granted)}").replace(
@@ -93,6 +96,7 @@ def with_access(unit: str, directories: list[Directory]) -> str:
 
 
 def _mount_unit(path: Path) -> str:
+    """Return systemd's name for the mount at `path`, such as `mnt-usb.mount` for /mnt/usb."""
     name = re.sub(rb"^\.|[^\w/:.]", lambda found: b"\\x%02x" % found[0][0], bytes(path)[1:])
     return f"{name.decode().replace('/', '-')}.mount"
 
@@ -103,6 +107,7 @@ def is_unused(directory: Directory) -> bool:
     if directory.path != directory.real or directory.here.is_symlink():
         return False
     try:
+        # The sticky bit marks a directory for many users, such as /tmp.
         is_shared = directory.here.stat().st_mode & stat.S_ISVTX
         return not is_shared and all(each.name in {MARKER, "lost+found"} for each in directory.here.iterdir())
     except OSError:  # `obstacles` reports it
@@ -131,6 +136,7 @@ def obstacles(directory: Directory, account: Account) -> Iterator[str]:
 
 def _permits(path: Path, account: Account, bits_of_others: int) -> bool:
     found = path.stat()
+    # Move the bits that apply to `account`, the owner's or the group's, to the place of the bits for others.
     shift = 6 if found.st_uid == account.uid else 3 if found.st_gid == account.gid else 0
     return (found.st_mode >> shift) & bits_of_others == bits_of_others
 

@@ -60,6 +60,7 @@ def scheme_warnings(settings: Settings, node_urls: Sequence[str]) -> list[str]:
 def cluster_urls(given: Sequence[str], view: View) -> tuple[str, ...]:
     """Return `given` plus the URLs of all non-witness members. Drop loopback URLs unless there are no others."""
     members = [member["url"] for member in view["members"] if member["role"] != "witness"]
+    # If all given URLs use HTTPS, add no member that uses plain HTTP.
     usable = [url for url in members if is_node_url(url) and (all_tls([url]) or not all_tls(given))]
     urls = tuple(dict.fromkeys(url.rstrip("/") for url in (*given, *usable)))
     return tuple(url for url in urls if not has_loopback([url])) or urls
@@ -84,6 +85,7 @@ def with_addresses(settings: Settings, urls: tuple[str, ...], ca_file: Path | No
     if has_loopback(urls):
         discovery = False  # loopback URLs mean a test on this machine, which must not probe the network
     elif has_loopback(settings.urls):
+        # The device had loopback URLs until now, so return to the default, in which discovery is on.
         discovery = None
     return replace(settings, urls=urls, ca=ca, discovery=discovery)
 

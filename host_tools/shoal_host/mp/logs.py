@@ -67,6 +67,7 @@ def records(directory: str) -> Iterator[tuple[int, bytes]]:
     log = Log(directory)
     for segment in log.read(0):
         for seq, _, _, start, end in segment:
+            # Skip the record's header: two bytes of length, and four of CRC.
             yield seq, bytes(log.buffer[start + 6 : end])
 
 

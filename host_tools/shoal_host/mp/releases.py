@@ -24,7 +24,9 @@ from shoal_mp import ota
 KEY_FILE: Final = "release.key"
 _MAX_FILES_BYTES: Final = 256 * 1024
 _ASSEMBLERS: Final = {b"@micropython.asm_xtensa": "xtensawin", b"@micropython.asm_rv32": "rv32imc"}
+"""Maps each decorator for inline assembler to the `-march` with which mpy-cross accepts it. The default is ARM."""
 _NEEDS_ARCHITECTURE: Final = ("invalid arch", "invalid micropython decorator")
+"""The errors with which mpy-cross refuses code that it can compile only for a given processor."""
 
 
 def release_key(directory: Path) -> Ed25519PrivateKey:
@@ -72,6 +74,7 @@ def confirm_application(directory: Path) -> list[str]:
 
     If nobody can be asked, return the warnings to print.
     """
+    # The pattern matches both .py and .mpy files, but no hidden ones.
     modules = (path for path in sorted(directory.glob("[!.]*py")) if path.is_file())
     warnings = deep_sleep_warnings({path.name: path.read_bytes() for path in modules})
     if not can_ask():

@@ -44,6 +44,7 @@ class HostNotes(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_
 
     streams: tuple[str, ...] = ()
     chosen_urls: tuple[str, ...] = ()
+    """The addresses that were given with --device-url."""
     former_keys: tuple[Key, ...] = ()
     salt: str | None = None
     """The salt with which the current key was derived from `former_keys[-1]`."""
@@ -58,10 +59,14 @@ class Settings(msgspec.Struct, frozen=True, omit_defaults=True, forbid_unknown_f
     """A random id for the device's key. It stays the same when the key is rotated, and changes after a revocation."""
     urls: tuple[str, ...]
     target: str
+    """The group of devices whose releases this one installs."""
     ota_keys: tuple[Key, ...]
+    """The public keys with which a release may be signed."""
     wifi: Wifi | None = None
     ca: str | None = None
+    """The certificate of the authority for HTTPS, as DER in Base64."""
     discovery: dict[str, Any] | bool | None = None
+    """The options for finding nodes on the network. None means the defaults, and False turns discovery off."""
     log: LogSettings | None = None
     boot: dict[str, float] | None = None
     cbor: bool = False

@@ -91,6 +91,8 @@ class SingleUpdate:
         return Board(status, client, ignore_app=self.ignore_app), url
 
     async def _prepare_restart(self, board: Board, store_url: str) -> None:
+        # If the user's URL is the store's own and not the repair port, the store has responded, even if it is not
+        # ready.
         store_runs = board.status.system.store_ready or store_url == self.target.urls[0].rstrip("/")
         if store_runs and not self.allow_outage:
             async with open_cluster(replace(self.target, urls=(store_url,))) as cluster:

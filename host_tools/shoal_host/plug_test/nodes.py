@@ -1,4 +1,4 @@
-"""Finds the nodes of a plug test, and sends single requests to them.
+"""Finds the nodes of a plug test (`shoal lab --url`, in which the owner cuts the power), and sends single requests.
 
 The store's client would hide what the test looks for: it retries, changes nodes, and waits for positions it has seen.
 """
@@ -104,6 +104,6 @@ class HttpNodes:
         return (await self._send(url, HttpRequest("GET", "/v1/info"), _Info)).node
 
     async def _send(self, url: str, request: HttpRequest, shape: type[T]) -> T:
-        # A board without power refuses nothing, so only these limits end a request.
+        # A board without power does not even refuse a connection, so only these timeouts end a request.
         response = await self._exchange.send(url, request, LONG.probe_ms, LONG.connect_ms)
         return wire.decode(response.body, shape)

@@ -1,4 +1,4 @@
-"""The result of a plug test, and its wording."""
+"""The result of a plug test (`shoal lab --url`, in which the owner cuts the power), and its wording."""
 
 from __future__ import annotations
 
@@ -26,6 +26,7 @@ class Outage(msgspec.Struct):
     after_s: float
     error: str
     duration_s: float | None = None
+    """None if the outage has not ended."""
     down: tuple[str, ...] = ()
 
 

@@ -164,6 +164,7 @@ async def _converse(ports: list[int], clients: list[Callable[[], bytes | None]])
     loop = asyncio.get_running_loop()
     protocols = [Connection(client) for client in clients]
     for protocol, port in zip(protocols, cycle(ports)):
+        # asyncio wants a factory, so give it one that returns the existing protocol.
         await loop.create_connection(partial(lambda made: made, protocol), "127.0.0.1", port)
     await asyncio.gather(*(protocol.done for protocol in protocols))
     return [took for protocol in protocols for took in protocol.took_s]
@@ -190,6 +191,7 @@ async def fill_by_http(port: int, events: int, rare: int, long_stream: str, long
                 for at in range(start, min(start + 1_000, events))
             ]
         )
+        # The version -2 is ANY_VERSION.
         return post(f"/v1/streams/{stream_id}?expected_version=-2", body)
 
     return await timed(_converse([port], [next_request] * 4))

@@ -18,6 +18,7 @@ from shoal_host.bench.harness.rows import percentile
 _FILE_BYTES: Final = 16 * 1024 * 1024
 _BUSY_S: Final = 1.0
 _QUIET_PER_S: Final = 50_000
+"""A device counts as quiet if other processes write fewer bytes per second than this."""
 _RECORD: Final = b"r" * 400
 """A test record, about as large as the journal record of a 200-byte event."""
 

@@ -119,6 +119,7 @@ async def long_aggregate(bench: Bench) -> list[Row]:
         plain = await call(float, fold_pages, str(data_dir), max(1, events // 10), environ=os.environ | _PURE)
         async with shoald(data_dir) as node, shoal.connect(node.url, timeout_ms=600_000) as store:
             await store.aggregate(_STREAM, at=events // 10)
+            # VmHWM is the peak of the process's resident memory so far.
             tenth_bytes = resident_bytes(node.pid, "VmHWM")
             for _ in range(PHASES):
                 began = time.perf_counter()

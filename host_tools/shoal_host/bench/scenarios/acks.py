@@ -37,7 +37,7 @@ MODES: Final = (
 _EVENTS: Final = 20_000
 _PULL: Final = 1_000
 _MIN_CALLS: Final = 20
-"""A slow machine takes longer than the given time for these. With fewer, the final flush would outweigh the acks."""
+"""The least number of acks to time, even if the time is up. With fewer, the final flush would outweigh the acks."""
 
 
 async def acks(bench: Bench) -> list[Row]:
@@ -75,6 +75,7 @@ async def ack_phase(directory: str, seconds: float, probe_s: float) -> list[tupl
                 await store.subscriptions.update(names[0], ack_durability="durable")
                 await store.subscriptions.ack_through(names[0], 0)
             acked = len(took) * mode.size
+            # The consumers run at the same time, so each has spent `sum(took) / len(names)` seconds on its acks.
             load = Load(
                 len(took), acked * len(names) / sum(took), percentile(took, 50), percentile(took, 99), 0
             )

@@ -124,7 +124,10 @@ async def _p99_s(port: int, seconds: float, stream: str, name: str) -> float:
 
 
 class Minute(msgspec.Struct, frozen=True):
-    """The bytes that a minute of readings, its round and a round without changes write, and the round's time."""
+    """The cost of a minute of readings, and of the round that then adds them to a directory of backups.
+
+    The sizes are bytes written. `idle_bytes` is for a further round, which finds nothing new.
+    """
 
     readings_bytes: int
     round_bytes: int

@@ -138,6 +138,7 @@ class _Node:
 
         The connector's startup time is excluded, because the baseline that it is compared with excludes startup too.
         """
+        # Maps each count of sent events to the time at which it was first seen.
         progress = {0: time.perf_counter()}
 
         async def done() -> bool:
@@ -148,6 +149,7 @@ class _Node:
         await self.define("outputs", url=url)
         await _seconds_until(done)
         last = max(progress)
+        # Measure from the first count above 0, unless that is also the last, and scale the time up to all events.
         first = min(progress.keys() - {0, last}, default=0)
         return (progress[last] - progress[first]) * events / (last - first)
 
@@ -336,6 +338,8 @@ async def receive(directory: str, events: int) -> Seconds:
                     raise RuntimeError(paho.error_string(code))
             return time.perf_counter() - began
 
+        # Take the retained message, which shows that the subscription works. Then pause the node, so that the same
+        # backlog builds up for both clients.
         take_s(1)
         node.process.suspend()
         try:

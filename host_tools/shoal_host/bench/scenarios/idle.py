@@ -52,6 +52,7 @@ async def wake_ups(bench: Bench) -> list[Row]:
             ):
                 async with shoal.connect(node.url) as store:
                     await store.streams.list_page()
+                    # Only the second pass has a policy.
                     if found:
                         await store.retention.set("room-*", max_age_ms=30 * 86_400_000, max_count=1_000)
                 await asyncio.sleep(bench.sizes.quiet_s)
@@ -87,6 +88,8 @@ async def idle(bench: Bench) -> list[Row]:
 def _error_of_median(values: list[float]) -> float:
     """Estimate the standard error of the median. A difference smaller than this error is not significant."""
     first, _, third = statistics.quantiles(values, n=4)
+    # In a normal distribution, the quartiles lie 1.35 standard deviations apart, and the median's standard error is
+    # 1.25 times that of the mean.
     return 1.25 * (third - first) / 1.35 / math.sqrt(len(values))
 
 

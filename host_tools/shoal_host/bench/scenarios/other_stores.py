@@ -114,6 +114,7 @@ def require_syncs(store: Any) -> None:
     """Raise RuntimeError unless a datastore of eventsourcing is as durable as shoal."""
     with store.transaction(commit=False) as cursor:
         cursor.execute("PRAGMA synchronous")
+        # The value 2 is FULL, which syncs every commit.
         if cursor.fetchone()[0] < 2:
             raise RuntimeError("eventsourcing's SQLite does not sync its commits here: nothing to compare")
 

@@ -52,6 +52,7 @@ async def remove_half(data_dir: str, events: int) -> int:
             "room-*", keep_versions=kept, require_snapshot=False
         )
         check_count("removed", sum(each.events for each in done.streams), events - kept * len(SENSORS))
+        # Have SQLite commit the removal, and then wait until the space is reclaimed.
         await node.hold()
         async with asyncio.timeout(_TIMEOUT_S):
             while node.engine.stores[_STORE].reclaimer.waiting or needs_more_commits(node.engine):  # noqa: ASYNC110 - another thread does the work

@@ -20,11 +20,13 @@ from shoal_host.bench.scenarios.footprint import resident_bytes
 _HOUR_MS: Final = 3_600_000
 _HOUR_US: Final = _HOUR_MS * 1_000
 _START_US: Final = 16_071 * 24 * _HOUR_US
+"""2014-01-01, at midnight UTC."""
 _STREAMS: Final = 50
 _HOURS_A_STEP: Final = 7
 _AN_HOUR: Final = 5
 """The readings in each hour of a stream whose size is measured. More would only add a few bits to each sum."""
 _AN_HOUR_OF_YEARS: Final = 2
+"""The readings in each hour of the streams that `fill_years` writes."""
 _BATCH_HOURS: Final = 480
 _REPEATS: Final = 5
 _FIELDS: Final = {"celsius": (-10, 35), "humidity": (20, 90), "pressure": (950, 1_050), "co2": (400, 2_000)}

@@ -19,6 +19,7 @@ _BATCH: Final = 100
 _REPEATS: Final = 15
 _START_US: Final = 1_700_000_000_000_000
 _SPIKE: Final = 1_000.0
+"""The value of one reading in each stream. An exact series must have it as its maximum."""
 
 
 async def repeated(bench: Bench) -> list[Row]:
@@ -41,6 +42,7 @@ async def series_ms(directory: str, events: int) -> list[list[float]]:
             for start in range(0, size, _BATCH):
                 batch = [_reading(n, size // 3) for n in range(start, min(size, start + _BATCH))]
                 await store.streams.append(f"sensor-{size}", ANY_VERSION, batch)
+        # Have SQLite commit all events, and then wait until the node can answer without sampling.
         await node.hold()
         for query in queries:
             while (await store.scans.series(query, Scope())).sampled:  # noqa: ASYNC110 - polls like the web page
@@ -55,5 +57,6 @@ async def series_ms(directory: str, events: int) -> list[list[float]]:
 
 
 def _reading(number: int, spike_at: int) -> NewEvent:
+    # Multiplying by a prime scatters the other values between 0 and 40.
     celsius = _SPIKE if number == spike_at else number * 7_919 % 400 / 10
     return NewEvent("measured", {"celsius": celsius}, occurred_at=_START_US + number * 10_000_000)

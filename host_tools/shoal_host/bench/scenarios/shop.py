@@ -129,6 +129,7 @@ async def embedded(directory: str, earlier: int, orders: int, new_id: Callable[[
 async def ascending(directory: str, earlier: int, orders: int) -> Result:
     """Like `embedded`, with names and ids that ascend as those of UUIDv7 do."""
     numbers = count()
+    # The counter goes into the top 48 bits, where UUIDv7 has its timestamp.
     return await embedded(directory, earlier, orders, lambda: UUID(int=next(numbers) << 80, version=4))
 
 
@@ -221,7 +222,7 @@ def _their_order() -> Any:
 
 
 def _their_shop(app: Any) -> _Shop:
-    """Its API blocks, so each worker has a thread."""
+    """Build the shop on an application of eventsourcing. Its API blocks, so each worker has a thread."""
     place = partial(_their_order(), _CENTS)
 
     def fill() -> None:

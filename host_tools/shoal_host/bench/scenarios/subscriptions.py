@@ -32,6 +32,7 @@ _BLOCK: Final = 1_000
 _KINDS: Final = 100
 """The number of streams in the catch-up benchmark, and also the number of event types besides `COMMON_TYPE`."""
 _OF_EACH: Final = 25
+"""Of the concurrent consumers, this many follow one stream each, and as many follow one event type each."""
 
 
 class Latency(msgspec.Struct, frozen=True):
@@ -140,6 +141,7 @@ async def fill_kinds(directory: str, events: int) -> None:
     async with shoal.open(data_dir=Path(directory)) as store:
         for start in range(0, events, size):
             block = [new_events(at, 1, type_at(at))[0] for at in range(start, start + size)]
+            # The version -2 is ANY_VERSION.
             await store.streams.append(f"stream-{start // size % _KINDS}", -2, block)
 
 

@@ -297,6 +297,7 @@ def recover(confirm: str | None, *, target: Target, as_json: bool) -> None:
     if len(target.urls) != 1:
         raise ConfigError("--url", "specify exactly one node: the surviving node that is to continue alone")
     responses = with_cluster(target, lambda client: client.query_members())
+    # The first response is that of the node at --url. If it has no view, `views` raises its error.
     view = responses[0].view or views(responses[:1])[0]
     if on_jetstream(view):
         raise InvalidRequest(
@@ -435,6 +436,7 @@ def _summary(view: View) -> str:
     quorum = view["quorum"]
     if not view["members"]:
         return f"cluster {view['cluster_id']} has not formed on this node"
+    # The margin is how many more voters may fail. It is negative without a quorum.
     margin = quorum["margin"]
     may = "nothing can be written" if margin < 0 else f"{margin} may fail" if margin else "none may fail"
     return (
@@ -458,4 +460,5 @@ def _names(view: View, *, voting: bool = False) -> set[str]:
 
 
 def _change(target: Target, what: str, body: dict[str, Any], done: Callable[[View], bool]) -> View:
+    """Ask the leader for the change `what`. If the outcome is unknown, `done` tells from a view whether it happened."""
     return with_cluster(target, lambda client: client.change(what, body, done))

@@ -272,6 +272,7 @@ def _setting(text: str) -> tuple[str, Any]:
     name, sign, value = text.partition("=")
     if not sign or name not in _OPTIONS:
         raise click.UsageError(f"{text!r} is not OPTION=VALUE with one of the options {', '.join(_OPTIONS)}")
+    # A bare word, such as by_stream, is taken as text. Anything else must be JSON.
     word = value.replace("_", "").isalpha() and value not in {"true", "false", "null"}
     if name == "selector":  # No selector is a number, and names contain any characters.
         word = not value.lstrip().startswith(("[", "{", '"'))

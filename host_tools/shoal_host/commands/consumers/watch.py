@@ -56,7 +56,9 @@ async def _selected(store: Store, name: str, begin: str | int | None) -> AsyncIt
     selector = compile_selector(definition)
     after: int | None = subscription.checkpoint
     if begin is not None:
+        # "end" becomes None, which follows only new events.
         after = begin if isinstance(begin, int) else {"beginning": 0}.get(begin)
+    # The node applies what its indexes can evaluate. `residual` tests the rest of the selector here.
     async for event in live_events(store, selector.selection, after, selector.stream_id):
         if selector.residual is None or selector.residual(_row(event)):
             yield event

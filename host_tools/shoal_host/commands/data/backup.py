@@ -80,6 +80,7 @@ def backup(
 
 
 def _every_ms(every: str | None, *, last: bool) -> int | None:
+    """Return the interval between backups: None for a single backup, and 0 for the one that ends a regular series."""
     from shoal.config.converters import to_interval_s
 
     if every is None:

@@ -116,14 +116,16 @@ async def _import_one(job: Import, store: Store, path: Path, max_size: int) -> N
     with await asyncio.to_thread(path.open, "rb") as file:
         size = (await asyncio.to_thread(path.stat)).st_size
         reader = await asyncio.to_thread(Reader, file, max_size)
-        if reader.header.origin.get("store") == store.name != "main":  # So the name is no typing error.
+        if reader.header.origin.get("store") == store.name != "main":
+            # The file was exported from a store of this name, so --store is not a typing error.
             await _create_if_missing(store)
         with ProgressBar("importing", in_bytes=True, total=size or None) as work:
+            # A pipe has the size 0 and no offset, so its progress is the reader's own count of bytes.
             await job.run(reader, lambda: work.advance((file.tell() if size else reader.size) - work.done))
 
 
 async def _create_if_missing(store: Store) -> None:
-    """Create a store that only the other side of a fork has had."""
+    """Create the store if the node lacks it, as when it existed only on the other side of a fork."""
     from shoal.client.remote import RemoteStore
 
     if isinstance(store, RemoteStore):

@@ -28,11 +28,16 @@ from shoal_host.terminal.risks import warn
 
 
 def chosen_secrets(restored: Path, chosen: Path, key_file: Path | None) -> Sealed | None:
-    """Find the secrets as `find_sealed` does, and check the key before anything is changed."""
+    """Find the encrypted secrets beside the backups, and check the key before anything is changed.
+
+    `restored` is the folder whose files are restored. `chosen` is the same, or the folder with the latest backups if
+    --until goes back to an earlier history. Returns None without a `key_file`.
+    """
     unused = "has tokens and secrets too: if the target lacks them, restore that folder with its --key-file"
     if key_file is None:
         warn([f"{each} {unused}" for each in (chosen, restored) if versions_in(each)][:1])
         return None
+    # Each history has its own folder. That of `chosen` descends from the origins, and the successors descend from it.
     origins, successors = relatives_of(chosen)
     sealed = find_sealed(restored, chosen, [each.path for each in successors], read_key(key_file))
     if not sealed.files:
@@ -53,13 +58,13 @@ def onto_card(
     yes: bool,
     quiet: bool,
 ) -> Restored:
-    """Restore `files` onto the board at `target`."""
+    """Restore `files` onto the board at `target`. `later` is a folder with newer backups, if there is one."""
     members = _check(files, later)
     files = [*files, *(sealed.files if sealed else ())]
     request = StartRestore(
         secrets.token_hex(8), tuple(map(joined_size, files)), None, sealed.key if sealed else UNSET
     )
-    # A day has too many files to upload each alone.
+    # A day of backups has too many files to upload one by one, so they are joined into one upload.
     with open_joined(*files) as joined, explaining_failure(after_ctrl_c=AGAIN):
         with showing_progress(quiet=quiet) as show:
             name = with_device(target, lambda client: check_board(client, request, show))
@@ -93,7 +98,8 @@ def _check(files: Sequence[Path], later: Path | None) -> int:
         backups, rounds = open_files(files, work.advance)
         require_chain(backups)
         members = _members(backups, rounds)
-        if later and members <= 1:  # going back to before a node grew leaves its members running
+        if later and members <= 1:
+            # The node may have become a cluster since this backup, and the other members may still run.
             with suppress(ShoalError, OSError):  # damage there may be the reason for going back
                 members = _members(*open_files(select(later, None, work.advance).paths, work.advance))
     return members

@@ -171,6 +171,7 @@ def _test_boards(target: Target, seconds: float, *, yes: bool, as_json: bool) ->
         async with open_exchange(target.token, target.ca_file) as exchange:
             await test.run(HttpNodes(exchange), seconds)
 
+    # The exit codes by verdict, where "none" means that the test reached no verdict. All others give 0.
     codes = {"lost": ERROR, "none": UNAVAILABLE}
     try:
         run_until_signalled(run())
@@ -236,6 +237,7 @@ def _test_own_nodes(
 
 
 def _remove_all_but(directory: Path, kept: set[str]) -> None:
+    """Remove all but the files named in `kept` from `directory`. If `kept` is empty, remove the directory too."""
     for path in directory.iterdir() if kept else [directory]:
         if path.is_dir():
             shutil.rmtree(path)

@@ -49,6 +49,7 @@ class _Sample:
 
     def add(self, row: Record) -> None:
         """Take the next row."""
+        # Every `_step`-th row is kept. Any other stays in `_last` until the next one comes, in case it is the last.
         self._last = [row] if self._count % self._step else []
         if not self._last:
             self._kept.append(row)
@@ -63,7 +64,11 @@ class _Sample:
 
 
 class ImportCheck:
-    """Looks at the rows for one stream, whose stored events have the times `stored_us`, as far as they were read."""
+    """Checks the rows to import into one stream. Pass them through `watching` before asking for warnings.
+
+    `stored_us` holds the times of a sample of the stream's events. `has_row_ids` says that the import will take its
+    event ids from `RowIds`.
+    """
 
     def __init__(self, store: Store, stream_id: str, stored_us: Sequence[int], *, has_row_ids: bool) -> None:
         self._store = store
@@ -71,6 +76,8 @@ class ImportCheck:
         self._has_row_ids = has_row_ids
         self._oldest_us = min(stored_us, default=EARLIEST_US)
         self._newest_us = max(stored_us, default=EARLIEST_US)
+        # A row with a time goes to `_early` if it is older than all of `stored_us`, and otherwise to `_others`. It also
+        # goes to `_late` if it would be stored after a reading that is newer by more than `JITTER_US`.
         self._early = _Sample()
         self._others = _Sample()
         self._late = _Sample()
@@ -133,7 +140,8 @@ class ImportCheck:
         at_us = parse_timestamp(event.occurred_at, "occurred_at")
         at = timestamp(at_us)
         since = timestamp(max(EARLIEST_US, at_us - _DAY_US))
-        # A roll-up counts whole, so a series that ends within one has a reading which is no event of its range.
+        # A series that ends in the middle of a roll-up still includes all of it. So a roll-up covers `at` if the series
+        # reports a later reading, or one at exactly that time for which the stream has no event.
         found = await self._store.series(self._stream_id, field, since=since, until=at, every="1d")
         last_us = max((each.last_epoch_us or EARLIEST_US for each in found.points), default=EARLIEST_US)
         return last_us > at_us or (
@@ -142,7 +150,10 @@ class ImportCheck:
         )
 
     async def _is_unknown(self, event: NewEvent) -> bool:
-        """An append with an impossible version stores nothing, and succeeds only if the stream knows the event."""
+        """Return whether the import would store `event` as a new event.
+
+        An append with an impossible version stores nothing, and succeeds only if the stream has the event already.
+        """
         with closing(RowIds(self._stream_id)) as ids:
             sent = ids.with_id(event) if self._has_row_ids else event
         try:
@@ -155,6 +166,7 @@ class ImportCheck:
 
 
 def _numeric_fields(value: Any, pointer: str = "") -> Iterator[str]:
+    """Yield the JSON Pointer of each field that holds a number, such as `/room/celsius`."""
     if isinstance(value, dict):
         for name, each in value.items():
             yield from _numeric_fields(each, f"{pointer}/{name.replace('~', '~0').replace('/', '~1')}")

@@ -108,11 +108,15 @@ def save(
 
 
 async def _check_earlier(store: Store, stream_id: str, version: int | None) -> list[int]:
-    """Refuse if a new snapshot would hide or continue a program's. Return the versions for which that is unknown."""
+    """Raise InvalidRequest if the new snapshot would hide, or be folded from, one with a program's own state.
+
+    Returns the versions of the snapshots that could not be checked, because events are missing.
+    """
     last = await store.streams.get_version(stream_id)
     saved = [each for each in await store.snapshots.list(stream_id) if each.version <= last]
     before = [each for each in saved if version is None or each.version <= version]
     doubtful = []
+    # Two snapshots matter, which may be the same: the latest of all, and the latest up to `version`.
     for each in dict.fromkeys(saved[-1:] + before[-1:]):
         kind = kind_of(each)
         is_fold = await _is_fold(store, each) if kind is None else kind == AGGREGATE
@@ -130,7 +134,8 @@ async def _is_fold(store: Store, saved: Snapshot) -> bool | None:
     is_whole = True
     if not isinstance(state, dict):
         return False
-    # Only an aggregate has tags. Its sums are not compared, because releases differ in how they add.
+    # Only an aggregate has operators such as {"$sum": 3}. Its sums are not compared, because releases differ in how
+    # they add.
     if any(read_tag(value) is not value for value in state.values()):
         return True
     start: int | None = 0
@@ -144,7 +149,8 @@ async def _is_fold(store: Store, saved: Snapshot) -> bool | None:
         start = page.next
     if is_whole:
         return state == finalize(folded)
-    # Whatever came before, the fold has the fields of the remaining events, and all but the sums have their values.
+    # Events are missing, so the snapshot can only be ruled out. An aggregate has every field of the remaining events,
+    # with the same value unless it is a sum. A snapshot that fits this and has no metadata may be one.
     fixed = finalize({name: value for name, value in folded.items() if not isinstance(read_tag(value), Sum)})
     return None if folded.keys() <= state.keys() and state | fixed == state and not saved.metadata else False
 

@@ -60,6 +60,7 @@ async def _choose(client: DeviceClient, approve: str | None, *, forget: bool) ->
         await client.change("DELETE", "/disk")
     else:
         return before
+    # The node restarts when a disk is approved where none was, or when an approved one is forgotten.
     if system.store_ready and (before.approved is None) != forget:
         await _await_restart(client, system.services["store"].pid)
     return await client.get("/disk", UsbDisks)

@@ -90,6 +90,7 @@ async def _salvage(
     """Send `request` unless it is None. Return the finished salvage, and whether the node has started afterwards."""
     status = await _first_status(client)
     board = BoardJob(client, status, show, _AGAIN)
+    # The uploaded files by their SHA-256, which is the only name that the board has for them.
     names = {}
     if request is not None:
         # Ask before the uploads, which may take long.

@@ -42,9 +42,11 @@ SAMPLE_EVENTS: Final = 500
 SPREAD_PAGES: Final = 100
 """How many short pages are compared between the ends of a long stream, at equal distances."""
 SPREAD_EVENTS: Final = 2 * RUN_ROWS
+"""The length of such a short page. It takes `RUN_ROWS` equal rows in sequence to recognise a repeat by its values."""
 LOOKUP_ROWS: Final = 250
 """One in this many rows is also looked up by its time, which finds it in a stream of any length."""
 ORDER_ROWS: Final = 5_000
+"""How many rows are checked for their order in time, if the stream has no events yet."""
 NOTHING_STORED: Final = "nothing was appended"
 
 
@@ -73,6 +75,8 @@ def holds_back_last_line(file: BinaryIO, *, is_table: bool) -> bool:
     with rewound(file):
         file.seek(max(0, file.seek(0, os.SEEK_END) - 1))
         last = file.read(1)
+    # A table's line counts as whole after a line end or a closing quote. One that ends in zero bytes, as after a power
+    # cut, is left out anyway. JSON that is cut off does not parse, unless it is a number.
     may_be_cut = last not in b'\r\n\0"' if is_table else last.isdigit()
     return may_be_cut and not ask_yes_no(
         "The last line has no line end, so it may be half written. Store it too?"
@@ -94,7 +98,8 @@ def repeat_warnings(
 ) -> tuple[list[str], bool]:
     """Return warnings, and whether the import would store rows that a stream seems to have. Raises Unavailable.
 
-    `once` says that the import gives ids to the rows, by which the stream recognises them.
+    `once` says that the import gives ids to the rows, by which the stream recognises them. `are_timed` says that the
+    file is a table with a time column.
     """
     connection = AsyncExitStack()
     warnings: list[str] = []
@@ -154,6 +159,7 @@ async def _sample(streams: Streams, stream_id: str, first: NewEvent, spread: int
         pages.append(await streams.read_page(stream_id, None, SAMPLE_EVENTS, "backward"))
         between = range(head.next - RUN_ROWS, head.version + 1 - SAMPLE_EVENTS)
         # The pages of a shorter stream overlap, so that each run of rows lies whole in one of them.
+        # The step is the length of `between` divided by `spread` and rounded up, but at least `RUN_ROWS`.
         starts = between[:: max(RUN_ROWS, -((between.start - between.stop) // spread))]
         pages += [await streams.read_page(stream_id, max(0, start), SPREAD_EVENTS) for start in starts]
         if (time := first.occurred_at) is not None:
@@ -186,6 +192,8 @@ def _compare(
                 row_ids.remember(stored)
                 repeats.add(stored)
             if repeats.follow(row):
+                # A stored event has this row's values. The import recognises the row by either of two ids: the one from
+                # `with_chained_ids`, or in a table with times the one from `RowIds`.
                 chained_id = (row.misread or row.event).event_id
                 event = row_ids.with_id(row.event) if are_timed else row.event
                 repeats.compare(row._replace(event=event), (chained_id, event.event_id))
@@ -194,7 +202,8 @@ def _compare(
 async def _first_new(store: Store, found: list[Repeat]) -> Repeat | None:
     """Return a repeat that the import would really store. The first, the middle and the last one are tried.
 
-    A stream may have a row twice already. An append with an impossible version stores nothing, but reports that.
+    The stream may also have the row under this import's id, so that it would not be stored again. An append with an
+    impossible version finds that out and stores nothing: it succeeds only for an event that the stream has.
     """
     for at in sorted({0, len(found) // 2, len(found) - 1}) if found else ():
         record, stored = found[at]

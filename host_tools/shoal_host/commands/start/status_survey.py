@@ -26,7 +26,7 @@ _OF_LEADER: Final = {
     "subscriptions": "subscription-stats",
     "policies": "retention",
 }
-"""Maps the list in each response to the path of its route."""
+"""The lists that need a leader. Each key is the list's field in the response, and each value the route's path."""
 _STREAMS_LISTED: Final = 1_000
 _PLANS_AT_ONCE: Final = 4
 _PLANS_S: Final = 3.0
@@ -55,6 +55,7 @@ async def take_survey(client: ClusterClient, store: str) -> Survey:
     best = best_view(views(responses))
     nodes = [(each.url, each.view) for each in responses if each.view is not None]
     url, asked = nodes[0]
+    # Reversed, so that the first address wins if a node has responded at several.
     urls = {view["node_id"]: address for address, view in reversed(nodes)}
     witnesses = {member["id"] for member in best["members"] if member["role"] == "witness"}
     # The leader knows most. If this machine cannot reach it, another node forwards to it. A witness has no stores.
@@ -78,6 +79,7 @@ async def take_survey(client: ClusterClient, store: str) -> Survey:
 
 
 async def _ask(client: ClusterClient, url: str, path: str, field: str) -> Answer:
+    """Return the response to a GET of `path`, which must have the key `field`. An error is returned, not raised."""
     try:
         return decode_response((await client.get(url, path)).body, field, url)
     except ShoalError as error:

@@ -57,6 +57,7 @@ def tail(
     Without STREAM it follows all streams. If the node stops responding, the command waits, and reports the outage
     on stderr unless --json is given. With --json it prints one event per line (NDJSON).
     """
+    # Of the selecting options, only --since and --any-tag may accompany STREAM.
     if stream_id is not None and selection != EventFilter(
         tags_match=selection.tags_match, since=selection.since
     ):
@@ -104,4 +105,5 @@ async def _latest(
             events += latest.events
             if (start := latest.next) is None:
                 break
+    # Leave out what was appended after `head` was read, because following from `head` delivers it.
     return [event for event in events[:last][::-1] if event.position <= head], head

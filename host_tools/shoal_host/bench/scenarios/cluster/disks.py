@@ -68,6 +68,7 @@ async def _stall_periodically(lab: LabCluster, follower: int, seconds: float) ->
 
 
 async def _watch_terms(lab: LabCluster, seconds: float) -> None:
+    """Wait for `seconds`, and ask the nodes about four times a second, so that `lab` sees the terms that occur."""
     for _ in range(looks := 1 + int(4 * seconds)):
         await asyncio.gather(lab.infos(), asyncio.sleep(seconds / looks))
 

@@ -89,6 +89,7 @@ async def _embedded_leader(place: Place, urls: list[str]) -> AsyncIterator[Local
     async with await JetStreamNode.open(config.load(values, {}, None)) as member:
         await member.start()
         async with asyncio.timeout(_READY_S):
+            # `poll` needs an awaitable, and `asyncio.sleep(0, value)` is one that returns `value`.
             await poll(lambda: asyncio.sleep(0, config.DEFAULT_STORE in member.node.stores), 0.05)
         yield member.node.store(config.DEFAULT_STORE)
 
@@ -121,6 +122,7 @@ async def _cpu_row(cluster: LocalCluster, servers: NatsServers, seconds: float, 
     nodes = [psutil.Process(node.child.process.pid) for node in cluster.nodes.values()]
     brokers = [psutil.Process(server.process.pid) for server in servers.servers if server.process]
     ports = shoal_nodes.ports_of(list(cluster.places))
+    # The first two CPU times are those in user mode and in the kernel.
     before = [sum(process.cpu_times()[:2]) for process in nodes + brokers]
     sent = await call(Load, load.run_sites, ports, WRITERS, seconds, batch)
     used_us = [

@@ -88,7 +88,7 @@ def _row(device: RegisteredDevice) -> tuple[object, ...]:
 @click.command(epilog="\b\nExamples:\n  shoal mp logs /dev/ttyUSB0\n  shoal mp logs flash.bin --json")
 @click.argument(
     "source", type=click.Path(exists=IS_POSIX, readable=False, path_type=Path)
-)  # COM10 is no file
+)  # On Windows the path need not exist, because a port such as COM10 is not a file.
 @json_option
 def logs(source: Path, *, as_json: bool) -> None:
     """Show the events in the flash log of a device.
