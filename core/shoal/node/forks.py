@@ -118,7 +118,7 @@ class Forks(Job):
 
     @property
     def left_history(self) -> str:
-        """The history id that backups have disproved, until the owner accepts that."""
+        """The history id under which backups have other entries than this node. Empty once the owner accepts that."""
         return self._proofs.history
 
     @property
@@ -145,7 +145,7 @@ class Forks(Job):
 
     @property
     def proofs(self) -> tuple[bytes, ...]:
-        """The incarnations and the history id against which this node has proof, for its hello."""
+        """The incarnations and the history id that are proven to have forked. Peers get them in the handshake."""
         return (*self._proofs.members, *filter(None, [self._proofs.history.encode()]))
 
     def is_unsettled(self, proofs: Collection[bytes]) -> bool:

@@ -62,10 +62,13 @@ class JournalRetention:
             self._helper.submit(self._journal.prepare_spare, self._prepared)
 
     def _not_needed_through(self, index: int) -> int:
+        """Return the last entry, at most `index`, that the journal need not keep for members, backups or a repair."""
         if self._is_damaged():
             return 0
+        # Entries up to `surplus` go even if a member lacks them. A witness keeps them, as it may have the last copy.
         surplus = 0 if self._consensus.is_witness else self._journal.surplus_through(SEGMENTS_KEPT)
-        # One segment waits for the next round of backups, which would otherwise need an increment.
+        # Besides the current segment, one is kept until it is backed up. Without it, the next backup could not copy the
+        # entries from the journal, and would have to be an incremental backup of the databases.
         backed_up = max(self._journal.backed_up_index, self._journal.surplus_through(2))
         return min(index, backed_up, max(self._consensus.replicated_index, surplus))
 

@@ -49,6 +49,7 @@ class NodeDamage:
 
     def setup(self) -> Setup:
         """Return the node's setup, with its present role."""
+        # The role `cache` means that the log is in JetStream, from which the node can rebuild all its data.
         if self._setup.role == "cache":
             return self._setup
         return self._setup._replace(role=role_in(self._journal.configuration, self._setup.node_id))

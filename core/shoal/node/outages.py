@@ -18,12 +18,17 @@ SAVE_MS: Final = 600_000
 CLOCK_WAIT_MS: Final = 30_000
 """How long a report waits for the clock to be set, so that it can say how long the outage was."""
 ELECTION_MS: Final = 10_000
+"""A time without a leader counts as an outage only if it is longer than this."""
 KEPT_OUTAGES: Final = 16
 _CHECK_S: Final = 60.0
 
 
 class _Saved(msgspec.Struct):
-    """The last sign of life. `cause` is what has happened if no later one is saved."""
+    """The last sign of life. `cause` is what has happened if no later one is saved.
+
+    A running node therefore always saves `crash`, and only an orderly stop replaces that. `in_a_row` counts the crashes
+    since the node last ran for an hour.
+    """
 
     alive_us: int
     quality: Quality
@@ -41,7 +46,9 @@ class OutageRecord:
         self._saved = _Saved(0, "unknown", "stop")
         self._has_record = self._is_served = False
         self._at_start: Outage | None = None
+        """The outage that the start of this process has ended."""
         self._began_ms: int | None = None
+        """When this process first knew a leader, on the monotonic clock."""
         self._saved_ms = self._left_ms = 0
 
     async def start(self, last_event_us: int) -> None:
@@ -49,7 +56,8 @@ class OutageRecord:
         if (saved := await self._file.load(if_lost="the latest outage is not reported")) is not None:
             self._saved = saved
             self._has_record = True
-        # An event from the future is no sign of life, unless it is only the clock that is not set yet.
+        # An event from the future is no sign of life. But the clock may not be set yet, so an event also counts if it
+        # is at most two `SAVE_MS`, here in microseconds, later than the saved sign.
         if last_event_us <= max(self._clock.wall().epoch_us, self._saved.alive_us + 2_000 * SAVE_MS):
             self._saved.alive_us = max(self._saved.alive_us, last_event_us)
 
@@ -132,7 +140,7 @@ class OutageRecord:
     def _follow_clock(self) -> None:
         """Date this start again, because the clock may have been set since."""
         if (outage := self._at_start) is not None and self._began_ms is not None:
-            # Once the outage is known to be no news, no jump of the clock makes it news.
+            # An outage that was found not to be worth a report stays unreported, even if the clock jumps later.
             outage.told |= not outage.awaits_clock and report_of(outage) is None
             outage.back_us, outage.back_quality = self._wall_at(self._began_ms)
 

@@ -34,6 +34,7 @@ REST_RATIO: Final = 19
 WAIT_RATIO: Final = 2
 """The rest is also this many times the step's duration, to spare a slow disk. More would stall on a busy board."""
 REST_S: Final = (0.01, 10.0)
+"""The shortest and the longest rest."""
 SAVE_WAITING_MS: Final = 6 * 3_600_000
 SAVE_WORKING_MS: Final = 10 * 60_000
 """The longest intervals between saves. They begin at `START_S` and double, for boards that run only briefly."""
@@ -89,6 +90,8 @@ class Scrub(Job):
         self._processor_s = 0.0
         self._task: asyncio.Task[None] | None = None
         self._check: GradualCheck | None = None
+        # `close` saves the progress only if this process `_has_looked` at the schedule. While the task `_is_stepping`,
+        # `close` waits for it instead of cancelling it.
         self._has_looked = self._is_stepping = self._closed = False
 
     @property

@@ -26,12 +26,14 @@ class Schedule(msgspec.Struct):
     """Whether `finished_us` comes from a trusted clock."""
     running_ms: int = 0
     blind_starts: int = 0
+    """The number of starts at which the clock could not tell how long the board had been off."""
 
     def observe(self, elapsed_ms: int, now: WallReading, *, started: bool) -> None:
         """Note that the node has run for another `elapsed_ms`. `started` marks the first call of a process."""
         if self.finished_us is None:
             return
         self.running_ms += elapsed_ms
+        # The node has run for `running_ms` since the verification, so that cannot have finished later than this.
         latest_us = now.epoch_us - self.running_ms * 1000
         trusted = now.quality != "unknown"
         agrees = trusted and self.dated and self.finished_us <= latest_us + DRIFT_MS * 1000

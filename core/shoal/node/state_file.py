@@ -33,7 +33,10 @@ class Workplace(NamedTuple):
 
 
 class StateFile(Generic[T]):
-    """One file that `shoal.system.node_files` declares. It is JSON by its name, or else MessagePack with a digest."""
+    """One file that `shoal.system.node_files` declares.
+
+    It holds JSON if its name ends in `.json`, and otherwise MessagePack with a digest.
+    """
 
     def __init__(self, workplace: Workplace, name: str, shape: type[T]) -> None:
         self._files, data_dir, self._helper, self._failures = workplace

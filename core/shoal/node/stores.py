@@ -222,6 +222,7 @@ class Stores:
         await self._remove_files()
 
     async def _remove_files(self) -> None:
+        """Make the writer apply and commit the drop of a store, which removes its files, and wait for that."""
         self._sequencer.decider.flush()
         self._writer.commit()
         await run_job(self._writer, _nothing)

@@ -18,9 +18,13 @@ class Threads:
         self.writer = make("writer", 1)
         self.reader = make("reader", max(config.store(s.name).reader_pool_size for s in config.stores))
         self.helper = make("helper", 1)
+        """Does short file I/O, such as saving the state of a background job."""
         self.fetch = make("fetch", 1)
+        """Reads what the decision about a command needs, such as the heads of streams."""
         self.conditions = make("conditions", 1)
+        """Searches for events that match the condition of an append."""
         self.summaries = make("summaries", 1)
+        """Works on the cached summaries of time series."""
 
     async def stop(self, last: Callable[[], object]) -> None:
         """Let every thread finish its queue and exit. The writer's thread exits last, after running `last`."""

@@ -1,6 +1,6 @@
-"""Converts between findings and the sentences of released nodes. No other module parses those.
+"""Converts between findings and the plain sentences that earlier releases use instead. No other module parses those.
 
-`of_text` also serves what has the released form of one text: errors, identity conflicts and the firmware's status.
+`of_text` also makes findings from what still comes as one text: errors, identity conflicts and the firmware's status.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ IN_PROBLEMS: Final = (
     *("damage", "erasure", "board", "nats", "nats-replica", "nats-settings", "nats-copies", "archive"),
     *("disk-filling", "connector-failing", "line-protocol", "job-failed", "tokens-stuck", "under-voltage"),
 )
-"""The kinds in the health's `problems`, in order. Released commands find the others by themselves."""
+"""The kinds in the health's `problems`, in order. The commands of earlier releases detect the others by themselves."""
 
 _SENTENCE: Final = repeated(r"""(?<!\w)'[^']*'|"[^"]*"|(?!\. ).""")
 """A full stop within a quoted name ends no sentence."""
@@ -34,7 +34,7 @@ _NOTES: Final[dict[str, tuple[str, Level]]] = {
     "The archive": ("archive", "warning"),
     "": ("retention-held", "warning"),
 }
-"""Rates the notes of a retention plan by their beginnings."""
+"""Maps the beginning of a retention plan's note to its kind and level. The first match counts."""
 
 
 def as_problems(findings: Sequence[Finding]) -> tuple[str, ...]:

@@ -148,6 +148,7 @@ def verifying_context() -> ssl.SSLContext:
 
 @lru_cache(maxsize=1)
 def _load(_version: object) -> ssl.SSLContext:
+    """Load the CAs. `_version` is only the key of the cache, so that they are loaded again when their files change."""
     context = client_context()
     context.sslsocket_class = _ClosingSocket
     return context

@@ -30,6 +30,7 @@ _TOO_LARGE: Final = 0x95
 _PUBACK: Final = 0x40
 _LONGEST_HEADER: Final = 5
 MESSAGE_REFUSALS: Final = ("Packet too large", "Payload format invalid")
+"""The broker's reasons that blame the message itself, and not the connection or the setup."""
 CLOSED_ON_PUBLISH: Final = "check that this user may publish to the topic, and check the broker's size limit"
 
 
@@ -152,6 +153,7 @@ class Connection(Client):
         self._replaced_reason = None
         if packet[0] == _PUBACK and (length := variable_integer(packet, 1)) is not None:
             body = packet[length[1] :]
+            # The body is a packet id of two bytes, which a reason code may follow.
             if body[2:3] == bytes([_TOO_LARGE]):
                 # Mosquitto rejects an oversized message with this reason code, which paho cannot parse in a PUBACK.
                 self._incoming[:] = bytes([_PUBACK, 2]) + body[:2]

@@ -35,6 +35,7 @@ def parse_server(url: str, ports: Mapping[str, int]) -> Server:
     if parts.scheme not in ports or not _HOST.fullmatch(host := parts.hostname or ""):
         raise ValueError(f"the URL must begin with one of {', '.join(ports)}, followed by :// and a host")
     login = unquote(parts.username or ""), unquote(parts.password or "")
+    # A final `s` means TLS only if the scheme also exists without it, as with `mqtts` and `mqtt`.
     tls = parts.scheme.endswith("s") and parts.scheme[:-1] in ports
     return Server(host, port or ports[parts.scheme], tls, *login)
 

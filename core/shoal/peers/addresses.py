@@ -32,6 +32,7 @@ def in_order(found: Iterable[tuple[str, str]], routes: str) -> list[str]:
     The other interfaces are often container networks, which other machines cannot reach.
     """
     rows = [line.split() for line in routes.splitlines()]
+    # A row begins with the interface and the destination, which is all zeros for a default route.
     with_router = {row[0] for row in rows if row[1:2] == ["00000000"]}
     return [ip for _, ip in sorted((name not in with_router, ip) for name, ip in found)]
 

@@ -34,6 +34,7 @@ _SIZE: Final = Struct("<I")  # the size prefix that python-lz4 puts before a blo
 _LZ4_RATIO_MAX: Final = 255
 """The highest compression ratio that LZ4 can achieve. A block that declares more is refused, to save memory."""
 _USEFUL_RATIO_MAX: Final = 7 / 8
+"""A body is sent compressed only if that shrinks it below this share of its size."""
 
 
 class FrameError(ValueError):

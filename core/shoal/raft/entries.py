@@ -63,6 +63,8 @@ class LogView:
         # The first segment may hold replacements of earlier entries. The term in its header is then outdated.
         earlier = [start.previous_term, *(term for index, term in start.terms if index < start.first_index)]
         kept = [(index, term) for index, term in start.terms if index >= start.first_index]
+        # `_terms[n]` is the term of the entries from index `_starts[n]` up to the next start. The first run begins at
+        # the entry before the log, of which only the term is known.
         self._starts = [start.first_index - 1, *(index for index, _ in kept)]
         self._terms = [earlier[-1], *(term for _, term in kept)]
         self.last_index = start.last_index
@@ -91,6 +93,7 @@ class LogView:
 
     def contradicts(self, index: int, term: int) -> bool:
         """Return whether a log with this entry must have forked from the committed entries here."""
+        # Compare with the committed entry that is closest to `index`, among those whose terms are still known.
         nearest = max(min(index, self.commit), self.first_index - 1)
         return exclude((index, term), (nearest, self._terms[bisect_right(self._starts, nearest) - 1]))
 

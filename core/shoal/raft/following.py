@@ -14,10 +14,12 @@ class Following:
         self._state = state
         self._verified = 0
         self._verified_term = 0
+        """The log is known to match that of this term's leader up to the index `_verified`."""
         self._read_round = 0
         self._acknowledgement_due = False
         """Whether some entries match the leader's log but cannot be acknowledged until they are durable."""
         self.behind: str | None = None
+        """The id of the leader, once it has said that it has dropped the entries that this node needs next."""
         self.announced_commit = 0
         """The commit index that the leader announced. This node may not have all entries up to it."""
         self.replicated = 0

@@ -68,6 +68,7 @@ class RaftNode:
         self.rebuilding = False
         """Whether this node is copying its databases from the leader. It may not lead until the copy is complete."""
         self._unadvanced: Ready | None = None
+        """The `Ready` that the driver is persisting. It gets nothing more to persist until it calls `advance`."""
         self._persisting_since_ms = NEVER_MS
         self._known_leader: tuple[int, str | None] = (0, None)
         self._configuration_index = self._state.log.configuration_index
@@ -199,6 +200,7 @@ class RaftNode:
         responds with its own term.
         """
         state = self._state
+        # A request for a pre-vote, and a granted pre-vote, name a term that has not begun. It is not adopted.
         if message.term > state.term:
             if isinstance(message, AskVote):
                 if self._election.ignores_candidate(message):
@@ -364,7 +366,10 @@ class RaftNode:
         self._update()
 
     def commit_tail(self) -> None:
-        """Take the log for committed, up to any uncommitted configuration, which other members would then believe."""
+        """Treat the whole log as committed. This is safe only on a node that can never have a leader again.
+
+        It stops before an uncommitted configuration, because other members would take that for committed too.
+        """
         log = self._state.log
         log.commit = log.configuration_index - 1 if log.configuration_index > log.commit else log.last_index
 

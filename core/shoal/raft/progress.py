@@ -41,9 +41,11 @@ class Progress:
         """When replication last made progress: `matched` advanced, or sending resumed after being idle."""
         self.preferred_timeout_ms = 0
         self.read_round = 0
+        """The latest round of heartbeats for confirming reads to which the member has responded."""
         self.announced_commit = 0
         """The commit index that was last sent to the member."""
         self._in_flight: deque[tuple[int, int]] = deque()
+        """The last index and the size in bytes of each unacknowledged message."""
         self._in_flight_bytes = 0
 
     @property

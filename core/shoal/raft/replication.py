@@ -30,6 +30,7 @@ class Replication:
         """The index of this term's no-op entry. Committing it also commits the entries of earlier terms (5.4.2)."""
         self.progress: dict[str, Progress] = {}
         self.read_round = 0
+        """The number of the latest round of heartbeats that was started to confirm the leadership for reads."""
         self.confirmed_round = 0
         self.target: str | None = None
         """The member to which leadership is being transferred."""
@@ -38,6 +39,7 @@ class Replication:
         self._declined: Counter[str] = Counter()
         """How often each member has let a transfer time out. The others are tried first."""
         self.fetching: list[tuple[str, int]] = []
+        """The members whose next entries the driver must read from the journal, each with the first index to read."""
         state.election_ms = NEVER_MS
         self.heartbeat_ms = state.now_ms
         self.quorum_ms = state.now_ms + state.timeout_ms
@@ -215,6 +217,8 @@ class Replication:
         if response.read_round > progress.read_round:
             progress.read_round = response.read_round
             self.count_round()
+        # A member *denies* an entry if it rejects the very one that it has acknowledged last. The local variable is
+        # about the previous response, and the attribute about this one.
         denied, progress.denied = progress.denied, 0 < response.rejected == progress.matched
         if denied and progress.denied:  # One such response may be late, but two mean that its disk went back.
             self.forget(sender)
@@ -253,6 +257,7 @@ class Replication:
     # -- confirming leadership -------------------------------------------------------------------
 
     def count_round(self) -> None:
+        """Advance `confirmed_round` to the latest round of heartbeats to which a quorum has responded."""
         confirmed = matched_by_quorum(
             self._state.configuration,
             {node_id: progress.read_round for node_id, progress in self.progress.items()}

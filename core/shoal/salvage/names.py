@@ -15,6 +15,7 @@ from shoal.storage.tables.hash_chain import GENESIS, link
 
 _SAMPLES: Final = 6
 _SPARE_NAMES: Final = 2_000
+"""The most *spare* names to try. Such a name was found somewhere, but is not known to belong to any id."""
 _TESTS: Final = 20_000_000
 """Limits the search among names without an id, which takes about a minute at this number."""
 
@@ -53,6 +54,9 @@ class Names:
 
     def resolve(self) -> None:
         """Name every id whose name can be found."""
+        # A row of `claim` says that a *witness*, such as a table's row, an index or a backup, gives a name to an id.
+        # The id is 0 if the witness has only the name. A name is accepted at once if several witnesses agree on it and
+        # none disagrees. The others are then tested against the hashes of events.
         execute = self._evidence.execute
         execute(
             "INSERT OR IGNORE INTO named SELECT kind, id, name FROM claim c WHERE id > 0 GROUP BY kind, id, name "
@@ -108,12 +112,14 @@ class Names:
                         self._settle("stream", row.stream, name)
                         self._settle("type", row.type, type_name)
                         return
+        # No name gave the right hash, so `resolve` must not fall back on the one in the index.
         if tested is not None and kind == "stream":
             self._evidence.execute(
                 "DELETE FROM claim WHERE kind = 'stream' AND id = ? AND witness = 'index'", (tested.stream,)
             )
 
     def _previous(self, row: Candidate) -> list[bytes]:
+        """Return the hashes that may precede `row` in its stream's hash chain."""
         sql = (
             "SELECT chain FROM candidate WHERE stream = ?1 AND version = ?2 "
             "UNION SELECT chain FROM deletion WHERE stream = ?1 AND version = ?2"

@@ -38,6 +38,7 @@ def schema_shape() -> Shape:
 @cache
 def trees_of(migrations: tuple[str, ...]) -> Mapping[str, Tree]:
     """Return the tables and indexes that exist after all `migrations`, by name."""
+    # For each tree, this has the migration that created it, and the number of columns that it had then.
     first: dict[str, tuple[int, int]] = {}
     with closing(apsw.Connection(":memory:")) as model:
         for number, script in enumerate(migrations, start=1):
@@ -72,6 +73,8 @@ def _shape(model: apsw.Connection, name: str, table: str, first_columns: int) ->
 @cache
 def layouts_of(migrations: tuple[str, ...], page_bytes: int) -> list[Layout]:
     """Return the layouts of files that were created or compacted at any schema version, the most common first."""
+    # Each way says whether the file has auto-vacuum, how many migrations it had when it was created or compacted, and
+    # whether it was compacted.
     ways = [(True, len(migrations), False)]
     ways += [(True, count, True) for count in range(len(migrations), 0, -1)]
     ways += [(False, count, copied) for copied in (False, True) for count in range(1, len(migrations) + 1)]

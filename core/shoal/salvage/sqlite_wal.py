@@ -13,7 +13,9 @@ from shoal.salvage.sources import RawFile, read_around_errors
 PAGE_SIZES: Final = frozenset(2**power for power in range(9, 17))
 DEFAULT_PAGE_BYTES: Final = 4096
 _HEADER = struct.Struct(">IIII8sII")
+"""The magic number, format, page size, number of the checkpoint, salt, and a checksum of the preceding 24 bytes."""
 _FRAME = struct.Struct(">II8sII")
+"""The page's number, the database's size in pages if the frame ends a commit (else 0), the salt, and a checksum."""
 _MAGIC: Final = 0x377F0682
 """Its lowest bit is set if the checksums treat the data as big-endian words."""
 

@@ -57,7 +57,7 @@ class Unplaced:
             self._add_row(each, name_of("stream", each.stream), name_of("type", each.type))
 
     def add_earlier(self, store: EarlierStore) -> None:
-        """Add the events that an earlier salvage has lost. It may have moved others, so their ids decide."""
+        """Add the events that an earlier salvage has lost. They are compared by id, as positions may have moved."""
         for stream, kind, *columns in store.events():
             row: EventRow[bytes] = EventRow(*columns)
             if self._view.stored_id(stream, row.event_id) is None:
@@ -104,12 +104,14 @@ class Unplaced:
         """Return the version before which a row with a digest, or a replayed command, has removed the events."""
         one = self._evidence.one
         end = f"SELECT max(iif(tombstoned, {MAX_VERSION}, visible_from))"
+        # `stream` has what the salvage has concluded, which is no proof. The other two have rows with valid digests.
         assumed, *proven = (
             one(f"{end} FROM {table} WHERE name = ?", stream) or 0 for table in ("stream", "head", "removal")
         )
         proven.append(
             one("SELECT max(version) + 1 FROM deletion WHERE stream = ?", self._names.id_of(stream)) or 0
         )
+        # If the new store has removed more than the salvage assumed, a replayed command has done that.
         now = self._new.connection.execute(f"{end} FROM stream WHERE name = ?", (stream,)).get or 0
         return int(max(*proven, now if now > assumed else 0))
 
@@ -153,6 +155,7 @@ def _valid(event: Event) -> Event:
     valid = Event(
         "unknown-stream", *numbers, event_id, "unknown-type", 0, event.data_raw, "application/octet-stream"
     )
+    # Starting from a valid stand-in, take over each of the event's fields that keeps it valid.
     for name in ("metadata_type", *event.__struct_fields__):
         if _is_valid(better := replace(valid, **{name: getattr(event, name)})):
             valid = better

@@ -35,6 +35,7 @@ from shoal.security.served_files import HTTPS_FILE
 from shoal.system.durable import move_durably, write_durably
 from shoal.system.ownership import remedy
 
+# These are ALPN names, with which a TLS client chooses one of the protocols of the peer port.
 PEERS: Final = "shoal/1"
 HTTP: Final = "shoal-http/1"
 ENROLMENT: Final = "shoal-enrol/1"
@@ -154,6 +155,7 @@ def node_key(directory: Path, *, renew: bool = False) -> bytes:
     except FileNotFoundError:
         key_pem = make_key()
         write_durably(path, key_pem)
+    # This raises CertificateError if the file holds no valid key.
     key_hash_of(key_pem)
     return key_pem
 

@@ -14,7 +14,7 @@ SERVICE_AGENT: Final = "board agent"
 """The name of the token of a service's agent, until its node is a member of a cluster."""
 _AGENT_NAMES: Final = (SERVICE_AGENT, "shoal up")
 _AGENT_PREFIXES: Final = ("agent on ", "shoal up, ", "inviting ")
-"""Only their names mark the tokens that a service, a card, `shoal up` and an invitation make for themselves."""
+"""A service, a card, `shoal up` and an invitation make tokens for themselves. Only these names tell them apart."""
 
 
 class ShownToken(msgspec.Struct, frozen=True):
@@ -89,7 +89,7 @@ def _is_of_agent(token: Token) -> bool:
 def board_of(token: Token | ShownToken) -> str | None:
     """Return the node whose agent or program holds this token, if the token says so."""
     program, _, board = token.name.partition(" on ")
-    # Cards of all releases make theirs without a time, which tells them from a user's "app on my phone".
+    # A card's own tokens have no time of creation, in any release. That tells them from a user's "app on my phone".
     return board if board and program in {"agent", "app"} and not token.created_us else None
 
 

@@ -187,18 +187,22 @@ class TokenFile:
             try:
                 self._read()
             except _Wiped:
-                # A cluster would otherwise take the lost tokens for revoked ones.
+                # A merge revokes each token that the record has `seen` and the file lacks. So the lost ones are taken
+                # out of `seen`, except for those whose change has not reached the cluster yet.
                 if (record := load_record(self.path.parent)) is not None:
                     unsettled = tuple(each for each in record.seen if each in record.unshared)
                     save_record(self.path.parent, msgspec.structs.replace(record, seen=unsettled))
                 self._write([])
 
     def has_secret(self) -> bool:
-        """Return whether a copy of the Kubernetes secret that was mounted over the file lies beside it."""
+        """Return whether a copy of a Kubernetes secret with tokens lies beside the file.
+
+        Such a secret was mounted over `tokens.json`, and `take_secret` moves its tokens into the cluster.
+        """
         return os.access(self._of_secret, os.F_OK)
 
     def take_secret(self, shared: Sequence[Token], revoked: Sequence[str]) -> None:
-        """Take the tokens of that copy, so that the next merge revokes all other `shared` ones. Raises ConfigError.
+        """Take the tokens of the secret, so that the next merge revokes all other `shared` ones. Raises ConfigError.
 
         If another node has made this migration already, take the cluster's tokens instead, which may have changed
         since. Nothing happens while the secret is mounted.
@@ -287,6 +291,7 @@ class TokenFile:
             raise ConfigError(TOKENS_FILE, f"{self.path} was not changed: {why}") from error
 
     def _stamp(self) -> tuple[int, int, int] | None:
+        """Return a value that changes whenever the file does, or None if there is no file."""
         try:
             status = self.path.stat()
         except FileNotFoundError:

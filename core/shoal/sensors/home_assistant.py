@@ -21,7 +21,10 @@ def is_counter(state_class: str | None, quantity: str | None) -> bool:
 
 
 async def completed(store: LocalStore, said: StreamDescription) -> StreamDescription:
-    """Return what the last point says if the stream is an entity that no input describes, and otherwise `said`."""
+    """Return the description that an entity's last event gives, unless an input has described the stream's fields.
+
+    `said` is the description that the inputs have discovered. It is returned as it is for any other stream.
+    """
     if not said.fields and ENTITY.search(said.stream):
         with suppress(StreamNotFound, StreamTombstoned, DatabaseCorrupt):  # the latest values show those
             for event in await store.streams.read(said.stream, None, 1, "backward", consistency="local"):

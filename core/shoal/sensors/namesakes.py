@@ -21,6 +21,7 @@ from shoal.store.local import LocalStore
 
 MAX_STREAMS: Final = 10_000
 _LEVEL: Final = re.compile(r"[/,]?[^/,]{1,40}|[/,]")
+"""Splits an id into *levels*: `barn/north,id=1` has `barn`, `/north` and `,id=1`. A long one counts as several."""
 
 
 def qualifiers_of(titles: Mapping[str, str], allows: Callable[[str], bool] = bool) -> dict[str, str]:
@@ -56,6 +57,7 @@ class Namesakes:
         """Follow the store's changes. `seen` reveals titles that events have changed. Raises ShoalError."""
         async with self._lock:
             index = await store.descriptions.index()
+            # This maps each created stream to True and each deleted one to False. It is None if they are unknown.
             changes = store.take_stream_changes()
             known, is_current, self._index = self.titles, index is self._index, None  # a failure starts over
             if changes is None or not is_current:
@@ -90,6 +92,7 @@ def _changed(
     for name in filter(changes.get, changes):
         override = index.overrides.get(name, Override())
         titles[name] = heading(name, said.get(name) or index.described(name), override).title
+    # If there are too many streams, those whose title is just their id are left out first.
     return dict(sorted(titles.items(), key=lambda each: each[0] == each[1])[:MAX_STREAMS])
 
 

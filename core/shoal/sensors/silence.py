@@ -9,6 +9,7 @@ from msgspec import UNSET
 from shoal.model.series.latest import LatestField
 
 _MISSED_READINGS: Final = 3.5
+"""A field is silent after this many of its usual intervals. One that is known to be lossy gets `_MISSED_PACKETS`."""
 _MISSED_PACKETS: Final = 12.5
 """A radio that loses 30 % of its packets loses twelve in a row about once in two million readings."""
 SHORTEST_US: Final = 60_000_000

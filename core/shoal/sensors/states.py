@@ -28,8 +28,13 @@ class States(NamedTuple):
 
 
 def states_of(field: LatestField, known: Known, said: FieldDescription) -> States:
-    """Return a field's states, with the alarming one first."""
+    """Return a field's states, with the alarming one first.
+
+    `known` is what the field's name implies, and `said` is its description.
+    """
     state = stored_text(field.value)
+    # `pair` has the two states that the field takes. `worded` has those that are shown as `known.words`, with the
+    # active one first. For example, ("true", "false") may be shown as open and closed.
     pair: tuple[str, ...]
     worded: tuple[str, ...]
     if said.on is not None and said.off is not None and said.unit != "":

@@ -21,6 +21,7 @@ _SHAPES: Final[tuple[tuple[Publisher, str], ...]] = (
 )
 _PATTERNS: Final = [(publisher, re.compile(rf"(?:^|/){shape}\Z")) for publisher, shape in _SHAPES]
 _SERIES: Final = re.compile(r"[^\\/,=]+(?:,[^\\/,=]+=[^\\,=]+)+")
+"""Matches a line protocol series with tags, such as `climate,room=barn`."""
 ENTITY: Final = re.compile(r",domain=\w+,(?:[^,]+,)*?entity_id=(?P<name>\w+)(?:,|\Z)")
 """Matches the streams that Home Assistant writes in line protocol."""
 _ROOM_TAGS: Final = ("room", "area", "location")
@@ -43,6 +44,7 @@ class Topic(NamedTuple):
         if self.publisher == "shelly1":
             # A relay reports its own temperature here. A thermometer's is below `sensor`.
             return self.part.startswith(("temperature", "overtemperature", "info", "announce"))
+        # A component with readings has a number, as in `switch:0`. The others are parts such as `sys` and `wifi`.
         return self.publisher == "shelly2" and bool(self.part) and ":" not in self.part
 
 

@@ -35,6 +35,7 @@ def with_member_settings(given: dict[str, Any]) -> dict[str, Any]:
     if had_https and "http.tls" not in values:
         served = ServedFiles(former / "cert.pem", former / "key.pem", former).choose()
         values["http.tls_cert"], values["http.tls_key"] = served
+    # The member's certificate names the node and the cluster, so any given ids are cleared.
     certified = {"tls_dir": directory, "node_id": None, "cluster_id": None}
     return values | given | certified | {"mode": "cluster", "bootstrap_expect": 0}
 

@@ -42,6 +42,7 @@ class Eraser:
         self._layout = layout
         self._engine = engine
         self._tombstones: dict[str, int] = {}
+        """Maps the name of each file that has tombstones to their number, or to MAX_VERSION if it is damaged."""
         self._sweeps: dict[Database, Sweep] = {}
         self.erased = Erased()
 
@@ -58,6 +59,8 @@ class Eraser:
             self.erased = Erased()
         self.begin()
         stores = {store.db.path.name for store in self._engine.stores.values()}
+        # An erasure is due if a file has more tombstones than at the last one, or if a quarantined file belongs to a
+        # store that has been dropped. A store's file is named after it and the index of the entry that created it.
         set_aside = (path for each in self._quarantines() for path in each.rglob("*-*.db"))
         return any(
             self.erased.tombstones.get(name, 0) < count < MAX_VERSION
@@ -84,6 +87,7 @@ class Eraser:
     def step(self) -> Progress | Damage:
         """Do a short part of the work on the databases, or return the damage that prevents it."""
         engine = self._engine
+        # The last two conditions mean that the databases are being copied.
         if engine.damage or engine.pinned or engine.copied_after != MAX_VERSION:
             return "blocked"
         for name, store in engine.stores.items():

@@ -44,7 +44,10 @@ class Extent(NamedTuple):
 
 @dataclass(slots=True)
 class Guard:
-    """Watches one read. `depth` counts the declared queries that are running, and `failed` is of one that raised."""
+    """Watches one read.
+
+    `depth` counts the declared queries that are running, and `failed` is the extent of the last one that raised.
+    """
 
     altered: Sequence[tuple[int, int]]
     """Inclusive ranges of positions, whose beginnings and ends both ascend."""

@@ -67,7 +67,10 @@ class LocalCopies:
         )
 
     async def receipts(self, ids: Sequence[str]) -> dict[str, Progress]:
-        """Return those of these receipts that the store has. Raises Unavailable."""
+        """Return the receipts with these ids, as far as the store has them. Raises Unavailable.
+
+        A *receipt* is this store's record of how far an output of another store has come.
+        """
         if ids:
             await self._context.read_barrier(None)
         return {each: found for each in ids if (found := (await self._document_of(each)).value.get(each))}

@@ -45,6 +45,7 @@ class LocalDescriptions:
         self._lock = asyncio.Lock()
         self._index = DescriptionIndex((), {})
         self._indexed: list[int | None] = []
+        """The revisions of the documents from which `_index` was built."""
 
     async def index(self) -> DescriptionIndex:
         """Return everything that this node has stored. The result is cached until something changes."""

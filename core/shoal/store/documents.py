@@ -66,8 +66,9 @@ class PrivateDocument:
         # the highest saved version. The term alone would not do, because restoring a backup resets it.
         saved_version = max(self._outdated, default=0)
         step = self._term if context.leadership.has_others else 1  # A lone node's writes are never late.
-        # Earlier releases add whole terms, and must be outdone. Those sums would leave the range of versions after
-        # half a million elections, so from `_LARGE` on, only the part of the term that counts elections is added.
+        # Leaders of earlier releases add the whole term, so this one must too, to stay above their late writes. But a
+        # term grows by about `TERM_IDS` with each election, and the sums would leave the range of versions after half a
+        # million elections. So from `_LARGE` on, only the number of elections is added.
         self._version = min(saved_version + step, max(saved_version, _LARGE) + self._term // TERM_IDS + 1)
         return (saved[-1].data_raw, saved[-1].metadata_raw) if saved else (None, None)
 

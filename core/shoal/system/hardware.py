@@ -18,6 +18,7 @@ _FIRST_PID_NAMESPACE: Final = "pid:[4026531836]"
 _PLACEHOLDER_UUID: Final = "03000200-0400-0500-0006-000700080009"
 """A default UUID that manufacturers often forget to replace."""
 _LOCAL_BIT: Final = 0x02
+"""This bit of a MAC address's first byte is set if the address was assigned locally, and not by the manufacturer."""
 
 
 def read_serials(root: Path = Path("/")) -> tuple[str, ...]:
@@ -28,6 +29,7 @@ def read_serials(root: Path = Path("/")) -> tuple[str, ...]:
     if _is_container(root):
         return ()
     found = [_read(root / "proc/device-tree/serial-number"), _read(root / "sys/class/dmi/id/product_uuid")]
+    # A value of one repeated digit, such as all zeros, identifies no machine.
     known = [text for text in found if len(set(text) - {"-"}) > 1 and text != _PLACEHOLDER_UUID]
     return (*known, *_permanent_addresses(root))[:SERIALS_MAX]
 

@@ -1,8 +1,10 @@
 """Remembers the folders of backups that a fork has left behind, and where the node's own side of the fork begins.
 
 A disk goes back in time while its node is off, so the sides part at a start. No backup reaches the folder after that.
-The node therefore notes the positions of its stores at the first start after each backup. The folder has had everything
-up to the last such start whose events and backups are older than the folder's end. If the clock is wrong, that still
+The node therefore notes the positions of its stores at the first start after each backup.
+
+To find where the sides part, it takes the last noted start whose latest event and latest backup are both older than the
+folder's last backup. The folder has had every event up to that start's positions. If the clock is wrong, that still
 holds unless another directory got a backup in between.
 """
 
@@ -37,18 +39,20 @@ _log: Final = logging.getLogger("shoal.node")
 
 
 class _Start(msgspec.Struct, frozen=True):
-    """The node at a start. `positions` has those of the stores, by the entries that created them."""
+    """The node at a start, with the times of its latest backup and of its latest write."""
 
     history: str
     backed_up_us: int
     written_us: int
     positions: dict[int, int]
+    """The position of each store. The key is the index of the log entry that created the store."""
 
 
 class _State(msgspec.Struct, frozen=True):
     starts: tuple[_Start, ...] = ()
     folders: tuple[LeftFolder, ...] = ()
     reported: tuple[tuple[str, Cursor], ...] = ()
+    """The path and the cursor of each folder that was reported. They stay after the owner has accepted the fork."""
     forked_origins: tuple[str, ...] = ()
     """The histories from which the node was restored, and of which a directory shows that they have forked."""
 
@@ -132,6 +136,7 @@ class ForkedBackups(Job):
     async def _described(self, cursor: Cursor, facts: FolderFacts) -> LeftFolder:
         shared = self._shared(cursor.history, facts.made_us)
         by_clock = {}
+        # The timestamps of events are only a fallback, for when no noted start tells where the sides part.
         for name, store in [] if shared else [*self._node.stores.items()]:
             with suppress(ShoalError):  # Damage has its own finding, and must not hide this one.
                 by_clock[name] = await _last_stored_before(store, facts.made_us)
@@ -142,6 +147,7 @@ class ForkedBackups(Job):
         )
 
     def _shared(self, history: str, made_us: int) -> dict[str, int]:
+        """Return the position up to which a folder that ends at `made_us` has had each store, or {} if unknown."""
         for start in reversed(self._state.starts):
             if start.history == history and max(start.backed_up_us, start.written_us) < made_us:
                 return {
@@ -164,7 +170,10 @@ def _path(cursor: Cursor, facts: FolderFacts) -> str:
 
 
 async def _last_stored_before(store: LocalStore, epoch_us: int) -> int:
-    """Find that event's position by bisection, because the index of times has those at which events occurred."""
+    """Return the position of the last event that was stored before `epoch_us`, or 0.
+
+    This bisects, because the index of times says when events occurred, and not when they were stored.
+    """
     low, high = 0, store.head
     while low < high:
         middle = (low + high) // 2

@@ -1,4 +1,4 @@
-"""Records in the store's data which members watch regular backups, so that the others miss such a member."""
+"""Records which members have promised regular backups, so that the others notice when such a member is gone."""
 
 from __future__ import annotations
 
@@ -31,7 +31,10 @@ class Promises:
         self.known: list[Promise] = []
 
     def is_present(self, promise: Promise) -> bool:
-        """Return whether the member that made the promise is running. A restored or replaced one is another."""
+        """Return whether the member that made the promise is running.
+
+        This node counts as another member once it was restored or replaced.
+        """
         if promise.node_id == self._node.consensus.own.node_id:
             return promise.incarnation == self._node.consensus.own.incarnation
         return self._node.others().is_running(promise.node_id)
@@ -46,6 +49,7 @@ class Promises:
         node = self._node
         if not node.stores or node.consensus.configuration.feature_level < BACKUPS_EXPECTED:
             return False
+        # The record is a private document of the oldest store.
         oldest = min(node.stores, key=lambda name: (node.engine.created.get(name, math.inf), name))
         documents = node.stores[oldest].documents
 
@@ -62,15 +66,18 @@ class Promises:
         return True
 
     def _revised(self, every_ms: int, *, is_remote: bool) -> list[Promise]:
+        """Return the record as it is once this member has promised `every_ms`, or has withdrawn its promise with 0."""
         own = self.own(is_remote=is_remote)
         member = self._node.consensus.own
         before_ms = own.every_ms if own else 0
         if is_remote and not every_ms:
             return [each for each in self.known if self.is_present(each) and not each.is_remote]
-        # Of several machines the most frequent counts, or each of their rounds would change the record.
+        # A local promise follows every change of the interval, but a remote one changes only to a shorter interval.
+        # Otherwise, several machines with different intervals would rewrite the record with each of their backups.
         if 0 < before_ms <= every_ms if is_remote else before_ms == every_ms:
             return self.known
-        # A member's own disk is no substitute for another machine. Other absent members are forgotten.
+        # The promises of absent members are dropped. Their remote ones stay if this change is about local backups,
+        # because a member's own disk is no substitute for another machine.
         kept = [each for each in self.known if self.is_present(each) or (each.is_remote and not is_remote)]
         new = Promise(member.node_id, member.incarnation, is_remote, every_ms)
         return [each for each in (*kept, new) if each != own and each.every_ms]

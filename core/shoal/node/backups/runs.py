@@ -17,7 +17,9 @@ class BackupRun:
         self._is_full = is_full
         self.began_ms = self.moved_ms = clock.monotonic_ms()
         self.share = 0.0
+        """How much of the file is written, from 0 to 1."""
         self.ends_ms: int | None = None
+        """When a client is expected to have checked the finished file, or 0 after a failure. Otherwise it is None."""
 
     def advance(self) -> None:
         """Note that the backup is being worked on."""

@@ -28,14 +28,18 @@ _MOST_BYTES: Final = 64 * 1024 * 1024
 
 
 class Sealed:
-    """A key and its `files`, the chosen folder's first. They are opened at once, as a running node may replace them."""
+    """The secrets in `files`, of which the first is from the folder that was chosen for a restore.
+
+    All files are read at once, because a running node may replace them.
+    """
 
     def __init__(self, key: str, files: Sequence[Path]) -> None:
         self.key = key
         self.files = files
         opened = [unseal(file, key) for file in reversed(files)]
+        # `opened[-1]` is from the chosen folder, and the last of its `histories` is that folder's own.
         self.current = [each for each in opened if opened[-1].histories[-1] in each.histories]
-        """The secrets of any nodes that have continued with the chosen folder's, and then that folder's own."""
+        """The secrets of any nodes that have taken over the chosen folder's tokens, and then that folder's own."""
         self.newest_first = [*self.current, *(each for each in opened if each not in self.current)]
 
 

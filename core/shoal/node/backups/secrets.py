@@ -20,6 +20,7 @@ from shoal.outbound.urls import hide_secrets, lacks_secrets
 from shoal.security.tokens import Token
 
 _CARRIED_ID: Final = "carried_id"
+"""The field in which an MQTT session repeats its client id. The id itself is a secret, which backups leave out."""
 
 
 class Document(NamedTuple):
@@ -78,7 +79,12 @@ def with_secrets(
     *,
     is_related: bool,
 ) -> Documents:
-    """Return restored documents with the target's `own` secrets, or else with the `carried` ones, newest first."""
+    """Return restored documents with the target's `own` secrets, or else with the `carried` ones, newest first.
+
+    The target is the node that is being restored, and `carried` comes from the encrypted files beside the backups.
+    `is_related` says that the target and the backup have a history in common, so that their device registries are
+    versions of the same one. `own_input` names the input whose broker runs on the target.
+    """
     found = dict(_with_urls(restored, [secrets_in(own), *carried])) | dict(
         _with_sessions(restored, own, own_input)
     )
@@ -112,6 +118,7 @@ def _unmasked(masked: Sequence[str], known: Sequence[str]) -> list[str]:
     found: list[str] = []
     for shown in masked:
         fitting = (url for url in known if hide_secrets(url) == shown and not lacks_secrets(url))
+        # Several URLs can have the same mask, so each is used only once. Without a match, the mask stays.
         found.append(next((url for url in fitting if url not in found), shown))
     return found
 

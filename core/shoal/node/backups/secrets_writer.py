@@ -34,10 +34,10 @@ _log: Final = logging.getLogger("shoal.node")
 
 
 class SecretsWriter:
-    """`writer` is the thread of `engine`, and `flush` passes all acknowledged entries to it.
+    """Writes the secrets. `writer` is the thread of `engine`, and `flush` passes all acknowledged entries to it.
 
-    A missing key is generated only when the node's folder is known to have no secrets, which a saved key may open.
-    That takes a look at the disk, unless the node begins a history that `is_new`.
+    A missing key is generated only if the node's folder has no file of secrets, because the owner may have saved the
+    key to such a file. So `write` must first have listed the folder, unless the node begins a history that `is_new`.
     """
 
     def __init__(
@@ -60,6 +60,7 @@ class SecretsWriter:
         self._entropy = entropy
         self._may_generate = is_new
         self._seen: tuple[str | None, Secrets] | None = None
+        """The key, unless it is missing, and the secrets, as `read` last found them. It is None after a failed read."""
         self.failure: Finding | None = None
 
     async def pause(self, seconds: float) -> None:
@@ -120,6 +121,7 @@ class SecretsWriter:
             warn(warning)
 
     def _replace(self, directory: BackupDirectory, folder: Path, secrets: Secrets, key: str) -> str:
+        """Write a new file of secrets unless the folder is up to date. Return a warning for the owner, or ""."""
         versions = versions_in(folder)
         warning = ""
         try:

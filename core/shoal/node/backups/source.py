@@ -54,6 +54,7 @@ class NodeSource:
         self._require_stores()
         changes = await self._changes(cursor)
         if forked := self._forked:
+            # The folder has this node's history id, but ends with an entry that the node lacks. That proves a fork.
             is_proof = changes.verdict == "other" and cursor.history == self._history()
             if is_proof or await self._is_of_earlier_fork(forked, cursor, folder):
                 await self._leave_history(forked, cursor, folder)
@@ -64,8 +65,11 @@ class NodeSource:
         """Return whether a folder has entries that the node lacks, of a history that the node has left already."""
         if cursor.history == self._history():
             return False
+        # This maps each history from which the node descends to the last entry that the node has of it. The value is 0
+        # if a fork has ended that history.
         origins = origins_of(self._node)
         if fork := ForkNotice.in_cursor(cursor):
+            # A sibling is a branch that this node has never been on.
             is_sibling = fork.branch not in (self._history(), *origins)
             if is_sibling and origins.get(fork.origin):
                 forked.note_forked_origin(fork.origin)
@@ -114,6 +118,7 @@ class NodeSource:
         node = self._node
         decider = self._node.sequencer.decider
         term = self._forked.forks.term_at(cursor.index) if self._forked and cursor.mark else None
+        # A mark begins with the random part of its entry's term, as four hexadecimal digits.
         if cursor.index > decider.applied_index or (
             term and not cursor.mark.startswith(f"{term % TERM_IDS:04x}")
         ):

@@ -27,6 +27,7 @@ NAME_BYTES: Final = 120
 OTHERWISE: Final = "Free some space, or move the data to a larger disk"
 
 _FAMILY: Final = re.compile(r"\$?[^\W\d_]*[-_/:. ]?")
+"""Matches the leading letters of a stream's name and one separator, such as `sensor-` in `sensor-12`."""
 
 
 class Remedy(NamedTuple):
@@ -114,7 +115,7 @@ def _families(streams: Sequence[Growing]) -> list[_Family]:
     families = []
     for (store, _), members in groups.items():
         names = [each.stream_id for each in members]
-        # The sample may have missed the streams with other numbers.
+        # These streams are only a sample, so trailing digits are dropped: `pump-10` and `pump-11` give `pump-*`.
         prefix = names[0][: shared_length(names)]
         pattern = _pattern(prefix.rstrip("0123456789")).rstrip("*") + "*"
         families.append(_Family(store, pattern if len(names) > 1 else _pattern(names[0]), members))
@@ -130,6 +131,7 @@ def _proposals(disk: Disk, rules: Rules, families: Sequence[_Family]) -> list[tu
             chosen = families[:count]
             for age_days in AGES_DAYS:
                 proposed = [(each.store, _policy(each, age_days, rules)) for each in chosen]
+                # For each stream, this is how many more days it would grow under the proposed policies.
                 limits = [
                     days_of_growth(each, rules, [policy for store, policy in proposed if store == each.store])
                     for each in disk.streams
@@ -180,5 +182,6 @@ def _command(store: str, policy: RetentionPolicy, *, roll_up: bool) -> str:
 
 
 def _size(count: float) -> str:
+    """Format a number of bytes without the final B, such as `1.5 M`."""
     power = min(3, max(1, int(math.log10(max(1, count))) // 3))
     return f"{count / 1000**power:,.1f} {'kMG'[power - 1]}"

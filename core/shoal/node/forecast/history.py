@@ -78,7 +78,8 @@ def growth_per_day(curve: Curve) -> float:
         return 0.0
     usual = _usual_day(hours)
     recent = _usual_day(hours[-RECENT_DAYS * 24 :])
-    # Between the regular removals of a saw-tooth, a rise is no news.
+    # The recent rate counts only if the quantity has shrunk on no day. Where data is removed every few days, it always
+    # grows faster between the removals than on average.
     has_risen = recent > 2 * usual and min(days) >= 0
     return max(0.0, recent if has_risen else usual)
 

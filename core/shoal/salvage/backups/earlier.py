@@ -35,6 +35,8 @@ _READABLE: Final = (
     "SELECT s.name, t.name, e.* FROM event e CROSS JOIN stream s ON s.id = e.stream CROSS JOIN type t ON t.id = e.type "
     f"WHERE e.version >= visible_from AND NOT tombstoned AND metadata_type IS NOT '{LOST_MARK}'"
 )
+# This selects from the tables of `Evidence`. A *gap* is an event of the new store that has no copy, is not verified, or
+# is the placeholder of an earlier salvage. The last column is true for such a placeholder.
 _GAPS: Final = (
     f"SELECT k.position, k.stream, name, k.version, event_id, metadata_type IS '{LOST_MARK}' FROM kept k "
     "CROSS JOIN stream s ON s.id = k.stream LEFT JOIN candidate c ON c.number = k.candidate "
@@ -188,9 +190,10 @@ def fill_gaps(
 
 
 def repeat_deletes(evidence: Evidence, store: EarlierStore, logged: Collection[str]) -> list[str]:
-    """Have the deletes repeated that a salvage has lost. Returns the streams in which that could cost later events.
+    """Add the deletes that an earlier salvage has lost to `evidence`, so that this salvage carries them out.
 
-    `logged` has the streams to which the journal appends.
+    Returns the streams that are left alone, because repeating their removal could cost later events. `logged` has the
+    streams to which the journal appends.
     """
     doubtful = []
     for name, visible_from, is_deleted, tombstoned in store.removals():

@@ -29,10 +29,14 @@ def has_secrets(stream_id: str) -> bool:
 
 
 def rows_with_secrets(directory: DamagedDirectory, store: DamagedStore) -> Iterator[tuple[Any, ...]]:
-    """Yield the intact rows of such documents without their digests, from the file and then from the journal."""
+    """Yield the intact rows of the documents that have secrets, from the file and then from the journal.
+
+    A row is (stream, version, epoch_us, data, content_type, metadata, metadata_type). The secrets are its metadata.
+    """
     with open_database(store.path, STORE_MIGRATIONS, opener=directory.opener) as file:
         rows = (item.values for item in file.walk("snapshot") if isinstance(item, Found))
         intact = (row[:-1] for row in rows if row_digest(row[:-1]) == row[-1])
+        # The table is sorted by stream, so the walk can end after the private ones.
         leading = takewhile(lambda row: row[0][: len(PRIVATE_PREFIX)] <= PRIVATE_PREFIX, intact)
         yield from (row for row in leading if has_secrets(row[0]))
     for _, _, command in commands_of(directory, store):

@@ -25,19 +25,22 @@ def add_backed_up(
     *,
     current: bool,
 ) -> None:
-    """Add the roll-ups as of the first and newest of `backups`, which is not ahead of the file. `meta` is the file's.
+    """Add the roll-ups as of `backups[0]`, which is the newest backup, but not newer than the damaged file.
 
-    Unless that backup is as `current` as the file, a row may have been removed since. If the store's count of such
-    removals does not rule that out, the row is added only if the file's index still has its key.
+    `meta` is the file's meta table, and `current` says that the backup is as recent as the file. If it is older, a row
+    may have been removed since. Unless the store's count of such removals rules that out, the row is added only if the
+    file's index still has its key.
     """
     newest = backups[0]
     removals = "roll_up_removals"
     none_removed = current or (meta is not None and meta.get(removals) == newest.meta(name).get(removals))
+    # This maps the backup's stream ids to those in the damaged file.
     own = {row[0]: names.id_of(row[1]) for _, row in newest.rows(name, "stream")}
     source = FoundIn.TREE if current else FoundIn.BACKUP
     for table, (stream, *fields) in newest.rows(name, "rolled_up"):
         if (number := own.get(stream)) is not None:
             evidence.add(table, source, (number, *fields))
+    # A row is (id, stream, life, start_us, interval_us, end_us, data, digest).
     for is_latest, (_, stream, *fields, _) in _rows_as_of(evidence, backups, name):
         if (number := own.get(stream)) is not None and (
             none_removed or evidence.one(f"SELECT 1 FROM roll_up_key WHERE {_HAS_KEY}", number, *fields[:3])

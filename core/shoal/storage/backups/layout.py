@@ -1,4 +1,4 @@
-"""The names in a directory of backups. They say all that a round needs, so there is no index that could be lost.
+"""The names in a directory of backups. They say all that the next backup needs, so there is no index to lose.
 
     shoal-NUMBER-HISTORY[-from-NUMBER]/                     a line: the backups of one history of one node or cluster
         NUMBER-TIME-KIND-INDEX-MARK-ID-PARENT.shoal         a point of kind `full` or `day`
@@ -25,9 +25,13 @@ POINT: Final = re.compile(
 
 
 class Point(NamedTuple):
-    """One file, and so one moment that can be restored. `entry` and `mark` are as in `Cursor`.
+    """One file, and so one moment that can be restored.
 
-    A `day` is an increment to the last `day` or `full`. A `step` is an increment that stands in for a `round`.
+    A `full` has all data, and a `day` is an increment to the last `day` or `full`. A `round` has the log entries since
+    the previous file, and a `step` is an increment that stands in for a `round`.
+
+    `entry` is the index of the file's last log entry, and `mark` tells that entry from another with the same index. The
+    `parent` of a `full` is empty.
     """
 
     number: int

@@ -44,6 +44,8 @@ async def keep_up(
             await ended(None, failures)
         if not every_s:
             return
+        # Even a round that has taken the whole interval is followed by a pause. After a failure, the pause is instead 2
+        # seconds for each failure in a row.
         pause_s = max(every_s / 10, began_s + every_s - loop.time())
         await pause(min(every_s, RETRY_S, 2 * failures) if failures else pause_s)
 

@@ -87,5 +87,6 @@ def readable_records(content: bytes) -> Iterator[Record]:
             continue
         with suppress(lz4.block.LZ4BlockError, ValueError):  # the caller sees which entries are missing
             for entry in msgspec.msgpack.decode(lz4.block.decompress(packed), type=list[Entry]):
+                # The zeros fill the fields that have a meaning only within a journal segment.
                 yield Record(*entry, 0, 0, 0, 0)
         at += _BLOCK.size + length

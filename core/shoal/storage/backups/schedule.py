@@ -1,4 +1,4 @@
-"""Decides which backup is due, and which files have had their time. Pure.
+"""Decides which backup is due, and which files can be removed. All functions are pure.
 
 Age alone removes nothing. Enough later backups must exist too, so a clock that jumps by years counts as one day.
 """
@@ -30,6 +30,9 @@ def due(sound: Sequence[Point], now_us: int) -> str | None:
 def outdated(points: Sequence[Point], sound: Sequence[Point], now_us: int) -> list[Point]:
     """Return those of `points` that the restorable points `sound` have made needless."""
     lasting = [each for each in sound if each.kind in LASTING]
+    # The *lasting* backups are the full and the daily ones. They are outdated if their number is below `all_before`,
+    # and other files if it is below `rounds_before`. Going back in time, `later` counts the lasting backups after
+    # `point`, and `fulls` the full ones from `point` on.
     all_before = rounds_before = fulls = 0
     for later, point in enumerate(reversed(lasting)):
         fulls += point.kind == "full"
@@ -51,7 +54,10 @@ def outdated(points: Sequence[Point], sound: Sequence[Point], now_us: int) -> li
 
 
 def expendable(points: Sequence[Point], chain: Sequence[Point]) -> list[Point]:
-    """Return what a full disk gives up next: the oldest week, or day of rounds, that precedes the end of `chain`."""
+    """Return the files to remove next from a full disk: the oldest week of backups, or the oldest day of rounds.
+
+    The files of `chain`, and those after its end, are never among them.
+    """
     spare = sorted({each for each in points if each < chain[-1]} - {*chain})
     kinds = ("full",) if spare and spare[0].kind in LASTING else LASTING
     end = next((each for each in points if spare and each > spare[0] and each.kind in kinds), chain[-1])
@@ -59,4 +65,5 @@ def expendable(points: Sequence[Point], chain: Sequence[Point]) -> list[Point]:
 
 
 def _days(point: Point, now_us: int) -> int:
+    """Return how many midnights, in UTC, have passed between `point` and `now_us`."""
     return now_us // DAY_US - point.made_us // DAY_US

@@ -80,6 +80,7 @@ class ThreadWorker:
                 self._call_back(done, result)
             elif isinstance(result, BaseException):
                 _log.error("a background job on the thread %s failed", self._name, exc_info=result)
+            # Otherwise an idle thread would keep its last job and result in memory.
             del item, job, done, result
 
     def _call_back(self, done: Done, result: Any) -> None:

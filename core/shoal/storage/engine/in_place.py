@@ -16,7 +16,7 @@ from shoal.storage.disk.files import inode_of
 from shoal.storage.engine.engine import Engine
 
 THOROUGH_MS: Final = 5
-"""Under load, all but the name of the journal's segment is checked only this often."""
+"""The least time between two full checks. In between, only the inode of the journal's segment is checked."""
 
 
 class InPlace:
@@ -42,6 +42,7 @@ class InPlace:
         if (now_ms := self._now_ms()) - self._checked_ms < THOROUGH_MS:
             return
         # An older copy that was written over the segment has the same inode, but lacks the batches since.
+        # So the batch of the previous full check is read back.
         at, expected = self._written
         descriptor = open_file(segment, os.O_RDONLY)
         try:

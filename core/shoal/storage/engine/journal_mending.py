@@ -56,6 +56,8 @@ def mend_journal(files: Files, segments: SegmentFiles, open_engine: Callable[[Id
 
 def _continues(engine: Engine, remains: Remains) -> bool:
     """Return whether the databases and the remains together have every entry."""
+    # The journal is whole from entry `whole_from` on. The catalogue must have every entry before that, and no other
+    # database may be behind the catalogue.
     applied = engine.catalog.applied_index
     if (
         not applied
@@ -70,7 +72,11 @@ def _continues(engine: Engine, remains: Remains) -> bool:
 
 
 def _is_sound_and_durable(engine: Engine, journal_bytes: int) -> bool:
-    """Check the events that the journal may hold too, because a salvage could still take them from there."""
+    """Return whether the databases are undamaged, and could be synced.
+
+    This checks the hashes of as many of the latest events as fit into `journal_bytes`. If one is altered, the journal
+    must stay as it is, because a salvage could still take the event from there.
+    """
     engine.check(everything=False)
     if engine.damage:
         return False

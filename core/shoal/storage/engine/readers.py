@@ -127,6 +127,7 @@ class StoreReaders:
         self._name = name
         self._damage = damage
         self._vfs = vfs
+        # Each read on the pool holds one of `_slots`. `_heavy` has the few slots for heavy reads.
         self._slots = asyncio.Semaphore(pool_size)
         self._heavy = asyncio.Semaphore(max(HEAVY_READS, pool_size // 3))
         self._idle: list[apsw.Connection] = []
@@ -152,6 +153,7 @@ class StoreReaders:
                 tried = [shorter if each is bounds else each for each in tried]
 
     def _checked(self, query: Callable[..., T]) -> Callable[..., T]:
+        """Wrap a query so that it refuses events that are known to be altered, and checks hashes for a copy."""
         known = [each for each in self._damage.known if each.store == self._name]
         hashes = COPYING.get()
         return lambda connection, *arguments: read_checked(connection, query, arguments, known, hashes=hashes)

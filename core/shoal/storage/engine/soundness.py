@@ -46,6 +46,8 @@ def check_file(connection: apsw.Connection, store: str, *, every_page: bool) -> 
         return None
     raising = next(filter(_RAISES.search, lines), None)
     others = (line for line in lines if not (_RAISES.search(line) or _FOLLOWS.search(line)))
+    # A store is merely `unreadable` if unreadable pages explain every finding. Anything else could give wrong results.
+    # Damage to the catalogue, for which `store` is empty, always counts as `misleading`.
     if (other := next(others, None)) is not None or raising is None or not store:
         return Damage(store, "misleading", other or lines[0])
     return Damage(store, "unreadable", raising)

@@ -50,7 +50,7 @@ class Sweep:
             unused = UnusedBytes(lambda offset, length: file.xRead(length, offset), self._page_size, count)
             pages = (*sorted(self._changed), *range(self._next, stop))
             found = [each for number in pages for each in unused.leftovers(number)]
-            # Otherwise a power cut could bring back the WAL, and with it the pages as they were.
+            # Sync the emptied WAL. Otherwise a power cut could bring it back, and with it the pages as they were.
             with self._opened(self._wal, apsw.SQLITE_OPEN_WAL) as wal:
                 wal.xSync(apsw.SQLITE_SYNC_NORMAL)
             for first, end in found:

@@ -34,6 +34,7 @@ from shoal.storage.journal.segment import (
 from shoal.storage.journal.segment_files import DISK_FULL, SegmentFiles
 
 NO_INDEX = 2**63
+"""Stands for no entry. It is above every index, so it has no effect on a `min`."""
 SMALL_SEGMENT_BYTES = 64 * 1024
 BOOKMARK_BYTES = 64 * 1024
 """The distance between bookmarks, and thus about the most that a read parses before its first entry."""
@@ -87,12 +88,14 @@ class Journal:
         self._segment_files = segment_files
         self._segment_bytes = segment_bytes
         self.floor_bytes = floor_bytes
+        """The disk space that a new segment must leave free, except with `use_reserve`."""
         self.on_full: Callable[[], None] | None = None
         """Called on the appending thread when the disk has no room for a segment of the usual size."""
         self.on_synced: Callable[[Path, int, bytes], None] = lambda _path, _offset, _beginning: None
         """Called with the segment, offset and first bytes of each synced batch. If it raises, the append fails."""
         self._segments: list[_Segment] = []
         self._stale: list[_Segment] = []
+        """The segments from before a Raft snapshot, which are no longer part of the log, but are still on the disk."""
         self._spare_lock = threading.Lock()
         self._fd = -1
         self._salt = 0
@@ -410,6 +413,7 @@ class Journal:
     # -- opening ---------------------------------------------------------------------------------
 
     def _enter(self, path: Path, head: SegmentHead, salt: int) -> None:
+        """Begin to load a segment, and check that it follows the previous one."""
         if not self._segments:
             self.identity = head.identity
             self._begin_at(head)
@@ -424,6 +428,7 @@ class Journal:
         self._note(record.kind, record.index, record.term, record.payload)
 
     def _adopt(self, path: Path, applied: Callable[[], int], *, last: bool) -> None:
+        """Load an existing segment. The `last` one is opened for appending, after any torn record is cut off."""
         found = self._segment_files.scan(path, last=last, begin=partial(self._enter, path), take=self._take)
         if found.torn and applied() > self.last_index:
             raise JournalCorrupt(f"{path}: the record at byte {found.end} was durable and is damaged")

@@ -54,6 +54,7 @@ class Remains:
         records = [*valid_records(data.ljust(head.size, b"\0"), HEADER_BYTES, salt)]
         end = HEADER_BYTES
         for record in records:
+            # Unreadable bytes before this record are damage, unless nothing proves that they were ever synced.
             if record.offset != end:
                 if last and records[-1].synced_to <= end:
                     break  # a power cut has torn the last batch

@@ -209,6 +209,7 @@ def scan(data: bytes, *, last: bool, take: Callable[[Record], object] | None = N
         take(record)
         offset = record.end
         chain = record.checksum
+    # A segment is preallocated with zeros, so any other byte after the last valid record was written.
     written = data.count(0, offset) < len(data) - offset
     if written:
         data = data.ljust(head.size, b"\0")

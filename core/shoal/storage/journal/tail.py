@@ -26,6 +26,7 @@ class Tail:
     def __init__(self, journal: Journal) -> None:
         self._journal = journal
         self._places: dict[int, tuple[Path, int]] = {}
+        """Maps an entry's index to its segment and offset, with the least recently read entry first."""
 
     def read(self, first: int, last: int) -> Generator[Record, None, None]:
         """Yield the entries from `first` to `last`, which must be committed.
@@ -39,6 +40,7 @@ class Tail:
             for offset, record in _records(path, start, end, first):
                 # An entry that was replaced has another term than the committed one.
                 if record.index == expected <= last and record.term == self._journal.term_at(expected):
+                    # Of each read, only the places of its first and its latest entry are kept.
                     if expected > first + 1:
                         del self._places[expected - 1]
                     self._places.pop(expected, None)
@@ -58,6 +60,7 @@ def _records(path: Path, offset: int, end: int, first: int) -> Iterator[tuple[in
         _, salt = decode_head(file.read(HEADER_BYTES))
         while offset < end:
             file.seek(offset)
+            # The padding gives a truncated header a huge index, so that it is reported as damage below.
             head = file.read(RECORD_HEAD.size).ljust(RECORD_HEAD.size, b"\xff")
             _, length, index, *_ = RECORD_HEAD.unpack(head)
             size = record_bytes(length)

@@ -59,6 +59,7 @@ def first_match(
     start = low
     width = FIRST_RANGE
     while start <= high:
+        # SQLite takes a limit of -1 rows for no limit.
         bounds = Bounds(start, min(high, start + width - 1), "forward", -1, 0)
         found = _first_in(connection, branches, selection, bounds, hidden)
         if found is not None:

@@ -55,6 +55,7 @@ def stored_ids(
             (stream_id, number, *some, *[None] * (size - len(some))),
         )
         found.update((row[EVENT_ID], stored_id_of(row)) for row in rows)
+    # `visible_from` is the first readable version, so it is 0 unless events were removed.
     for event_id in event_ids if visible_from else ():
         if event_id not in found and (removed := removed_event(connection, number, event_id)) is not None:
             found[event_id] = removed

@@ -51,6 +51,8 @@ def related_rows(
 
     The page includes placeholders, because the metadata of a lost event is unknown.
     """
+    # The index covers only the keys in `KEYS`, and only the positions above `unindexed`. A page uses it if the page
+    # begins there.
     unindexed = unindexed_through(connection) if relation.key in KEYS else MAX_VERSION
     if (bounds.high if bounds.direction == "backward" else bounds.low) > unindexed:
         bounds = bounds._replace(low=max(bounds.low, unindexed + 1))

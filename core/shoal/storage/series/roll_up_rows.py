@@ -23,7 +23,10 @@ _BEFORE_ALL: Final = (-1, 0, 0, 0)
 
 
 class Run(NamedTuple):
-    """The keys of evenly spaced rows that follow each other in one life of a stream."""
+    """The keys of evenly spaced rows that follow each other in one life of a stream.
+
+    A *life* lasts until the stream is deleted, and is named by its first version.
+    """
 
     stream: int
     life: int
@@ -50,6 +53,7 @@ class OutgoingRollUps:
         self._connection = connection
         self._first_id = first_id
         self._kept: dict[tuple[int, int], int] = {}
+        """The number of rows that are not sent, for each stream and life."""
 
     def runs(self) -> Iterator[Run]:
         """Yield the runs of the rows that are not sent, in key order. This reads only the index."""
@@ -79,6 +83,7 @@ class OutgoingRollUps:
             yield found
         for stream, life, recorded, wanted in living_lives(self._connection):
             count, checksum = sums.pop((stream, life), (0, NO_CHECKSUM))
+            # The checksum covers all rows of a life, so it can be compared only if all of them were read.
             if count != recorded or (checksum != wanted and (stream, life) not in self._kept):
                 raise apsw.CorruptError("the roll-ups are not those that were stored")
         if sums:
@@ -113,6 +118,7 @@ class IncomingRollUps:
     def keep(self, runs: Iterable[Run]) -> None:
         """Take the next runs, and remove the other rows up to their end."""
         sql = (
+            # ?1 to ?6 are the fields of the run, and ?7 to ?10 are the key at which the previous run ended.
             f"DELETE FROM roll_up WHERE {_KEY} > (?7, ?8, ?9, ?10) AND {_KEY} <= (?1, ?2, ?5, ?3) AND NOT "  # noqa: S608 - a constant
             "((stream, life, interval_us) = (?1, ?2, ?3) AND start_us >= ?4 AND (start_us - ?4) % ?6 = 0)"
         )

@@ -125,7 +125,10 @@ def roll_up_page(
 def _changes(
     connection: apsw.Connection, pending: PendingRollUps, stream_id: str
 ) -> tuple[bool, dict[RollUpKey, RollUpRow | None]]:
-    """Return whether the stream was deleted after what the connection sees, and the rows that changed since then."""
+    """Return whether the stream was deleted after what the connection sees, and the rows that changed since then.
+
+    The key of a removed row maps to None.
+    """
     is_deleted = False
     changed: dict[RollUpKey, RollUpRow | None] = {}
     if stream_id in pending:

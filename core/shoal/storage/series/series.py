@@ -137,7 +137,11 @@ def _span(
 
 
 class Rows(NamedTuple):
-    """Stored events, column by column. `costs` are those of `COST`, and `texts` those of `split_texts`."""
+    """Stored events, column by column.
+
+    `costs` are their sizes in bytes, weighted by the SQL expression `COST`. `texts` are their data as JSON. An empty
+    text means that the event must be read with `data_at`.
+    """
 
     positions: Sequence[int]
     times_us: Sequence[int]
@@ -171,6 +175,7 @@ def read_rows(
 def read_values(connection: apsw.Connection, rows: Rows, wanted: Sequence[Fields]) -> list[Values]:
     """Return the sorted values of each of the `wanted` fields. Each event is decoded once for all of them."""
     positions, times_us, *_, costs, texts = rows
+    # Each of `wanted` has three paths, and so gets three columns: the value, the minimum and the maximum.
     paths = [path for fields in wanted for path in fields[:3]]
     columns: list[list[Any]] = [[] for _ in paths]
     others = data_at(connection, [*compress(positions, map(not_, texts))])

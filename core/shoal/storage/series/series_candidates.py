@@ -100,6 +100,7 @@ def _position_ranges(connection: apsw.Connection, span: Span, base: int) -> list
     ranges: list[range] = []
     found = islice(candidate_ranges(connection, span, 1, base, backward=True), MAX_RANGES + 1)
     for index, (low, high, _) in enumerate(found):
+        # A range that adjoins the previous one is merged with it.
         stop = ranges.pop().stop if ranges and ranges[-1].start == high + 1 else high + 1
         ranges.append(range(low if index < MAX_RANGES else 1, stop))
     return ranges

@@ -293,7 +293,10 @@ def meta_digest(meta: dict[str, Any]) -> bytes:
 
 
 def origins_in(meta: dict[str, Any]) -> dict[str, int]:
-    """Return the histories from which a catalogue descends, each with the last log entry that it has of them."""
+    """Return a catalogue's *origins*: the histories from which it descends, as after a restore.
+
+    Each maps to the last log entry that the catalogue has of it, or to 0 if a fork has ended it.
+    """
     return msgpack.decode(meta["origins"], type=dict[str, int]) if "origins" in meta else {}
 
 

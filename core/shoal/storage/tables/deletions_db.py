@@ -114,6 +114,8 @@ def save_ids(
     if head is not None and head.deletion is not None:
         known_from = head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
         recreated_from = head.deletion.recreated_from
+    # The versions before this one were removed by a delete, and keep only their ids. The later ones were *cut* from a
+    # stream that still exists, and also keep their position and a digest of their content.
     deleted_before = through + 1 if recreated_from is None else min(recreated_from, through + 1)
     deleted = (
         (stream, short_id(event_id), version, None, None)
@@ -160,6 +162,7 @@ def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -
             (stream,),
         ).fetchall()
         for version, chain in last:
+            # With an unlimited time and count, the stream's other ids never expire.
             save_deletion(connection, stream, version, chain, Deletion(_UNLIMITED, _UNLIMITED, 0))
 
 

@@ -5,8 +5,9 @@ delete ends the life, and so hides the rows without writing here. Later commits 
 
 For each life, `rolled_up` has the number of rows and a checksum of their digests, which show a missing or stale row.
 
-A row's `id` begins with a log index at or after which it was written, so the rows that an incremental backup needs are
-the end of the table. Members may give the same row different ids, and the digest leaves the id out.
+The high bits of a row's `id` are the index of the log entry that wrote it, or a later index. So the rows that an
+incremental backup needs are at the end of the table. Members may give the same row different ids, and the digest leaves
+the id out.
 """
 
 from __future__ import annotations
@@ -48,7 +49,7 @@ def toggled(checksum: bytes, digests: Iterable[bytes]) -> bytes:
 
 
 def first_id(index: int) -> int:
-    """Return an id that no row lies below if the log entry `index` or a later one wrote it."""
+    """Return the lowest id that a row can have if the log entry `index`, or a later one, wrote it."""
     return index << _ID_BITS
 
 

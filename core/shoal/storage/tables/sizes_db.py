@@ -23,7 +23,10 @@ BLOCK: Final = 1_024
 
 
 def add_sizes(connection: apsw.Connection, more: Mapping[tuple[int, int], int]) -> None:
-    """Add to the stored sizes. `more` maps each (stream row id, block number) to the bytes to add."""
+    """Add to the stored sizes. `more` maps each (stream row id, block number) to the bytes to add.
+
+    A file has the table `stream_size` only if it also has the tables of deletions.
+    """
     if has_deletions(connection):
         connection.executemany(
             "INSERT INTO stream_size VALUES (?,?,?) ON CONFLICT DO UPDATE SET bytes = bytes + excluded.bytes",

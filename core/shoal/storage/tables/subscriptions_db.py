@@ -24,6 +24,7 @@ from shoal.storage.tables.database import Database
 from shoal.storage.tables.hash_chain import row_digest
 from shoal.types import MAX_VERSION, SubscriptionOptions
 
+# The column `life` holds `SubscriptionState.generation`.
 SUBSCRIPTION_COLUMNS = (
     "name, life, type, selector, start_from, options, checkpoint, settled, attempts, created_us, advanced_us"
 )

@@ -33,7 +33,10 @@ LookUp = Callable[[str, Sequence[Any]], list[Any] | None]
 
 
 class EventIndex(NamedTuple):
-    """An index of events. An entry consists of the `values` and a position."""
+    """An index of events. An entry consists of the `values` and a position.
+
+    `key` names the columns by which it is sorted, and `since` is the number of the migration that created it.
+    """
 
     title: str
     tree: Tree
@@ -72,6 +75,7 @@ class OtherIndex(NamedTuple):
     columns: tuple[str, ...]
     since: int = 1
     only: str = "1"
+    """The SQL condition of a partial index."""
 
 
 PARKED: Final = Tree("parked", "sqlite_autoindex_parked_1")
@@ -118,6 +122,7 @@ class Checksums(msgspec.Struct):
 
     def toggle_event(self, event: Sequence[Any], unindexed: int) -> None:
         """Add all entries of an event. The arguments are those of `entries_of`."""
+        # Columns 0, 5 and 6 are the position, the tags and the metadata. `tree.by` is set for SQLite's own indexes.
         if 0 < event[0] <= self.head and (not self.checked_by_sqlite or event[5] or event[6]):
             at = (event[0] - 1) * RANGES // self.head
             for index, entry in entries_of(event, unindexed):
@@ -133,6 +138,7 @@ class Checksums(msgspec.Struct):
         """Yield each range in which some index seemed to differ, as the position before it and its last position."""
         for n, sums in enumerate(zip(*self.of_index.values(), strict=True)):
             if any(sums):
+                # Both divisions round up.
                 yield -(-n * self.head // RANGES), -(-(n + 1) * self.head // RANGES)
 
 

@@ -1,4 +1,7 @@
-"""The scans with which verification finds roll-ups that are changed, missing, stale or misplaced."""
+"""The scans with which verification finds roll-ups that are changed, missing, stale or misplaced.
+
+A *life* of a stream lasts until the stream is deleted. `rolled_up` has the number and the checksum of each life's rows.
+"""
 
 from __future__ import annotations
 
@@ -18,6 +21,7 @@ _LIVES: Final = Tree("rolled_up", "sqlite_autoindex_rolled_up_1")
 _OF_LIFE: Final = "stream = ?1 AND life = ?2"
 _ENTRIES: Final = f"FROM {BY_TIME.named('i')} WHERE {_OF_LIFE}"
 _ROW_BYTES: Final = 2_048
+"""A scan runs in slices of a limited number of rows. A large row counts as one more for each this many bytes."""
 
 
 class RollUpScans:
@@ -58,6 +62,7 @@ class RollUpScans:
             *key, digest = row
             beyond = f"SELECT 1 {_ENTRIES} AND (start_us, interval_us) {{}} (?3, ?4) LIMIT 1"
             recorded = self._look_up(f"SELECT * FROM rolled_up WHERE {_OF_LIFE}", key[:2])  # noqa: S608 - a constant
+            # The sum begins at the row that has no earlier one in its life, and ends at the one that has no later one.
             if self._look_up(beyond.format("<"), key) == []:
                 self._recorded = recorded
                 self._count = 0

@@ -271,6 +271,8 @@ def members_in_foot(end: bytes) -> int:
     """Return the number of members that the last bytes of a backup state, or 0. The digest is not checked."""
     content = end[:-DIGEST_BYTES]
     at = len(content)
+    # The footer follows a length of 0 and its own length. Zeros can also occur within it, so each run of four is tried,
+    # from the end.
     while (at := content.rfind(_LENGTH.pack(0), 0, at + _LENGTH.size - 1)) >= 0:
         foot = content[at + 2 * _LENGTH.size :]
         if content[at + _LENGTH.size :] == _framed(foot):

@@ -42,6 +42,7 @@ _LEAD = struct.Struct("<4sI")
 _SUM = struct.Struct("<Q")
 HEAD_BYTES = _LEAD.size + _SUM.size
 _NOT_ROW_BY_ROW = ("event", "tagged", "related", "related_backlog")
+"""The tables that `Rows` chunks leave out. Events have their own chunks, and the receiver rebuilds the others."""
 IDENTITY_KEYS = ("cluster_id", "incarnation", "digest")
 """Keys of the meta tables whose values are specific to each node."""
 MEMBERS_KEYS = ("configuration", "configuration_index", TOKENS)

@@ -32,6 +32,7 @@ LAST_ENTRIES = 200
 The writer thread then applies the missing entries to the copy.
 """
 ROUNDS = 20
+"""How often the copy may replay the new entries to catch up, before the attempt is given up."""
 
 
 class CopyStopped(Exception):

@@ -78,6 +78,7 @@ class SeriesRequest(NamedTuple):
         if zone is None or isinstance(zone, str):
             return zone
         if isinstance(zone, timezone):
+            # This takes `+01:00` from `1970-01-01T00:00:00+01:00`.
             return _EPOCH.replace(tzinfo=zone).isoformat().partition("00:00:00")[2]
         if isinstance(key := getattr(zone, "key", None), str):
             return key

@@ -172,6 +172,7 @@ class Walk:
         self._left_bytes = max_bytes
         self._rows: dict[int, Row] = {}
         self._causes: dict[int, int] = {}
+        """Maps the position of an event to that of its cause."""
         self._ambiguous: set[int] = set()
         self._truncated = False
         self._missing_cause: str | None = None
@@ -180,6 +181,7 @@ class Walk:
         """Return an event and its causes. If the chain is too long, the most distant causes are left out."""
         first = self._add_causes(row)
         events = self._events(reversed(self._rows))
+        # If even the most distant cause has a cause within the chain, they form a cycle.
         return Chain(events, first in self._causes, self._truncated, self._missing_cause)
 
     def graph(self, event_or_correlation_id: str, stream_id: str | None) -> Graph:

@@ -9,6 +9,7 @@ from shoal.base.caller_warnings import warn_caller
 from shoal.errors import RemovedEventsWarning, SubscriptionWarning
 from shoal.types import Subscription
 
+# This maps the first four characters of other event stores' built-in streams to what shoal has instead.
 _OF_OTHER_STORES: Final = {
     "$all": "all (--all)",
     "$ce-": "event_pattern (--pattern) with a pattern such as 'order-*'",

@@ -37,6 +37,7 @@ class LostLeases:
         """Text for the end of the log message."""
         self.waited_ms = 0
         """The time that the consumer has spent on acks and outages, which is not the program's own work."""
+        # These times have `waited_ms` taken off, so that their differences measure only the program's own work.
         self._held_since_ms: dict[str, int] = {}
         self._early: list[str] = []
         self._outlasted: list[str] = []
@@ -146,6 +147,7 @@ class Acks:
             await self._settle(leases)
         except LeaseExpired as error:
             named = set(error.facts.get("leases") or ())
+            # If the error names none of these leases, all count as refused.
             leases = [lease for lease in leases if lease in named] or leases
             self._lost.refused([self._waiting[lease] for lease in leases])
         self._lost.settled(leases)

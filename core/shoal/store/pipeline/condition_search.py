@@ -85,9 +85,11 @@ class Conditions:
         checked = pending.checked
         if memory is None or checked is None:
             return True
+        # `since` is the log entry that created the store, so it differs if the result is not about this store.
         if checked.since != memory.since:
             holds = False
         elif checked.hit is None:
+            # The state machine checks only the events in memory, which follow `base`. The search must reach that far.
             holds = checked.after >= memory.base
         elif checked.hit.stream_id is None:
             # The condition matched an event that was already removed. Further deletions cannot change that result.

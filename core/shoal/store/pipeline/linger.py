@@ -30,6 +30,7 @@ class Linger:
         self._lanes = lanes
         self._wake = wake
         self._expected = 0
+        """The number of queued commands that the next entry waits for, or 0 if it does not wait."""
         self._timer: Timer | None = None
 
     def committed(self, commands: int, took_ms: int) -> None:
@@ -49,6 +50,7 @@ class Linger:
         return True
 
     def _check(self, before: int, gaps: int) -> None:
+        """Wait another `GAP_MS` if the queue has grown beyond `before` and `gaps` are left, or else end the wait."""
         if gaps and (waiting := self._lanes.waiting) > before:
             self._timer = self._loop.call_later(GAP_MS / 1_000, partial(self._check, waiting, gaps - 1))
         else:

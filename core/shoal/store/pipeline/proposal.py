@@ -50,6 +50,8 @@ class InFlight(msgspec.Struct, eq=False):
     entry: Decidable
     waiting: Sequence[Pending]
     own: bool
+    # The entry is decided once three things have finished: its commit (`proposed`), the read of what the decision needs
+    # (`fetched`), and any search for the conditions of its appends (`searching`). None means not yet.
     proposed: Proposed | BaseException | None = None
     fetched: dict[str, ReadSet] | BaseException | None = None
     searching: bool = False

@@ -36,9 +36,11 @@ class Needed:
         self.selector = compile_selector(state.definition)
         self.parked: set[int] = set()
         """The positions of the undecided events that are parked."""
+        # The versions from 0 to -1 are an empty range.
         self.loss = Loss(state.name, stream_id, 0, -1)
         self._delivery_of = delivery_of
         self._undecided: list[tuple[int, int]] = []
+        """The position and the version of each event that the subscription may need, and that is not in `loss` yet."""
 
     @property
     def reached(self) -> int:
@@ -64,6 +66,7 @@ class Needed:
             for position, version in events:
                 if position in self.parked:
                     self.parked.remove(position)
+                    # This adds 1, or 0 if the event is being replayed and a consumer already has it.
                     self.loss.add_parked(position not in handed_out)
                 elif position > reached and position not in settled and position not in handed_out:
                     self.loss.add_versions(version, version)
@@ -73,7 +76,7 @@ class Needed:
 async def count_needed(
     context: StoreContext, counts: Sequence[Needed], stream_id: str, first: int, end: int
 ) -> None:
-    """Offer the versions from `first` to `end - 1` to each of `counts`, which reads only what one of them may need."""
+    """Offer the versions from `first` to `end - 1` to each of `counts`. Only those that one may need are read."""
     read = context.read_applied
     queries = context.queries
     deadline_ms = context.now_ms() + COUNTING_MS

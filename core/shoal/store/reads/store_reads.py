@@ -28,6 +28,8 @@ async def read_forward(
     head = memory.state.position
     base = memory.base
     deletes = memory.deletes
+    # SQLite has the events up to position `base`. The later ones are taken from memory before the query is awaited,
+    # because a commit meanwhile could drop them there.
     in_tail = memory.matching(selection, max(after, base) + 1, head, count, backward=False)
     stored: list[Row] = []
     through = base

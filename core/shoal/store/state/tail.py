@@ -55,7 +55,9 @@ class MemoryTail:
         self._of_type: dict[str, list[int]] = {}
         self._of_tag: dict[str, list[int]] = {}
         self._indexed = 0
+        """How many of the first `_rows` have their positions in `_of_type` and `_of_tag`."""
         self._outdated = 0
+        """How many forgotten rows are still listed there."""
 
     def extend(self, rows: Sequence[Row]) -> None:
         """Add newly appended rows."""
@@ -180,6 +182,7 @@ class MemoryTail:
                 before = position
 
     def _runs(self, item: QueryItem, low: int, high: int) -> Sequence[_Run]:
+        """Return the positions that may match `item`: those of its rarest tag or of its types, whichever are fewer."""
         of_types = [_run(self._of_type.get(name, ()), low, high) for name in item.types]
         if item.tags:
             rarest = min(

@@ -64,7 +64,7 @@ def first_recent(rows: Iterable[Row], before_us: int, clock: ClockState) -> int 
 
 
 def expiry_test(before_us: int, clock: ClockState) -> Callable[[int, int], bool]:
-    """Return a test of whether an event happened before `before_us`. It takes its time and that of its arrival.
+    """Return a test of whether an event happened before `before_us`, given the event's time and that of its arrival.
 
     A client may date an event later than its arrival at the node. If the node's clock is trusted, such an event counts
     as having happened when it arrived.

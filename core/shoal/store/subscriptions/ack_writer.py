@@ -14,6 +14,7 @@ from shoal.model.machine.commands import Settle
 from shoal.store.common.loop import Timer
 from shoal.store.pipeline.context import StoreContext
 
+# These estimate the size of a command: a fixed part, and a part for each position that it lists.
 COMMAND_BYTES = 64
 POSITION_BYTES = 10
 
@@ -21,7 +22,8 @@ POSITION_BYTES = 10
 class AckWriter:
     """Replicates the changes of one `Delivery`, and then confirms or reverts them there.
 
-    While `is_awaited` returns true, no ack is lazy. `on_written` is called after each command, with its error or None.
+    A *lazy* ack is replicated later, within `checkpoint_interval_ms`. While `is_awaited` returns true, no ack is lazy.
+    `on_written` is called after each command, with its error or None.
     """
 
     def __init__(

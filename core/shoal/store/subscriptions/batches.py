@@ -64,7 +64,10 @@ class Batches:
         self._delivery.replay()
 
     async def next(self, consumer: str, count: int, busy: frozenset[str]) -> list[Delivered]:
-        """Lease up to `count` events to a consumer, without waiting for new ones."""
+        """Lease up to `count` events to a consumer, without waiting for new ones.
+
+        The events of the `busy` streams are left for a later call.
+        """
         delivery = self._delivery
         batch: list[Delivered] = []
         while not batch and not delivery.is_replaced:
@@ -144,6 +147,7 @@ class Batches:
             if len(rows) < len(items):
                 delivery.release([item for item in items if item.position not in rows])
                 self._wake()
+            # If one of the events may crash the node, its attempt is stored before it is sent.
             if delivery.must_record(items) and not delivery.is_replaced:
                 await self._writer.store()
             if not delivery.is_replaced:

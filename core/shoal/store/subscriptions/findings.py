@@ -39,7 +39,7 @@ from shoal.store.subscriptions.source import matching_rows
 
 APPLYING_SECONDS = 0.2
 READING_SECONDS = 1
-"""How long a finding waits for the database. What was read by then will do, since a report is needed most then."""
+"""How long a finding waits for the database. It then uses what was read, as a slow node needs its report most."""
 STALL_SEARCHES = 4
 HOUR_US = 3_600_000_000
 LOSS_REPORTED_US = 24 * HOUR_US
@@ -51,6 +51,7 @@ PASSED_POSITIONS = 10_000
 _log = logging.getLogger("shoal.store")
 
 MaySee = Callable[[str, object], bool]
+"""Takes a subscription's type and selector, and returns whether the caller may see that subscription."""
 
 
 async def find_parked(context: StoreContext, may_see: MaySee) -> list[Finding]:
@@ -101,7 +102,8 @@ class Retries:
         before_ms = self._context.now_ms() - RETRYING_MS
         for name, state in self._context.memory.subscriptions.items():
             since_ms = self._since_ms.get(name, {})
-            # One failure proves nothing: after a start, each event in flight is recorded as failed in advance.
+            # Each item of `attempts` is a position and its number of failures. One failure proves nothing: after a
+            # start, each event in flight is recorded as failed in advance.
             old = [each for each in state.attempts if each[1] > 1 and since_ms.get(each[0], inf) <= before_ms]
             done = settled(state) if old else 0
             old = [each for each in old if each[0] > done]
@@ -134,6 +136,7 @@ async def find_stall(context: StoreContext, name: str, dispatcher: Dispatcher, l
 
 
 async def _has_overdue(context: StoreContext, dispatcher: Dispatcher, lag: Lag) -> bool:
+    """Return whether events have been due for at least `STALLED_MS`."""
     delivery = dispatcher.delivery
     with suppress(TimeoutError, ShoalError):
         async with asyncio.timeout(READING_SECONDS):

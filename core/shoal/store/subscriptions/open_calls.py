@@ -19,6 +19,7 @@ class OpenCall:
     def __init__(self, consumer: str) -> None:
         self.consumer = consumer
         self.busy_streams: frozenset[str] = frozenset()
+        """The streams whose events the consumer wants left for a later call."""
         self.left = False
         self.timed_out = False
         self.woken: asyncio.Future[None] | None = None

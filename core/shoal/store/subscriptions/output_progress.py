@@ -48,6 +48,7 @@ class OutputFeed:
         self._checkpoint = state.checkpoint
         self._replays_wanted = True
         self._replaying: dict[int, int] = {}
+        """Maps the positions that are being replayed to their attempts so far. It is empty during any other batch."""
         self._saving: asyncio.Future[object] | None = None
         self._reading: asyncio.Task[None] | None = None
         self._woken = asyncio.Event()

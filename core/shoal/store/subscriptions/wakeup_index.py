@@ -81,6 +81,7 @@ class WakeupIndex:
         }
         self._patterns = PatternCache(self._listeners["pattern"])
         self._lengths: dict[int, int] = {}
+        """How many of the awaited prefixes have each length. A row then needs only one lookup for each length."""
         self._count = 0
 
     def join(self, routes: Routes, listener: Listener) -> None:

@@ -42,6 +42,8 @@ class Duplicates:
             return 0
         if result.duplicate and result.version < beginning:
             return len(events)
+        # Only some of the events may be removed, so their ids are looked for. One page finds most of them. If it goes
+        # back to the stream's beginning, the missing ones are removed. Otherwise each is looked up.
         page = await streams.read_page(stream_id, result.version, len(events), "backward")
         missing = {str(event.event_id) for event in events} - {event.event_id for event in page.events}
         if page.events and page.events[-1].version <= beginning:

@@ -38,6 +38,7 @@ _CHECK: Final = b',"check":"%08x"}'
 _LINE_END: Final = _CHECK + b"\n"
 _CHECK_BYTES: Final = len(_CHECK % 0)
 _OWN_LINE: Final = b'{"shoal":'
+"""How the lines begin that hold no event, such as the header. A placeholder's line begins so too."""
 _END_LINE: Final = b'{"shoal":"end",'
 _PLACEHOLDER_LINE: Final = b'{"shoal":null,'
 _ERROR_LINE: Final = b'{"error":'
@@ -198,6 +199,7 @@ class Reader:
         """What the end line says, once the iteration has ended."""
         self._check = 0
         self._lines = self._split(file, max_bytes)
+        # A UTF-8 byte order mark is ignored.
         first = next(self._lines, b"").removeprefix(b"\xef\xbb\xbf")
         header = self._decoded(first) if first.startswith(_OWN_LINE) else None
         if not isinstance(header, Header):
@@ -220,6 +222,7 @@ class Reader:
                 yield Beginning(item.stream_id, item.version, snapshot)
             elif isinstance(item, Header):
                 raise self._damaged("is a second header: pass each file separately")
+            # This is the end line, which only blank lines may follow.
             elif not any(map(bytes.strip, self._lines)):
                 self.deleted = DeletedStreams(item.deleted_streams, item.more_deleted_streams)
                 return

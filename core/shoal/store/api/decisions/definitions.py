@@ -1,4 +1,7 @@
-"""Describes what a snapshot's kind leaves out of a state class: its defaults, and the places of its fields."""
+"""Describes the defaults of a state class and the places of its fields, so that a snapshot can be checked against them.
+
+A snapshot's *kind*, such as `Cart/1(lines,lines.sku)`, has only the class's name, its revision and its field names.
+"""
 
 from __future__ import annotations
 
@@ -55,6 +58,7 @@ def _classes(hint: Any, path: str, outer: tuple[Any, ...]) -> Iterator[tuple[str
     cls = get_origin(hint) or hint
     outer = (*outer, hint)
     given = [each for base in (hint, *getattr(cls, "__orig_bases__", ())) for each in get_args(base)]
+    # `__supertype__` is what a NewType stands for, and `__value__` is what a `type` alias stands for.
     for each in (*given, getattr(cls, "__supertype__", None), getattr(cls, "__value__", None)):
         yield from _classes(each, path, outer)
     if isinstance(cls, type):
@@ -84,7 +88,10 @@ def _default(value: object, factory: Any) -> object:
 
 
 def _common(one: object, other: object) -> object:
-    """Describe what two values have in common, without their addresses and the order of their hashes."""
+    """Describe what two values have in common, without memory addresses and in an order that every process shares.
+
+    A part that differs becomes None. To describe a single value, pass it twice.
+    """
     if isinstance(one, _OF_THE_MOMENT):
         return None
     if parts := parts_of(one):

@@ -82,7 +82,9 @@ class Fold(Generic[S]):
         self._allow_removed = allow_removed
         self._begin()
         self._kind = kind_for(self.state)
+        """The label of this class's snapshots, such as `Cart/1(lines,lines.sku)`, or None if it saves none."""
         self._begins_at = 0
+        """The stream's first version if the last read has shown that earlier events were removed, and otherwise 0."""
         self.watch: Callable[[Sequence[Event]], None] = lambda _events: None
         """Is called with each page that is read from the stream."""
 
@@ -92,12 +94,14 @@ class Fold(Generic[S]):
         self.position = 0
         self.skips_events = version > 0 or isinstance(self.source, Query)
         """Whether the stream may have readable events that `watch` did not get."""
-        # Until a stream has a snapshot, retention may remove the events that the state needs. That early snapshot
-        # does not postpone the regular ones, on which a program may rely when it scavenges.
+        # The first snapshot is due at once, because retention may remove events that the state needs until there is
+        # one. Such an early snapshot does not postpone the regular ones, on which a program may rely when it scavenges.
         regular = version if version + 1 >= SNAPSHOT_EVERY else NO_STREAM
         self._snapshot_due = 0 if state is None else regular + SNAPSHOT_EVERY
         self._began_at = version
+        """The version of the snapshot from which the state was loaded, or NO_STREAM."""
         self._is_whole = True
+        """Whether no removed or lost event is missing from the state. Only such a state is saved."""
 
     async def catch_up(self) -> S:
         """Apply the events that the state lacks, and return it. Raises BeginningRemoved and EventsLost."""
@@ -217,6 +221,7 @@ class Fold(Generic[S]):
             self._begins_at = page.begins_at or 0
             if page.version < self.version or (self._is_whole and self._begins_at > self.version + 1):
                 return False
+            # The stream was deleted and created again, so the state starts afresh.
             if first != start and page.begins_at is None:
                 self._begin()
             self.watch(page.events)
@@ -310,4 +315,5 @@ def _require_nothing_removed(removed_through: int | None) -> None:
 
 @lru_cache(maxsize=256)
 def _failures(*_of: object) -> Iterator[int]:
+    """Return one counter for each combination of arguments. Its first value is 0, so a warning can be logged once."""
     return count()

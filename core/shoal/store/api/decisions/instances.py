@@ -1,4 +1,7 @@
-"""Makes and copies states, so that no two of them share the lists, dictionaries and sets of a plain class."""
+"""Makes and copies states, so that no two of them share the lists, dictionaries and sets of a plain class.
+
+A *plain* class declares no fields, unlike a dataclass. With `lines = []` in its body, all instances share one list.
+"""
 
 from __future__ import annotations
 
@@ -23,6 +26,7 @@ def initial(cls: type[S]) -> S:
     """Return `cls()`, with its own copy of the class's containers."""
     if not _containers(cls) or type(cls).__call__ is not type.__call__:  # A metaclass must not be passed by.
         return unshared(cls())
+    # `__dictoffset__` is 0 if instances have no `__dict__`.
     made: Any = cls if cls.__dictoffset__ or any(map(_declares_fields, cls.__mro__)) else _with_dict(cls)
     state: S = unshared(made.__new__(made))
     made.__init__(state)  # It may already add to the containers.
@@ -55,6 +59,7 @@ def _containers(cls: type) -> dict[str, Any]:
     """Return the attributes from plain classes that are or hold a container, and are no `ClassVar`."""
     if not _has_plain_class(cls):
         return {}
+    # The classes come base first and without `object`, so the one that overrides a name is its owner.
     owners = {name: owner for owner in cls.__mro__[-2::-1] for name in vars(owner) if not name.endswith("__")}
     members = {name: vars(owner)[name] for name, owner in owners.items() if not _declares_fields(owner)}
     return {
@@ -90,7 +95,7 @@ def _is_class_var(cls: type, name: str) -> bool:
 
 
 def _kept(shared: dict[str, Any]) -> dict[int, object]:
-    """Return a memo with which `deepcopy` keeps markers, and what it cannot copy, such as a lock or a connection."""
+    """Return a memo that makes `deepcopy` keep `object()` sentinels, and what it cannot copy, such as a lock."""
     kept: dict[int, object] = {}
     for part in _innermost_first(shared, set()):
         try:

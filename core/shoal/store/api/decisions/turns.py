@@ -20,7 +20,8 @@ class Turn:
     """One attempt's place in the queue. The queue is on the store's loop, which all threads of a store share."""
 
     def __init__(self, store: object, stream_id: str, source: str | Query) -> None:
-        # Decisions with the same query conflict in whichever streams they append.
+        # Decisions with the same query conflict even if they append to different streams, so the query has a queue too.
+        # Its key is a tuple, which cannot equal a stream's id.
         self._queues = [stream_id, (repr(source),)] if isinstance(source, Query) else [stream_id]
         self._store_id = id(store)
         self._held = list[asyncio.Lock]()
