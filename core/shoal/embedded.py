@@ -138,6 +138,7 @@ def _hand_over(store: LocalStore, close_node: Callable[[], Awaitable[None]]) -> 
     """Return the store for the application. It is closed once the application has dropped it and all its parts."""
     store.on_close = close_node
     home = store.settle()
+    # Only the aliases below refer to the token, so it is collected with the last of them, which closes the store.
     token = _Token()
     weakref.finalize(token, home.call_soon, partial(run_detached, store.close)).atexit = False
     # The node refers to the store and its parts for as long as it runs, so the application gets aliases of them.
@@ -151,6 +152,7 @@ class _Token:
 def _alias(original: T, **own: object) -> T:
     """Return another object that shares all attributes with `original`, except for those in `own`."""
     base: type = type(original)
+    # Slots take precedence over `__dict__`, so the attributes in `own` stay out of the shared dictionary.
     alias: object = object.__new__(_with_slots(base, tuple(own)))
     alias.__dict__ = original.__dict__
     for name, value in own.items():

@@ -194,6 +194,7 @@ def _frames(inputs: Iterator[bytes], new: Callable[[], Any], damaged: type[Excep
             # Before a frame ends, only zlib needs its unused input passed in again. The other decompressors buffer that
             # input themselves.
             data = (frame.unused_data or b"") if frame.eof else getattr(frame, "unconsumed_tail", b"")
+            # After a frame, leftover input begins the next one. Within a frame, a full piece may not be the last.
             more = bool(data) if frame.eof else len(piece) == _PIECE_BYTES
     if not frame.eof:
         raise lz4_frames.CutOff

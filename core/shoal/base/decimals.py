@@ -21,6 +21,7 @@ Without a limit, 1 + 1e-999999999 would need a billion digits.
 _SUMS: Final = Context(SUM_DIGITS, Emin=MIN_EMIN, Emax=MAX_EMAX, traps=[Inexact, InvalidOperation])
 _SPACES: Final = b" \t\r\n"
 _NUMBER_SHAPES: Final = bytes.maketrans(b"123456789.E", b"0000000000e")
+"""Turns every digit and the decimal point into 0, so that `12.5E-3` becomes `0000e-0`."""
 
 
 def _may_be_rounded(raw: bytes) -> bool:
@@ -89,4 +90,5 @@ def add_exactly(left: float | Decimal, right: float | Decimal, field: str) -> in
 
 
 def _written(number: float | Decimal) -> Decimal:
+    """Return the Decimal with the digits that `number` prints as: 0.1, and not 0.1000000000000000055."""
     return Decimal(float.__repr__(number) if isinstance(number, float) else number)

@@ -14,6 +14,8 @@ from uuid import UUID
 
 from shoal.base.processes import own
 
+# An id has two halves of 64 bits. The head holds the milliseconds, the UUID version and the counter. The tail holds the
+# UUID variant and the random bits.
 _HEAD_AND_TAIL = Struct(">QQ").pack
 _WORDS = Struct("512Q")
 _TAIL_BITS = (1 << 62) - 1
@@ -46,6 +48,7 @@ class EventIds:
 
     def take(self, count: int) -> list[bytes]:
         """The next `count` ids, ascending, 16 bytes each."""
+        # A tick is the milliseconds and the counter as one number, so a full counter carries into the milliseconds.
         tick = (self._now_ms() & _MS) << _COUNTER_BITS
         tick = tick if tick > self._next_tick else self._next_tick  # noqa: FURB136 - `max` is slow
         self._next_tick = tick + count

@@ -1,6 +1,6 @@
 """The interface of a node's background jobs, and what becomes of their errors.
 
-An error takes one of two ways, and the log alone is never one of them:
+An error is never only logged. It is handled in one of two ways:
 
 - If the node's files can no longer be trusted, the job stops the node, which exits with the reason.
 - Otherwise the job reports it to `Failures` and tries again at its own pace. It is a finding until the job succeeds.
@@ -17,7 +17,7 @@ from shoal.base.findings import Finding
 from shoal.errors import DiskFull, ShoalError
 
 PATIENCE: Final = 3
-"""An error that usually passes, such as a change of leader, is a finding once it has come this often in a row."""
+"""A temporary error, such as a change of leader, is a finding once the job has failed this many times in a row."""
 _REASON_CHARACTERS: Final = 300
 
 _log: Final = logging.getLogger("shoal.node")

@@ -55,7 +55,7 @@ def notice_fork() -> None:
 
 
 class Home:
-    """The process and the event loop that `what` belongs to, which are the current ones."""
+    """Remembers the process and the event loop in which an object was created. `what` names the object in errors."""
 
     def __init__(self, what: str) -> None:
         self.loop = asyncio.get_running_loop()

@@ -32,6 +32,7 @@ def wildcard_to_regex(pattern: str) -> str:
         return _literal(first)
     *middle, last = runs
     found = "".join(f"(?>.*?{_literal(run)})" for run in middle)
+    # Check that enough text is left for `last`, jump to the end of the text, and look back for `last`.
     ending = f"(?=.{{{len(last)}}})(?>.*)(?<={_literal(last)})" if last else ".*"
     return _literal(first) + found + ending
 

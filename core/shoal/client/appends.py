@@ -1,4 +1,4 @@
-"""Sends the first attempt of each append on a channel to the leader.
+"""Sends the first attempt of each append to the leader on a channel, a WebSocket that many appends share.
 
 If that attempt fails or is slow, or if there is no channel, the append continues with requests, and has the same
 retries, deadline and errors as any other call.
@@ -61,6 +61,7 @@ class Appends:
             channel = self._channel(now_ms)
             if transport.members.objection(channel.node):
                 channel.close()
+            # If this append builds on earlier calls, `span_history` is the history id that they saw, and otherwise "".
             if not channel.accepts or span_history() not in {"", channel.history}:
                 return await self._resume(
                     _request(write, reuse_ids, skip_known=skip_known), began_ms, channel.node
@@ -71,11 +72,13 @@ class Appends:
                 transport.record_history(channel.history)
                 return progress
             request = _request(write, reuse_ids, skip_known=skip_known)
+            # None means that the node has not applied the append, so the first request does not count as a retry.
             if progress is None:
                 return await self._resume(request, began_ms, channel.node)
             if isinstance(progress, ShoalError):
                 futures.fail(failed := asyncio.Future[Response](), progress)
                 return await self._resume(request, began_ms, Attempt(channel.node, failed))
+            # The node is slow, and `progress` is a future for its outcome. The retries race against that future.
             reply = asyncio.create_task(self._late_reply(request, began_ms, channel, progress))
             try:
                 return await self._resume(request, began_ms, Attempt(channel.node, reply))
@@ -157,5 +160,5 @@ def _is_spent(channel: Channel, now_ms: int) -> bool:
 
 
 def _is_over(channel: Channel, now_ms: int) -> bool:
-    """Whether the connection has ended, and no longer stands for a recent refusal."""
+    """Whether the channel has ended and can be forgotten. One that the node refused is kept for `REFUSED_MS`."""
     return channel.task.done() and (not channel.refused or now_ms >= channel.used_ms + REFUSED_MS)

@@ -61,6 +61,7 @@ class RemoteSnapshots(Snapshots):
         try:
             listed = await self._transport.fetch(request, wire.Snapshots)
         except InvalidRequest as error:
+            # If the snapshots are too large for one response, the error lists their versions, up to a limit.
             versions = error.facts.get("versions")
             if not isinstance(versions, Sequence) or len(versions) != error.facts.get("count"):
                 raise

@@ -243,6 +243,7 @@ def framed_append(write: Write, reuse_ids: int | None, *, skip_known: bool) -> b
     """Encode an append as a `SentAppend` of `shoal.model.append_frames`. Return None if a number is too large."""
     events = [
         (
+            # The id takes one of two fields: the first if it is a UUID of 16 bytes, and the second if it is text.
             *((each.event_id, None) if type(each.event_id) is bytes else (None, each.event_id)),
             each.event_type,
             each.data,

@@ -110,6 +110,7 @@ class Admission:
 
     def _is_of_own_history(self, announced: Announcement) -> bool:
         """Return False if a recovery lies between the two logs, whose indexes then cannot be compared."""
+        # The mark is a random value that a recovery replaces. It is b"" in a cluster that has none.
         return self._is_joining or mark_of(self._core().configuration) in (b"", mark_of(announced.latest))
 
     # -- announcements ---------------------------------------------------------------------------
@@ -170,6 +171,7 @@ class Admission:
             is_later = self._newest is None or announced.position > self._newest.position
             return Removal(sender) if is_later and announced.leads_in >= max(core.term, 1) else None
         log = core.log
+        # Only a configuration that is committed after the one that lists this node proves a removal.
         is_committed = self._lists_own(log.committed_configuration)
         listed_at = log.committed_configuration_index if is_committed else log.configuration_index
         if self._lists_own(self._committed[1]):
@@ -286,6 +288,7 @@ class Admission:
         ]
 
     def _has_retired_key(self, seen: PeerSeen) -> bool:
+        """Return whether the key is retired in all configurations that list the node, or in the latest if none does."""
         return all(
             is_retired(each, seen.key_hash) for each in self._naming(seen) or self.configurations()[:1]
         )

@@ -26,8 +26,8 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
     - `committed` is the latest configuration that the node knows to be committed, and `committed_index` is its index.
     - `latest` is the configuration in force. It may still be discarded.
     - `leads_in` is the term in which the node is the leader, or 0.
-    - `mark` is the last entry that it knows to be committed, and `proofs` are those of `shoal.node.forks.Forks`.
-      Earlier releases send neither.
+    - `mark` is the index and term of the last entry that it knows to be committed. `proofs` has the incarnations
+      and the history id that it knows to have forked from it (see `shoal.node.forks`). Earlier releases send neither.
     """
 
     last_term: _Number

@@ -73,6 +73,7 @@ class BootstrapDriver:
             self._advance()
 
     def _advance(self) -> None:
+        """Do what the state machine asks for. No message is sent until a new promise is safely on the disk."""
         bootstrap = self._bootstrap
         if bootstrap is None or self._saving:
             return

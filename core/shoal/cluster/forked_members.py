@@ -1,8 +1,9 @@
 """Keeps members apart whose committed entries differ, which happens only after disks have lost acknowledged writes.
 
-Each hello names the sender's last committed entry and the proofs that it has. Two members of different histories refuse
-each other permanently, so neither overwrites the other. The leader of the side with a quorum then lists the other side
-in its configuration, which also informs the members that join later. See `shoal.node.forks`.
+Each hello names the sender's last committed entry and its *proofs*: the incarnations that it knows to have forked from
+it. Two members of different histories refuse each other permanently, so neither overwrites the other. The leader of the
+side with a quorum then lists the other side as retired in its configuration, which also informs the members that join
+later. See `shoal.node.forks`.
 """
 
 from __future__ import annotations
@@ -46,7 +47,7 @@ class ForkedMembers:
             self._note(hello.node_id, [hello.incarnation])
 
     def _is_kin(self, announced: Announcement) -> bool:
-        """Return whether a node that does not list this one may have gone back to before this one joined.
+        """Return whether a node that does not list this one may have been rolled back to before this one joined.
 
         The rules of admission deal with a recovery, and with an old copy of a cluster's only voter.
         """
@@ -61,7 +62,8 @@ class ForkedMembers:
             return True
         if mark is None:
             return False
-        # A leader that was rolled back together with its memory continues its term.
+        # `mark` is (index, term). A leader that was rolled back together with its memory continues its term, but lacks
+        # entries that it had committed in that term.
         has_forgotten = core.role == "leader" and mark[1] == core.term and mark[0] > core.log.last_index
         return has_forgotten or self._forks.contradicts(mark)
 
@@ -84,7 +86,11 @@ class ForkedMembers:
         )
 
     def sides(self) -> tuple[list[str], list[str]]:
-        """Return the members that are known to be outside a fork's quorum, or else those that differ from this node."""
+        """Return two lists of node ids, of which at least one is empty.
+
+        The first has the members on the side of a fork that has no quorum, which may be this node's side. While that
+        is undecided, the second has the members whose history differs from this node's.
+        """
         configuration = self._driver.configuration
         committed = self._driver.core.log.committed_configuration
         forked = [each for each in configuration.members if self._forks.has_forked(each.incarnation)]
@@ -100,7 +106,7 @@ class ForkedMembers:
         return self._members.own_id in self.sides()[0]
 
     async def settle(self) -> None:
-        """On the leader, begin a new history if any member of this one has a proof."""
+        """On the leader, begin a new history if this node or one of its followers knows of a fork."""
         # A member that has acknowledged nothing may itself be on the other side.
         followers = [name for name, (matched, _) in self._driver.core.followers().items() if matched]
         hellos = (seen.hello for name in followers if (seen := self._members.discovered.get(name)))

@@ -16,12 +16,16 @@ class MemberProgress:
     """How a member catches up, as the leader sees it. `step` is `copy`, `check` or `log`."""
 
     moved_ms: int
+    """When the member last made progress."""
     step: str = "log"
     _share: float = 0.0
+    """How much of the copy or of the missing log is done, from 0 to 1."""
     _attempts: int = 0
     _copy_index: int = 0
     _first_index: int = 0
+    """The last entry that the member had when it began to catch up from the log."""
     _least_lag: int | None = None
+    """The fewest committed entries that it has lacked since then, or None if it has not begun."""
 
     def begin_copy(self, index: int, now_ms: int) -> None:
         """Note that the member asks for a copy of the databases, which includes the entry `index`."""

@@ -111,6 +111,7 @@ class TokenSync:
         Call it on the leader, for one change at a time, so that no decision misses another. Raises ShoalError.
         """
         term = self._node.leadership.term
+        # Once this empty change is committed, the doubtful one before it has been applied or never will be.
         if self._in_doubt:
             await self._submit_in(term, ChangeTokens([], []))
         try:
@@ -122,6 +123,7 @@ class TokenSync:
             ) from error
         await self._submit_in(term, decide(await asyncio.to_thread(self._file.tokens)))
         try:
+            # `hold` commits all applied entries to SQLite.
             await self._node.hold()
             return await self._until_written()
         except (TimeoutError, ShoalError) as error:
@@ -213,7 +215,8 @@ class TokenSync:
         if self._record is None:
             self._record = await asyncio.to_thread(self._load)
         if not self.is_current and await asyncio.to_thread(self._file.has_secret):
-            # Catch up in any case, because a token that this node does not know of would stay valid.
+            # The tokens of a Kubernetes secret are to replace the cluster's. The index -1 makes this node catch up in
+            # any case, because a token that it does not know of would stay valid.
             shared = await self._cluster_tokens(-1)
             await asyncio.to_thread(self._file.take_secret, shared.tokens, shared.revoked)
         level = self._committed().feature_level
@@ -253,6 +256,7 @@ class TokenSync:
 
     @property
     def _stateless(self) -> bool:
+        """Whether this node has no databases and applies no log entries, like a witness."""
         return self._node.journal_only.stateless
 
     async def _cluster_tokens(self, index: int) -> SharedTokens:

@@ -49,6 +49,8 @@ Without it, leadership would move continuously if every node's disk were full.
 """
 RETRY_FULL_S = 1.0
 """The delay before retrying a write that failed because the disk was full."""
+# The election timeout is `FACTOR` times a response time that `ResponseTime` takes from the last `SAMPLES` journal syncs
+# and from the network. Before the first sync, it is `FIRST_MS`.
 SAMPLES: Final = 64
 FACTOR: Final = 10
 FIRST_MS: Final = 1_000
@@ -89,9 +91,12 @@ class RaftDriver:
         self.accepts: Callable[[Sequence[Entry]], bool] = lambda _: True
         self.changed: Callable[[], None] = lambda: None
         self.behind: Callable[[str], None] = lambda _: None
+        """Called with the leader's id if this node is too far behind to catch up from the log."""
         self.forked: Callable[[str], None] = lambda _: None
+        """Called with the id of a node whose entries contradict the committed ones here."""
         self.response_time = ResponseTime()
         self._last_command = (0, 0)
+        """The term and the index of the last command that this node proposed."""
         self._proposals = Proposals()
         self._reads = ReadRequests(self._ask_read)
         self._timer: asyncio.TimerHandle | None = None
@@ -104,6 +109,7 @@ class RaftDriver:
         """True while `become_sole_voter` replaces `core`. Actions that the old `core` requested are then skipped."""
         self._seen: tuple[Role, str | None, int, bool] | None = None
         self._left: asyncio.Future[None] | None = None
+        """The future on which `resign` waits until this node is no longer the leader."""
         self.disk_full = False
         """Whether the disk has no space for the entries that the leader sent."""
 
@@ -189,6 +195,7 @@ class RaftDriver:
 
         def finish(outcome: object) -> None:
             if isinstance(outcome, DiskFull) and self.transfer_if_full():
+                # The term 0 says that the entry never reached the log.
                 done(Superseded(0))
             elif isinstance(outcome, BaseException):
                 done(outcome)
@@ -438,6 +445,7 @@ class RaftDriver:
     # -- the journal -----------------------------------------------------------------------------
 
     def _persisted(self, core: RaftNode, ready: Ready, outcome: object) -> None:
+        """Continue after a journal write. `outcome` is the duration of the sync in nanoseconds, or an exception."""
         if self._stopped or self._is_replacing_core or core is not self.core:
             return
         if isinstance(outcome, DiskFull):

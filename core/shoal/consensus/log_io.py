@@ -54,6 +54,7 @@ def _entry(record: LoggedEntry) -> Entry:
 
 def configuration_record(configuration: Configuration) -> tuple[Kind, int, int, bytes]:
     """Return the first record of a log. The same configuration gives the same bytes on every member."""
+    # A record is (kind, index, term, payload).
     return (Kind.CONFIGURATION, 1, 0, msgspec.msgpack.encode(configuration))
 
 
@@ -138,6 +139,7 @@ class LogWriter:
         state = ready.hard_state
         if state is not None:
             records.append((Kind.HARD_STATE, 0, state.term, msgspec.msgpack.encode(state)))
+        # `own` stays true if all records are Raft's own, so that none is a client's command.
         own = True
         for entry in ready.entries:
             records.append((Kind(entry.kind), entry.index, entry.term, entry.data))
@@ -165,6 +167,7 @@ class LogReader:
         self._next = 0
         self._records: Iterator[LoggedEntry] | None = None
         self._peeked: LoggedEntry | None = None
+        """The record that was taken from `_records`, but did not fit into the previous read."""
         self._idle_ticks = 0
 
     def read(self, index: int) -> list[Entry]:

@@ -17,6 +17,7 @@ class Proposals:
 
     def __init__(self) -> None:
         self._pending: dict[int, tuple[int, Callable[[Proposed | BaseException], None]]] = {}
+        """Maps a log index to the term of the proposal and its callback."""
 
     def add(self, index: int, term: int, done: Callable[[Proposed | BaseException], None]) -> None:
         """Track a proposal. `done` receives `Proposed` on commit, or `Superseded` if it can never commit."""

@@ -111,6 +111,7 @@ def _split_element(der: bytes, tag: int) -> tuple[bytes, bytes]:
     """Return the content of the first DER element, and the bytes after that element."""
     start = 2
     length = int.from_bytes(der[1:2])
+    # With the top bit set, the other seven bits say how many of the following bytes hold the length.
     if length & 0x80:
         start += length & 0x7F
         length = int.from_bytes(der[2:start])

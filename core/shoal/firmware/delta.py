@@ -42,6 +42,7 @@ class Header(NamedTuple):
     payload_bytes: int
     tree_bytes: int
     end_bytes: int
+    """The size of the bundle's end: the signature, and the length that follows it."""
     boot_bytes: int
     root_bytes: int
 
@@ -96,6 +97,7 @@ def _read_header(file: BinaryIO) -> Header:
 
 
 def _window(header: Header, boot: Path, root: Path, offset: int) -> Iterator[bytes]:
+    """Yield up to `WINDOW_BYTES` from `offset` on, as if the boot image and the root image were one file."""
     for path, size, start in (
         (boot, header.boot_bytes, offset),
         (root, header.root_bytes, offset - header.boot_bytes),

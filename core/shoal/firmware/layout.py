@@ -63,6 +63,7 @@ class Layout(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
     def __post_init__(self) -> None:
         for (earlier, before), (name, area) in pairwise(self.areas.items()):
+            # A logical partition needs a free erase block before it, which holds its entry of the partition table.
             logical = isinstance(area, Partition) and area.number > EXTENDED_PARTITION
             if area.offset - (ERASE_BLOCK if logical else 0) < before.offset + before.size:
                 raise ValueError(f"{name} overlaps {earlier}")

@@ -151,6 +151,7 @@ class PowerSupply:
         self._watching.release()
 
     def _read(self) -> bool:
+        """Note the time if the voltage is low now. Return whether the sensor exists, whatever it shows."""
         for alarm in self._devices.glob("*/in0_lcrit_alarm"):
             with suppress(OSError):  # the device was just removed
                 if alarm.with_name("name").read_bytes().strip() == b"rpi_volt":

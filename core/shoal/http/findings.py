@@ -29,7 +29,7 @@ _log = logging.getLogger("shoal.http")
 
 
 async def collect(context: Context, access: Access, board: Health | None = None) -> list[Finding]:
-    """Return the findings that a token may see, with every symptom. `board` has readings that were just taken."""
+    """Return the findings that a token may see, not yet merged by cause. `board` has readings that were just taken."""
     node = context.node
     sources: list[tuple[str, _Source]] = [
         ("storage", partial(node.findings, names=not access.patterns)),

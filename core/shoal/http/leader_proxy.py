@@ -191,6 +191,7 @@ class LeaderProxy:
             moved.cancel()
             # Await both tasks, or asyncio would log their exceptions as never retrieved.
             await asyncio.gather(copying, moved, return_exceptions=True)
+        # If a part of the response has been sent, only breaking the connection can tell the client of the failure.
         if call.request.writer.output_size > 0:
             raise ConnectionResetError(
                 "the node that this request was forwarded to is not the leader any more"
@@ -232,6 +233,7 @@ class LeaderProxy:
         headers = {name: upstream.headers[name] for name in _FROM_LEADER if name in upstream.headers}
         if call.head_only:
             return call.streaming_response(upstream.content_type, status=upstream.status, headers=headers)
+        # A small response is passed on in one piece. One of unknown length counts as large, and is streamed.
         if upstream.status == 204 or (upstream.content_length or LARGE_BYTES + 1) <= LARGE_BYTES:
             headers.pop("Content-Length", None)  # aiohttp sets Content-Length itself
             return web.Response(status=upstream.status, body=await upstream.read(), headers=headers)

@@ -72,7 +72,8 @@ class _Socket(TcpTransport):
 class CheckingClient(Client):
     """A NATS client with extra connection checks. It overrides private methods, as nats-py has no hooks.
 
-    `report_error` receives the errors that the server sends. A guest sends its key only to servers that demand it.
+    `report_error` receives the errors that the server sends. With `is_guest`, the client connects without its key
+    if the server allows that (`no_auth_user`).
     """
 
     def __init__(self, settings: NatsConfig, report_error: ErrorCallback, *, is_guest: bool = False) -> None:

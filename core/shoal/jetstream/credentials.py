@@ -27,6 +27,7 @@ class UserKey:
             with path.open("rb") as file:
                 content = file.read(1024 * 1024)
         except OSError as error:
+            # If the setting holds a seed (a private key) instead of a path, the error must not repeat it.
             shown = "name a file here, as a seed" if re.search("S[AOU][A-Z2-7]{20}", str(path)) else path
             raise ConfigError(setting, f"{shown} cannot be read: {error.strerror}") from None
         # Parse the file here instead of using nats-py. Its parser loops forever on a file without a JWT, and fails on
@@ -59,6 +60,7 @@ def expiring(settings: NatsConfig) -> Iterator[Finding]:
 
 
 def _lifetime(path: Path, name: str) -> tuple[float, float]:
+    """Return when the credentials begin and end, in seconds since 1970. An end of 0 means that they never expire."""
     if name == "cert_file":
         from cryptography import x509
 

@@ -1,4 +1,7 @@
-"""Fills the cache of a closed node from a copy of the databases in NATS."""
+"""Fills the cache of a closed node from a copy of the databases in NATS.
+
+The *cache* is the node's own journal and databases. In JetStream mode, the original of the log is in NATS.
+"""
 
 from __future__ import annotations
 
@@ -48,6 +51,8 @@ async def prepare(
     Raises LogLost if the node has events that the copy lacks, and leaves them in place. Also raises NoCopy, Unavailable
     (try again), DiskFull, and the errors of `Node.open`.
     """
+    # This is the creation time of the stream that the node last used, None if it has used none, or LOST if that stream
+    # has lost the node's entries.
     created = await remembered(config.data_dir)
     copies = [copy for copy in await recorded_copies(connection) if copy.index + 1 >= log.first_seq]
     if created == LOST or (not copies and log.first_seq <= 1):
@@ -183,4 +188,5 @@ def _continues(copied: Path, cached: Path, vfs: str | None) -> bool:
         query = "SELECT position, event_id FROM event WHERE position <= ? ORDER BY position DESC LIMIT 1"
         theirs = new.execute(query, (head,)).fetchone() or (0, None)
         ours = old.execute(query, (theirs[0],)).fetchone() or (0, None)
+        # If the positions differ, the cache no longer has the copy's event, and there is nothing to compare.
         return bool(read_meta(new).get("position", 0) >= head and (ours[0] != theirs[0] or ours == theirs))

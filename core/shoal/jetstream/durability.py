@@ -122,6 +122,7 @@ async def _findings(connection: Connection, streams: list[Document]) -> list[Fin
 
 
 def _guest_warning(connection: Connection) -> Finding | None:
+    """Warn if guests, the clients that NATS admits without credentials, can or may reach the log."""
     client = connection.client
     stream = connection.names.stream
     # A server that knows no keys sends no nonce, so the node cannot present its key.
@@ -235,6 +236,7 @@ async def _ask_system_account(connection: Connection, servers: set[str]) -> list
     path = settings.system_credentials_file
     if path is None:
         return []
+    # The key is read here only so that an unusable file raises a ConfigError that names the right setting.
     await asyncio.to_thread(UserKey, path, "nats.system_credentials_file")
     config = replace(
         connection.config, nats=replace(settings, servers=settings.addresses, credentials_file=path)

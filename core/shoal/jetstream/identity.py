@@ -61,7 +61,9 @@ class StreamWatch:
         self._now_ms = now_ms
         self._missing_since_ms: int | None = None
         self._wanted = 0
+        """The entry that the node needed next at the previous check. If it still does, the node is stuck."""
         self._compared_reconnects = connection.client.stats["reconnects"]
+        """The count of reconnects at the last successful check. After another, the last message is compared again."""
         self.state = StreamState(created, 0, 0, 0)
         """The state of the stream at the latest check."""
         self.problem: str | None = None
@@ -85,6 +87,7 @@ class StreamWatch:
             replay.compare_last(last := decode(body), tail[-1] if tail else None)
             await self._compare_term(replay, last)
             if (following := await self._message(replay.sequence + 1)) is not None:
+                # Try the next message on a copy of `replay`. This raises LogLost if it does not follow the last one.
                 _position(replay).add(decode(following))
         if tail:
             await self._compare_tail(tail)
@@ -177,6 +180,7 @@ class StreamWatch:
         return describe_gap(wanted, self._connection.names.cluster_id)
 
     async def _adopt(self, state: StreamState, replay: Replay) -> None:
+        """Accept a changed creation time if the stream still has the last message that was read. Raises LogLost."""
         if replay.sequence:
             if (body := await self._message(replay.sequence)) is not None:
                 replay.compare_last(decode(body))

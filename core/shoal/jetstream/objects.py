@@ -70,6 +70,7 @@ class Objects:
         chunk_bytes = min(CHUNK_BYTES, self._connection.client.max_payload)
         digest = sha256()
         size = 0
+        # In the object store's format, the subjects with `.C.` hold chunks, and those with `.M.` hold descriptions.
         subject = f"{self._names.objects}.C.{nuid}"
 
         def read() -> bytes:
@@ -130,7 +131,7 @@ class Objects:
             digest.update(data)
             write(data, offset)
 
-        # The disk write in progress, which runs while the next chunks download.
+        # The disk write in progress, which runs while the next chunks download. An empty `gather` is already done.
         writing: asyncio.Future[Any] = asyncio.gather()
         try:
             while size < stored.size:

@@ -131,6 +131,7 @@ class Peers:
             for address, seen in self._seen.items()
             if seen.status.node_id == node_id and seen.at_ms > since_ms
         ]
+        # After a restart, two addresses may have the same node id. Prefer one that leads, then the latest to report.
         return max(found)[2] if found else None
 
     def announce(self) -> None:
@@ -160,6 +161,7 @@ class Peers:
         if sender not in self._seen and len(self._seen) >= NODES_MAX:
             del self._seen[min(self._seen, key=lambda address: self._seen[address].at_ms)]
         self._seen[sender] = _Seen(status, now_ms)
+        # A message without a time is a broadcast, which gets a response. One with a time is such a response.
         if presence.time is None:
             self._send(sender, _Presence(self._status(), presence.asked_ms, self._clock.time_message()))
         elif 0 <= now_ms - presence.asked_ms < ALIVE_MS:

@@ -133,9 +133,11 @@ class Replay:
         """Process the next JetStream message, and return the log entries that it completes. Raises LogLost."""
         if record is None or record.term < self.term:
             return self._skip(FOREIGN_ID if record is None else record.id)
+        # A record must name the one before it, and keep its term. Only a claim raises the term, by exactly one.
         linked = record.previous == self.last_id or UNKNOWN_ID in {record.previous, self.last_id}
         if not linked or record.term != self.term + (record.kind == RecordKind.CLAIM):
             raise differs_at(self.sequence)
+        # This part does not continue the buffered ones, as when a replay starts in the middle of a large entry.
         if record.part not in {0, len(self._parts)}:
             return self._skip(record.id)
         entries = self._release_parts() if record.part == 0 else []

@@ -72,7 +72,9 @@ def _has_new_leader(info: Document) -> bool:
 
 
 def _follows(peer: Document, *, is_new: bool) -> bool:
+    """Return whether a server keeps up with the stream's leader. `is_new` says that the leader was just elected."""
     # `current` alone is no measure, because it is false whenever a message is on its way to that server.
+    # `active` is the time in nanoseconds since the leader last heard from it, or 0 if it never has.
     heard = is_new or peer.get("current") or peer.get("active", 0) > 0
     in_time = peer.get("active", 0) < SILENT_NS and peer.get("lag", 0) <= LAG_MAX
     return bool(heard and in_time and not peer.get("offline"))

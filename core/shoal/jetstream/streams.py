@@ -17,6 +17,7 @@ from shoal.errors import ConfigError, NotFound
 from shoal.jetstream.connection import PATIENCE_S, ApiError, Connection
 from shoal.jetstream.requirements import Document, bucket_settings, check_stream, check_version, log_settings
 
+# These are values of `err_code` in the responses of JetStream's API.
 _NOT_FOUND: Final = 10059
 _NO_MESSAGE: Final = 10037
 _NAME_IN_USE: Final = 10058

@@ -61,6 +61,7 @@ def _alternatives(env: Environment, *names: str) -> dict[str, str]:
     A setting's name may be prefixed with the application's name. If any of these settings is given in that form, only
     the prefixed settings are used.
     """
+    # `create_keys` gives the prefixed name, then the plain one. `dict.get` reads just one; `env.get` tries both.
     for keys in zip(*map(env.create_keys, names), strict=True):
         values = [dict.get(env, key) for key in keys]
         if any(value is not None for value in values):
@@ -99,6 +100,8 @@ def _split(selection: EventFilter) -> tuple[EventFilter, Callable[[Event], bool]
     in_stream = compile_filter(EventFilter(stream_pattern=selection.stream_pattern))
 
     def selects(event: Event) -> bool:
+        # This placeholder stands for a destroyed event, which may have had any type. If it is in `LOST_STREAM`, the
+        # event may also have been in any stream.
         if event.lost:
             return event.stream_id == LOST_STREAM or in_stream(event.stream_id, event.event_type, ())
         return rest(event.stream_id, event.event_type, ())
@@ -113,6 +116,7 @@ class Datastore:
         with _library_errors():
             self._store = _SHARED.acquire(*_location(env))
         self._tails: dict[sync.Tail, Callable[[Event], bool]] = {}
+        """Maps each open tail to the predicate that its events must still pass here (see `_split`)."""
         self._reported = deque[int](maxlen=64)  # A follower asks for the same position again and again.
         # Release the store on garbage collection too. The library's ProjectionRunner never closes its view's datastore.
         self._release = weakref.finalize(self, _SHARED.release, self._store)
@@ -146,6 +150,7 @@ class Datastore:
                 try:
                     page = store.streams.read_events(sent, after, min(limit or _PAGE_EVENTS, _PAGE_EVENTS))
                 except errors.InvalidRequest as error:
+                    # The error has the fact `head` if `after` is beyond the store's last position.
                     if "head" not in error.facts:
                         raise
                     # The library expects an empty page here, so this cannot be an error.

@@ -56,7 +56,8 @@ class ShoalDCBRecorder(DCBRecorder):
             return _ReadResponse(iter(events), events[-1].position if events else None)
         # Read only up to `head`, the current last position, and return `head` too. The caller can use it in an append
         # condition to detect matching events that arrived after this read.
-        # It covers the placeholders of other streams too, because any later placeholder would fail that condition.
+        # `head` also counts the placeholders of destroyed events in other streams, because any placeholder after
+        # `head` would fail that condition.
         head = self.datastore.last_position(EventFilter(tags=(self._layout.tag,)))
         return _ReadResponse(self.datastore.read(self._selection(query), after or 0, head or 0, None), head)
 

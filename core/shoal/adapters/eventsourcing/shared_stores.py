@@ -18,6 +18,7 @@ class SharedStores:
     """Opens a store for its first user, and closes it after its last."""
 
     def __init__(self) -> None:
+        # `inherited` creates the empty state, and `own` arranges for it to be called again in each forked child.
         self.inherited()
         own(self)
 

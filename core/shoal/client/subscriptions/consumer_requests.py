@@ -3,8 +3,8 @@
 The transport repeats a slow request at another node, and abandons the slower copy. Such a copy may still be open at the
 leader when the next pull arrives, which the leader then refuses as it would refuse a second consumer with that name.
 
-Only the leader knows whose turn it is. Each consumer therefore repeats what it last heard about that, so that a new
-leader gives the turn to the same consumer.
+Only the leader knows which consumer is active while the others are on standby. Each consumer therefore repeats the name
+that it last heard, so that a new leader keeps the same consumer active.
 """
 
 from __future__ import annotations
@@ -32,8 +32,9 @@ FIRST_KEEP_ALIVE_MS: Final = 1_000
 KEEP_ALIVE_MS: Final = 30_000
 """This is long, so that a poll stays open even while a handler blocks the event loop."""
 CLUSTER_KEEP_ALIVE_MS: Final = 2_000
-"""With several nodes there are short polls too, which leave a silent leader while the next one keeps the turn."""
+"""With several nodes there are short polls too, so that a new leader soon hears from the active consumer."""
 OVERLAP_MS: Final = 750
+"""The next poll begins this long before the previous one is due to end."""
 REFUSED_PAUSE_MS: Final = 100
 ABANDONED_MS: Final = 5_000
 """How long an abandoned pull is assumed to outlive its wait, on a node that does not say which pull is open."""
@@ -80,6 +81,7 @@ class ConsumerRequests:
                     Request("POST", path, Effect.LEASED, body=body, wait_ms=wait_ms, headers=headers)
                 )
             except AlreadyExists as refusal:
+                # Retry only if the open pull is this consumer's own. With a generated name, it cannot be another's.
                 if not (known.is_unique or self._is_abandoned(refusal.facts.get("pull_id"))):
                     raise
                 await self._transport.options.sleep(REFUSED_PAUSE_MS / 1_000)
@@ -92,6 +94,7 @@ class ConsumerRequests:
         """Send a pull, and note whether a copy of it may have been left open."""
         options = self._transport.options
         key = request.headers[PULL_ID]
+        # From this time on, the transport may have repeated the request at another node.
         repeated_ms = options.clock.monotonic_ms() + request.wait_ms + options.attempt_ms
         is_answered = False
         self._in_flight.add(key)

@@ -102,6 +102,7 @@ class RemoteSubscriptions(Subscriptions):
         self._store_id = store_id
         self._requests = ConsumerRequests(transport)
         self._resets = 0
+        """Counts the calls of `reset`. This client's consumers watch the count, so they notice a reset at once."""
 
     def subscribe(
         self,
@@ -322,6 +323,8 @@ class RemoteSubscriptions(Subscriptions):
         check_range("position", position, 0, MAX_VERSION)
         check_range("timeout_ms", timeout_ms, 0, MAX_VERSION)
         options = self._transport.options
+        # A position that this client has just appended belongs to the latest history id that it has seen. For any other
+        # position, "" lets the first response set the id. All requests of the wait then use that id.
         span = Span(self._transport.latest_history if position in self._transport.appended else "")
         left_ms = timeout_ms
         deadline_ms = options.clock.monotonic_ms() + timeout_ms

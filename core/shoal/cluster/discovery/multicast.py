@@ -23,6 +23,7 @@ from shoal.base.portable.sockets import (
 from shoal.config import DiscoveryConfig
 
 Interface = tuple[int, str]
+"""The index and the name of a network interface."""
 
 _log = logging.getLogger("shoal.discovery")
 
@@ -50,7 +51,9 @@ class Multicast:
         self._socket: socket.socket | None = None
         self._transport: asyncio.DatagramTransport | None = None
         self._joined: dict[int, socket.socket] = {}
+        """Maps the index of an interface to the socket that has joined the group on it."""
         self._joining: list[socket.socket] = []
+        """All sockets that can join the group, beginning with the main one."""
         self._not_joined = ""
 
     async def poll(self) -> str:

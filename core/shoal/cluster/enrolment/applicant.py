@@ -129,8 +129,10 @@ async def enrol(
 async def ask_inviter(
     address: str, text: TokenText, directory: Path, node_id: str, stage: Stage, former: str
 ) -> Welcome:
-    """Report `stage` with the key in `directory`. At the stage `asking`, also store the certificate there.
+    """Tell the inviter at `address` which `stage` this invited node has reached, and return the inviter's answer.
 
+    The node identifies itself by the key in `directory`. At the stage `asking`, its certificate is stored there too.
+    `former` is NODE@CLUSTER of the data that the node would give up.
     Raises EnrolmentRefused, Unreachable, OSError.
     """
     key_pem = await asyncio.to_thread(node_key, directory)
@@ -303,6 +305,8 @@ def _for_browsers(given: Enrolled, ca_pem: bytes, https_key: bytes, request: _Re
             )
         return b""
     check_https(given.https_certificate, ca_pem, https_key)
+    # The signer leaves unapproved public names out of the certificate for browsers. A node that has had none so far
+    # does without it, rather than lose a name under which its clients may already reach it.
     left_out = set(hosts_of(given.certificate)) - set(hosts_of(given.https_certificate))
     if not request.https_before and (in_use := left_out.intersection(request.hosts_before)):
         _log.warning(

@@ -54,6 +54,7 @@ IN_FLIGHT_PER_HOST_MAX: Final = 2
 FAILED_PER_HOST_MAX: Final = 5
 """After this many failures, a host is refused for the rest of the minute."""
 HOSTS_MAX: Final = 1024
+"""For how many hosts the failures are counted. Further hosts are refused for the rest of the minute."""
 _BUFFER_BYTES: Final = 16 * 1024
 _LOCAL_DOMAINS: Final = (".local", ".localhost", ".localdomain", ".lan", ".home", ".home.arpa", ".internal")
 
@@ -66,7 +67,7 @@ def can_enrol(directory: Path) -> bool:
 
 
 class Inviter(Protocol):
-    """Whoever admits the node that it enrols. Only its own `tokens` count, and no join token of the authority."""
+    """Adds an invited node to the cluster once it is enrolled. Its `tokens` replace the authority's join tokens."""
 
     tokens: JoinTokens
 
@@ -196,6 +197,7 @@ class Enroller:
             self._inviter.check(join)
         try:
             key_hash = await asyncio.to_thread(request_key_hash, join.request)
+            # Only a token that was made for this very node id may take the id from a member with another key.
             if token.node_id != join.node_id and self._taken(join.node_id, key_hash):
                 raise EnrolmentRefused(_TAKEN.format(join.node_id), reason="taken")
             return await asyncio.to_thread(partial(self._sign, authorities, join, token, key_hash, wall_us))

@@ -7,7 +7,7 @@ from typing import Final
 from shoal.features.alarms.evaluation import short
 
 _SOLVED: Final = "the problem with {} is solved"
-"""For what the owner may have removed instead of repairing it."""
+"""Neutral wording for things that may not work again, because the owner may have removed them instead."""
 _BY_CAUSE: Final = {
     "alarm-blind": "the problem with alarm {} is solved",
     "alarm-sensor-battery": "the battery warning of {} has ended",
@@ -38,6 +38,7 @@ _BY_CAUSE: Final = {
     "tokens-stuck": "changes of the tokens are applied again",
 }
 _OF_STORES: Final = ("alarm-", "connector-", "device-", "output-", "subscription-")
+"""A cause of these kinds names its subject as STORE/NAME, as in `output-parked main/cloud`."""
 
 
 def all_clear(cause: str) -> str | None:

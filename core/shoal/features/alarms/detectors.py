@@ -16,6 +16,7 @@ from shoal.sensors.shown import ShownField
 from shoal.sensors.well_known import Hazard
 
 UNKNOWN_STATE: Final = "STATE"
+"""Stands in a suggested command for the state that means danger, if that state is not known."""
 _UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000}
 
 
@@ -28,7 +29,7 @@ class Detector(NamedTuple):
 
 
 def names_of(condition: ValueCondition) -> list[str]:
-    """Return the names that tiles may have for a condition's field."""
+    """Return the names that the web page's tiles may have for a condition's field."""
     return [*map(field_name, interpretations(field_path(condition.field, "field")))]
 
 
@@ -79,6 +80,7 @@ def options_for(
 
 
 def _patterns(wanted: list[str], streams: Collection[str]) -> list[str]:
+    """Return one pattern like `home/*/leak` if it matches only the `wanted` ones of `streams`, or else their ids."""
     if len(wanted) == 1:
         return wanted
     first = wanted[0]
@@ -91,5 +93,6 @@ def _patterns(wanted: list[str], streams: Collection[str]) -> list[str]:
 
 
 def _typed(length_ms: int) -> str:
+    """Return a duration as it is typed on the command line, such as `5m`."""
     whole = (f"{length_ms // size}{unit}" for unit, size in _UNITS_MS.items() if length_ms % size == 0)
     return next(whole, f"{length_ms / 1_000:.3f}s")

@@ -26,7 +26,7 @@ class Alarms(Feature):
     async def node_failed(self, error: BaseException) -> Awaitable[None] | None:
         node = self.context.node
         runner = self.context.parts.get(AlarmRunner)
-        # A process that has never written only finds what the one before it has reported.
+        # If this process has never written, the fault is older than it, and the previous process has reported it.
         if runner is None or not node.stats()["journal_syncs_total"]:
             return None
         info = node.info()
@@ -38,5 +38,6 @@ class Alarms(Feature):
 
     async def findings(self, access: Access) -> list[Finding]:
         runner = self.context.parts.get(AlarmRunner)
+        # A token that is restricted to stream patterns sees no findings of alarms.
         visible = [] if runner is None or access.patterns else runner.running()
         return [each for alarms in visible for each in alarms.findings()]

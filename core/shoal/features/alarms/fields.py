@@ -16,6 +16,7 @@ from shoal.types import Event, decode_payload
 ID: Final = "id"
 """The field that tells apart the sensors on one topic. It is always watched."""
 CACHE_BYTES: Final = 2_000_000
+# These estimate the memory that one cached event needs, and each of its values.
 _ENTRY_BYTES: Final = 200
 _VALUE_BYTES: Final = 50
 

@@ -12,8 +12,9 @@ from shoal.sensors.successors import successors
 def why_retired(
     index: DescriptionIndex, stream_id: str, fate: str, is_watched: Callable[[str], bool]
 ) -> str | None:
-    """Return why an alarm lets go of a stream whose `fate` is, for example, `silent`. The text follows its title.
+    """Return why an alarm stops watching a stream, or None if it must keep watching.
 
+    `fate` says what became of the stream, such as `silent`. The result completes a sentence that begins with its title.
     A sensor that has merely vanished is not retired, because the leak that it reported may have drowned it.
     """
     if successor := next(filter(is_watched, successors(index).get(stream_id, ())), None):

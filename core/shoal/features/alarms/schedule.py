@@ -15,7 +15,7 @@ from shoal.types import timestamp
 SKEW_MS: Final = 60_000
 """How far two clocks may differ. A stored time that lies further in the future says nothing."""
 CLOCK_WAIT_MS: Final = 300_000
-"""How long a reminder waits for the clock to be set. To begin the interval again would let restarts prevent it."""
+"""How long a reminder waits for the clock to be set. If it waited a whole interval, restarts could keep delaying it."""
 JITTER_MS: Final = 250
 """How early a check may send a reminder. Otherwise a millisecond could delay it until the next check."""
 
@@ -27,7 +27,9 @@ class Schedule:
         self._clock = clock
         self._began_ms = clock.monotonic_ms()
         self._muted_ms: dict[str, int] = {}
+        """The monotonic time at which each mute began, by its subject (such as a stream or a node)."""
         self._told_ms: dict[str, int] = {}
+        """The monotonic time of the last notification about each firing subject."""
 
     def new_mute(self, for_ms: int) -> StoredMute:
         """Return a mute that begins now. Call `muted` once it is stored."""

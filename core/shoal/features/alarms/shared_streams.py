@@ -14,6 +14,7 @@ from shoal.features.alarms.probes import Sources
 from shoal.features.alarms.rules import ValueCondition
 
 FEWEST_TURNS: Final = 4
+"""It takes this many events for two sensors to return, as in A B A B. A shorter stream need not be searched."""
 _SEARCHED_EVENTS: Final = 128
 _MOST_SENSORS: Final = 32
 _NAMED_IDS: Final = 4
@@ -24,6 +25,7 @@ def alternating(ids: Iterable[str]) -> tuple[str, ...]:
 
     The id of an order never returns, nor does the one that a radio had before its battery was changed.
     """
+    # A turn is a run of equal ids, so A A B A has two turns of A and one of B.
     turns = Counter(each for each, _ in groupby(ids))
     returning = sorted(each for each, count in turns.items() if count > 1)
     are_most = 2 * sum(turns[each] for each in returning) >= turns.total()

@@ -147,9 +147,10 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         self._notify(notice)
 
     def repeat(self, notice: Notice) -> None:
-        """Queue an incident again. So that nothing piles up, at most its first notice and one repeat wait."""
+        """Queue an incident again. The queue never holds more than its first notice and one repeat."""
         subject = notice.subject
         is_repeat = subject not in self.untold
+        # These are the notices that no target has received yet. To repeat one of them would add nothing.
         waiting_for_all = self.outbox[len(self.outbox) - min(self.waiting) :]
         if is_repeat and any(each.subject == subject for each in waiting_for_all):
             self.due.discard(subject)
@@ -175,6 +176,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         )
         if from_end and self.outbox[-from_end].repeat:
             del self.outbox[-from_end]
+            # Only the targets that had not received the removed notice now wait for one fewer.
             self.waiting = [each - (each >= from_end) for each in self.waiting]
             self._trim()
 
@@ -226,6 +228,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         # A new target takes over from a removed one, which may have been replaced because it did not work.
         orphaned = max((waiting for url, waiting in before if url not in targets), default=0)
         self.waiting = [dict(before).get(url, orphaned) for url in targets]
+        # There is a new target, which must hear of everything that is already firing.
         if not {*targets} <= {*former}:
             self.due.update(self.subjects)
         self.groups = {
@@ -236,6 +239,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         self._trim()
 
     def _trim(self) -> None:
+        """Drop the notices that every target has received, and each target's group numbers of those that it has."""
         del self.outbox[: len(self.outbox) - max(self.waiting, default=0)]
         self.groups = {
             target: kept

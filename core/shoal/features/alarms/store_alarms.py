@@ -242,6 +242,7 @@ class StoreAlarms:
     async def _create(self, name: str, rule: AlarmRule) -> None:
         from shoal.features.alarms.state import AlarmState
 
+        # Begin without targets, so that `with_rule` sets up a queue for each one.
         untold = AlarmState(AlarmRule(rule.condition), self._store.head, [])
         await self._replace(name, untold.with_rule(rule, self._defaults))
 
@@ -286,6 +287,7 @@ class StoreAlarms:
             self._on_failure(error)
 
     def _item(self, name: str) -> Item | None:
+        """Return what to store under `name`: an alarm, the default targets, or None for an alarm that was removed."""
         from shoal.features.alarms.state import encode_defaults
 
         if name in self._alarms:

@@ -37,6 +37,7 @@ def time_of(event: Event, now: WallReading) -> int:
 
     An event cannot happen after it arrives, so if the node trusts its clock, the arrival time is an upper limit.
     """
+    # `epoch_us` is when the event arrived, and `clock_us` is its timestamp.
     if 0 <= event.epoch_us - event.clock_us < UNDELAYED_US:
         return event.epoch_us
     trusted = now.quality != "unknown" or event.clock_us > LAST_US
@@ -66,6 +67,7 @@ class Timeline:
         self.cleared_us = EARLIEST_US
         """The time of the latest normal reading, meaning one that does not meet the alarm's condition."""
         self._holding_us: list[int] = []
+        """The sorted times of the readings since `cleared_us` that meet the condition, at most `KEPT_TIMES`."""
 
     @property
     def since_us(self) -> int | None:
@@ -99,6 +101,7 @@ class Timeline:
         """Shift the recorded times back if the clock was set back, so that new readings do not look outdated."""
         if self.latest is None or self.latest.time_us <= max(time_us, now_us + UNDELAYED_US):
             return
+        # The latest reading lies in the future. If the new one, at `time_us`, fits the clock, that was set back.
         if abs(now_us - time_us) <= APART_US:
             step_us = self.latest.time_us - time_us
             self.latest = self.latest._replace(time_us=time_us)

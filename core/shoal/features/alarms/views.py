@@ -190,7 +190,11 @@ def one_line(text: str) -> str:
 
 
 def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> Iterator[Finding]:
-    """Rate an alarm as the API lists it. Most warnings say that it has seen no value yet, which is no fault."""
+    """Yield the findings about an alarm, given as the API lists it.
+
+    The alarm's `warning` mostly says that it has seen no value yet, which is no fault. That finding therefore has the
+    level `info`, unless `misses_values` is set.
+    """
     name = alarm["name"]
     details = command(store, "alarm", "list")
 
@@ -208,6 +212,7 @@ def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> It
         yield finding("alarm-firing", "warning", what, f"remove the cause; {details} shows the rule")
     if alarm["delivery_error"] is not None:
         defaults = alarm.get("default_targets", ())
+        # The text has the form `TARGET: reason; TARGET: reason`, and a reason may itself contain a semicolon.
         for error in re.split(r"; (?=the heartbeat |[\w+]+://)", alarm["delivery_error"]):
             target = error.partition(": ")[0]
             how = f" with {command(store, 'alarm', 'notify', 'URL')}" if target in defaults else ""

@@ -42,7 +42,7 @@ async def board_findings(socket: Path) -> list[Finding]:
 
 
 def _with_cause(problem: Finding, node_id: str) -> Finding:
-    """Link a problem of the firmware, whose status has only texts, with what the node notices of it."""
+    """Recognise an agent's problem by its text, and give it the same cause as the node's own finding about it."""
     if problem.what.startswith("The MQTT broker has stopped"):
         return problem.in_store("main").due_to(f"connector-failing main/input/mqtt-{node_id}")
     if problem.what.startswith("The card is full"):

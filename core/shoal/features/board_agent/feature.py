@@ -47,8 +47,10 @@ class BoardAgent(Feature):
         super().__init__(context)
         self._asking: asyncio.Task[None] | None = None
         self._late_at_s = 0.0
+        """When `findings` stops waiting for the current request, and returns the previous result."""
         self._found: list[Finding] = []
         self._ask_at_s = 0.0
+        """When `_found` becomes too old, so that the agent is asked again."""
 
     async def findings(self, _access: Access) -> list[Finding]:
         socket = self.context.config.agent_socket

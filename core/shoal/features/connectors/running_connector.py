@@ -39,6 +39,8 @@ if TYPE_CHECKING:
 
 REMOTE_TIMEOUT_S: Final = 10.0
 """How long testing or removing a connector waits for the remote system."""
+# `status` waits up to `STATUS_S` for a connector's counts. `findings` asks for them at most every `RECOUNT_MS`, and
+# waits only `RECOUNT_WAIT_S`.
 STATUS_S: Final = 2.0
 RECOUNT_MS: Final = 5_000
 RECOUNT_WAIT_S: Final = 0.5
@@ -68,6 +70,7 @@ class Gathering(Protocol):
     """An input, which may let received messages wait before it stores them."""
 
     bridges: Bridges
+    """The Zigbee2MQTT bridges that the input hears, and whether they are online."""
 
     def disconnected(self) -> dict[str, list[str]]:
         """Return `Status.disconnected`."""
@@ -180,6 +183,8 @@ class RunningConnector:
         found = [*of_connector(context.store.name, kind, context.name, self.definition.url, status)]
         if created := self._input:
             bridges = created.bridges
+            # A failing input cannot tell whether its bridges (the keys of `waits`) are online. `hides` keeps alarms
+            # from ending their incidents about those bridges meanwhile.
             if self.activity.state == "failing" and bridges.waits:
                 found[0].data["hides"] = [bridges.finding(base).cause for base in bridges.waits]
             found += map(bridges.finding, bridges.offline())

@@ -53,8 +53,10 @@ class _Stored(msgspec.Struct):
     kind: Kind
     name: str
     id: str
+    """A random id, which stays the same when the definition changes."""
     definition: msgspec.Raw
     saved: msgspec.Raw
+    """The JSON in which the connector keeps its own progress."""
 
 
 class StoreConnectors:

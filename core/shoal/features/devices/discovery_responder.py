@@ -95,6 +95,8 @@ class Responder:
         from shoal.peers.addresses import interface_addresses
 
         if not self._sockets:
+            # On loopback there are two sockets: the first joins the multicast group, and the last sends the responses.
+            # Otherwise one socket does both.
             for address in (wire.GROUP, self._host) if is_loopback(self._host) else (_ANY,):
                 self._open(address)
         for address in await asyncio.to_thread(interface_addresses) if self._host == _ANY else [self._host]:

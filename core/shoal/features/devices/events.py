@@ -151,10 +151,13 @@ def _time_of(sent: wire.Payload, source: Uploader) -> tuple[int | None, str]:
     """Return the event's time in microseconds (None if unknown or implausible) and its `time_quality`."""
     time_ms = sent.time_ms
     quality = recorded_quality(sent)
+    # `clock` is the id of a device's clock. If the request was timed by the same clock as the event, comparing the
+    # request's time with the node's shows how far off that clock is.
     if quality in {"unknown", "estimated"} and sent.clock == source.request.clock and source.node_ms:
         time_ms, quality = _converted(time_ms, source.node_ms - source.request.now_ms, source.report)
     if quality == "unknown":
         return None, quality
+    # An event may be dated at most a day (`JUMP_US`) after the node's time.
     latest_us = source.node_ms * 1000 + JUMP_US if source.node_ms else LAST_US
     return (time_ms * 1000, quality) if FIRST_US <= time_ms * 1000 <= latest_us else (None, "implausible")
 

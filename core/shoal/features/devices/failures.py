@@ -38,7 +38,7 @@ class Failure(NamedTuple):
     text: str
 
     def time_us(self, now_us: int) -> int:
-        """Return when the report arrived, or else when it happened."""
+        """Return when the report arrived (`epoch_us`), or when it happened (`clock_us`) if the former looks wrong."""
         # `epoch_us` follows neither a clock that is set back, nor one that jumps far ahead.
         is_off = self.epoch_us > now_us + APART_US or self.epoch_us < self.clock_us - JUMP_US
         return self.clock_us if is_off and self.clock_us <= now_us + APART_US else self.epoch_us
@@ -48,6 +48,7 @@ def failure_of(event: Event) -> Failure:
     """Describe an event whose type is in `WORDS`. Its data may have any shape, since a program can send it too."""
     data = event.data if isinstance(event.data, dict) else {}
     numbers = {key: value for key, value in data.items() if type(value) is int and 0 <= value < 2**32}
+    # A report gives either a count or a range of record numbers. With neither, the defaults make this 0.
     count = numbers.get("count", numbers.get("last", 0) - numbers.get("first", 1) + 1)
     text = WORDS[event.event_type].format(
         events=counted(count, "event") if count > 0 else "events",
@@ -69,6 +70,7 @@ def warning(device: str, kinds: Sequence[Sequence[Failure]], now_us: int) -> Fin
         if abs(now_us - last.time_us(now_us)) < DAY_US:
             recent.append(last)
             repeats = any(abs(last.time_us(now_us) - each.time_us(now_us)) < DAY_US for each in earlier)
+            # A single crash is no reason to warn, but two within a day are, and so is any other failure.
             is_failing |= repeats or last.type != _CRASHED
     if not is_failing:
         return None

@@ -52,6 +52,8 @@ async def receive(
     progress = advance(before.value, source.log, parent, batch, now_ms)
     if progress is None:
         return before.value.of(source.log)
+    # The first mark is that of the log that has just advanced. A log with a `parent` was given a new id by its device,
+    # so some of its records may already be stored under the ids of the other logs.
     mark, *others = progress.marks.logs
     earlier = [] if parent is None else others
     id_conflicts: set[str] = set()

@@ -34,6 +34,7 @@ class SignedRelease(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
 
 
 class _Manifest(msgspec.Struct, frozen=True):
+    # `v` is the release's version, and `files` maps each name to the file's size and its SHA-256 in hex.
     v: Annotated[int, Meta(ge=1, lt=2**32)]
     target: str
     files: dict[Annotated[str, Meta(min_length=1)], tuple[int, str]]

@@ -25,6 +25,7 @@ CBOR_FORMAT: Final = 1
 QUALITIES: Final = ("unknown", "node", "ntp")
 """The possible sources of a device's time. A payload identifies its source by an index into this tuple."""
 
+# docs/design/micropython.md shows these layouts. `8x` skips a nonce, which only serves to make each MAC different.
 _REQUEST: Final = Struct("<8x8sIqI")
 _BATCH: Final = Struct("<IHI")
 _RECORD: Final = Struct("<HI")
@@ -56,7 +57,9 @@ class Request(NamedTuple):
     clock: int
     now_ms: int
     version: int
+    """The version of the application that the device runs."""
     rest: bytes
+    """The bytes between these fields and the MAC. Their format depends on the kind of request."""
 
 
 _Count = Annotated[int, msgspec.Meta(ge=0, le=2**63 - 1)]
@@ -183,6 +186,7 @@ def decode_file_request(rest: bytes) -> tuple[int, int, str]:
 
 def encode_response(key: bytes, request_mac: bytes, hwm: int, crc: int, time_ms: int, extra: bytes) -> bytes:
     """Encode a signed response. Its MAC covers `request_mac`, so the response is valid for that request only."""
+    # `hwm` (the high-water mark) and `crc` are the number and checksum of the log's last stored record.
     response = _RESPONSE.pack(hwm, crc, time_ms) + extra
     return response + mac(key, b"ack", request_mac, response)
 

@@ -65,12 +65,14 @@ async def read(
         return response
     await response.prepare(call.request)
     version = page.version
+    # The response has begun and cannot be refused any more, so reads now wait for memory without a time limit.
     call.reads.patient = True
     while True:
         await write_parts(call.request, response, page.lines, call.share)
         limit = limit - page.size
         following = page.next
         begins_at = page.begins_at
+        # Free this page and its share of the memory budget before waiting for the memory of the next one.
         del page
         call.share.keep(0)
         if following is None or limit <= 0:
@@ -108,6 +110,7 @@ async def _read(
         lines.write(one_line(_encode(event_json.event(event, JSON))))
         lines.write(b"\n")
     size = lines.tell()
+    # If the encoded page does not fit the budget, only the first one can be refused. A later one is charged anyway.
     if size > LARGE_BYTES and not call.reads.hold(size):
         if not call.reads.patient:
             raise ResponseDropped(2 * size)

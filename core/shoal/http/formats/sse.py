@@ -201,8 +201,10 @@ class _Tail:
     async def _send_pages(
         self, pages: AsyncIterator[tuple[list[Event], int | None]], writer: LiveWriter
     ) -> None:
+        """Send pages until `writer` discards events. Then set `_after` so that `send` reads them again, and return."""
         head = None
         while True:
+            # `head` is the store's last position if the previous page reached it, and None while catching up.
             if head is None:
                 async with self._call.context.catching_up:
                     events, head = await anext(pages)
@@ -244,6 +246,7 @@ async def _push(call: Call, batches: AsyncGenerator[list[Delivered], None], writ
             sent = await writer.send(blocks)
             while sent < len(leased):
                 blocks = await _read_again(call, *leased[sent])
+                # This is checked first, because `writer.send` empties the list.
                 deleted = not blocks
                 if await writer.send(blocks) or deleted:
                     sent += 1

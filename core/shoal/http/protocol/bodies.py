@@ -126,6 +126,7 @@ class BodyReader:
         raise _too_large(limit + 1, limit)
 
     async def _as_sent(self, request: web.BaseRequest, share: Share, limit: int, ratio: int) -> bytes:
+        """Receive the body without decompressing it. Memory is reserved for `ratio` times its size."""
         content = request.content
         if content.is_eof() and content.total_bytes <= FREE_BYTES:
             body = content.read_nowait()
@@ -159,6 +160,7 @@ class BodyReader:
                                 raise _too_large(size, limit)
                             # Nothing is reserved for a mere announcement, but only once the client is really sending.
                             if size > max(FREE_BYTES, share.size):
+                                # Stop the client's timeout while this request waits for memory, which is not its fault.
                                 left_s = end - loop.time()
                                 timeout.reschedule(None)
                                 expected = ratio * _expected_bytes(request.content_length, size, limit)
@@ -167,6 +169,7 @@ class BodyReader:
                             share.transferred(ratio * body.write(chunk))
                 return body.getvalue()
             except TimeoutError as error:
+                # Any other deadline was set by `_expire`, which the budget calls to cut off a slow client.
                 if timeout.when() == end:
                     raise SlowBody(f"the body did not arrive within {self._timeout_s:g} s") from error
                 refusal: TooBusy = TooBusy(
@@ -177,6 +180,7 @@ class BodyReader:
             except NoMemory as error:
                 refusal = NoMemory(error.needed_bytes)
         share.keep(0)
+        # Discard the rest of the body first, so that a client that is still sending gets to read the refusal.
         if isinstance(request.protocol, Connection):
             with suppress(TimeoutError):
                 async with asyncio.timeout(self._timeout_s):
@@ -185,7 +189,10 @@ class BodyReader:
 
 
 def _next_chunk(request: web.BaseRequest, reserved_bytes: int) -> Awaitable[bytes]:
-    """Take only a little if it may have to wait for memory, because the emptied buffer would fill again meanwhile."""
+    """Read the next chunk of the body, but only a small one if little reserved memory is left.
+
+    The request may then have to wait for memory, and an emptied receive buffer would fill again meanwhile.
+    """
     return request.content.readany() if reserved_bytes > LARGE_BYTES else request.content.read(FREE_BYTES)
 
 

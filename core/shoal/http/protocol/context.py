@@ -318,6 +318,7 @@ class Context:
         self.openapi: Callable[[], bytes] = bytes
         """Generates the OpenAPI document, on first use only, because that takes half a second on a small board."""
         self.requests: Counter[int] = Counter()
+        """The number of responses with each HTTP status."""
         self.leader_proxy: LeaderForwarder | None = None
         """Forwards requests to the leader. None if the node is not in a cluster."""
         self.backups: BackupSource | None = None
@@ -383,6 +384,7 @@ class Call:
         self.request = request
         self.route = route
         self.ids = ids
+        """The parameters in the path by name, such as `stream_id`."""
         self.access = access
         self.share = Share(context.budget)
         """The request's share of the memory budget."""
@@ -462,7 +464,7 @@ class Call:
         return cast("T", self._decoded)
 
     async def remove_at_leader(self, body: bytes) -> web.StreamResponse | None:
-        """Forward a removal to the leader, which alone knows the events in flight. Returns None on the leader."""
+        """Forward a removal to the leader, which alone knows what consumers have leased. Returns None on the leader."""
         proxy = self.context.leader_proxy
         if proxy is None or self.access.forwarded or self.context.node.leads:
             return None

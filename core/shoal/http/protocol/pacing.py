@@ -45,6 +45,7 @@ class ChargedReads:
         self._share = share
         self._limits = limits
         self._before = 0
+        """The size of the share before the read, to which `_give_back` shrinks it again."""
         self._giving_back: asyncio.Handle | None = None
 
     def needed_bytes(self, max_bytes: int | None, max_rows: int | None) -> int:
@@ -70,6 +71,7 @@ class ChargedReads:
     def hold(self, size: int) -> bool:
         """Hold `size` bytes for an encoded response, instead of the memory of its read. Return whether they fit."""
         self._keep_reserved()
+        # A share that is `admitted` to the main budget is never refused here, even if `size` is more than it holds.
         if not (self._share.admitted or self._share.try_grow(size)):
             return False
         self._share.keep(size)

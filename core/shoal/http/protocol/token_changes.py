@@ -24,7 +24,7 @@ class TokenSharing(Protocol):
     @property
     def is_shared(self) -> bool: ...
     @property
-    def behind(self) -> Callable[[int], tuple[str, ...]]: ...
+    def behind(self) -> Callable[[int], tuple[str, ...]]: ...  # the nodes that lack the change at a log index
     async def commit(self, decide: Decide) -> int:
         """Make a change as the leader, and return its log index once this node's file has it."""
 

@@ -25,14 +25,18 @@ class _Consumer:
 
     def __init__(self) -> None:
         self.busy = False
+        """Whether the consumer has a call open."""
         self.is_awaited = False
+        """Whether a new leader keeps the turn for this consumer, which has not called it yet."""
         self.seen_ms = 0
         self.grant = NO_GRANT
         self.last_activity = (0, 0)
+        """The number of the call whose event it last acked, nacked or extended, and when it did."""
         self.leased: set[int] = set()
         self.pulls = deque[int](maxlen=REMEMBERED_PULLS)
         """The hashes of the keys of the latest pulls that leased events. A key itself may be long."""
         self.waited_for = ""
+        """The active consumer that this standby was last told about."""
 
     @property
     def can_time_out(self) -> bool:
@@ -51,6 +55,7 @@ class Consumers:
         self._known: dict[str, _Consumer] = {}
         self._active: str | None = None
         self._former = ""
+        """The consumer that was active at the previous leader, once `recall` has given it the turn."""
         self._calls = 0
         self.may_be_claimed = False
         """Whether the consumer that was active at the previous leader may still take the turn."""
@@ -112,6 +117,7 @@ class Consumers:
             caller.seen_ms = now_ms
         if not (self.may_be_claimed and former):
             return False
+        # What a standby says may be outdated, so the turn can still be claimed until a consumer names itself.
         self.may_be_claimed = is_standby = former != name
         if self._active is not None and (is_standby or self.leased(self._active)):
             return False

@@ -81,6 +81,7 @@ def compile_selector(definition: Definition) -> Selector:
             route = ("prefix", beginning) if beginning else ("pattern", wanted)
             return _filtered(EventFilter(stream_pattern=wanted, system=system), (route,))
         case "event_payload":
+            # Payloads need to be decoded exactly only if the selector has a number that a double would round.
             exact = definition != round_numbers(definition)
             return _payload(_all_members(wanted), exact_value if exact else decode_payload)
         case "tags":
@@ -98,7 +99,7 @@ def selects_stream(selector: Selector, stream_id: str) -> bool:
 
 
 def selects(selector: Selector, row: Row) -> bool:
-    """Like `selector.matches`, for a row that may be a placeholder, which only its stream can rule out."""
+    """Like `selector.matches`, but the placeholder of a destroyed event is selected unless its stream rules it out."""
     if not is_lost(row):
         return selector.matches(row)
     if row[STREAM_ID] == LOST_STREAM and selector.stream_id is None:
@@ -231,6 +232,7 @@ def _compared(holds: Callable[[Any, Any], bool], wanted: float | Decimal) -> _Te
 
 
 def _one_of(operands: list[Any]) -> _Test:
+    # Booleans and null are compared by identity, because in a set True would equal 1.
     hashed = frozenset(each for each in operands if each is not None and type(each) is not bool)
     single = [each for each in operands if each is None or type(each) is bool]
 

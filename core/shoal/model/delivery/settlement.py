@@ -54,7 +54,9 @@ class UnreplicatedChanges:
         self.park: dict[int, Parked] = {}
         self.attempts: dict[int, int] = {}
         self._settled_order = sorted(self.settled)
+        """The positions in `settled` as a heap, to drop those that the checkpoint has passed."""
         self._pending: dict[int, tuple[int, int]] = {}
+        """Maps each position that is settled but not yet in a batch to its previous (state, deadline)."""
         self._unpark: set[int] = set()
         self._in_flight: Settlement | None = None
 

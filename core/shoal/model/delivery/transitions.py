@@ -90,6 +90,7 @@ class Transitions:
                     self.lease(each, grant)
         grant.late = False
         grant.lapsed = []
+        # The consumer may have skipped ahead in its batch, so start the timeouts of all events up to this one.
         while item.state == LEASED and not item.reached:
             self._start_next(grant)
 

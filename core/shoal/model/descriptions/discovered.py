@@ -70,7 +70,7 @@ def cleaned(description: StreamDescription) -> StreamDescription:
 def _cleaned_field(field: FieldDescription) -> FieldDescription:
     words = {state: _text(word) or state for state, word in islice((field.words or {}).items(), MAX_WORDS)}
     unit = None if field.unit is None else _text(field.unit) or ""
-    # A part of a unit would be another unit.
+    # A long unit is dropped instead of shortened, because a part of a unit would be another unit.
     unit = "" if unit and len(unit) > MAX_UNIT else unit
     return replace(
         field, label=_text(field.label), unit=unit, quantity=_text(field.quantity), words=words or None
@@ -129,7 +129,7 @@ def _order(entry: Entry) -> tuple[str, str, str]:
 
 
 def _usage(entries: Iterable[Entry]) -> Counter[tuple[str, object]]:
-    """Return how much of each limit the entries take."""
+    """Return how much of each limit the entries take, by its name in `_LIMITS` and its stream or shard (or None)."""
     used: Counter[tuple[str, object]] = Counter()
     for entry in entries:
         size = len(msgspec.json.encode(entry))

@@ -7,6 +7,7 @@ from math import isfinite
 from struct import Struct
 from typing import Final
 
+# Strings are matched too, in group 1, so that a `nan` inside one is left alone.
 _STRING_OR_NOT_FINITE: Final = re.compile(rb'("(?:[^"\\]|\\.)*"?)|-?\b(?:nan|inf)\b', re.DOTALL)
 _SINGLE: Final = Struct(">f")
 _DOUBLE: Final = Struct(">d")
@@ -27,6 +28,8 @@ def _plain_cbor(data: bytes) -> bytes:
     parts = []
     start = 0
     while start < len(data):
+        # A CBOR item begins with 3 bits of type and 5 bits of `info`. From 24 to 27, `info` says that a number of 1, 2,
+        # 4 or 8 bytes follows. Only strings have further content; a container's members are simply the next items.
         major, info = divmod(data[start], 32)
         end = start + 1 + (1 << (info - 24) if 24 <= info <= 27 else 0)
         if major in _CBOR_STRINGS:

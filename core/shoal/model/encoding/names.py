@@ -33,7 +33,7 @@ DEVICE_REGISTRY = "devices/registry"
 COLLECTIONS = (ALARM_COLLECTION, CONNECTOR_COLLECTION)
 """The names of all private collections, whose items stand in numbered documents."""
 WITH_CREDENTIALS = (*COLLECTIONS, DEVICE_REGISTRY)
-"""How the names of the private documents begin whose secrets are passwords or keys."""
+"""If the name of a private document begins with one of these, its secrets are passwords or keys."""
 
 
 def is_session(document: str) -> bool:

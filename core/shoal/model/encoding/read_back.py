@@ -70,7 +70,7 @@ def _difference(value: Any, back: Any, place: str, *, exact: bool) -> str | None
     else:
         other = "a different one" if type(value) is type(back) else f"`{type(back).__name__}`"
         return f"`{type(value).__name__}` would be read as {other} - at `{place}`"
-    # Tags are written for `aggregate`.
+    # `Sum` and `Overwrite` are written for `aggregate`, so they need not come back unchanged.
     found = (
         _difference(a, b, place + step, exact=exact)
         for a, b, step in parts
@@ -82,7 +82,8 @@ def _difference(value: Any, back: Any, place: str, *, exact: bool) -> str | None
 def _is_same(value: Any, back: Any) -> bool:
     if isinstance(value, float) and isinstance(back, Decimal):
         return value == float(back)
-    # In the hour that a zone repeats, its times equal no time of another zone.
+    # Compare datetimes as text too. In the hour that repeats when summer time ends, Python considers a time unequal to
+    # every time of another zone.
     return bool(value == back) or (
         isinstance(value, datetime) and isinstance(back, datetime) and str(value) == str(back)
     )

@@ -46,6 +46,7 @@ def validate_json(raw: bytes, limits: Limits) -> None:
 
 
 def _decode_whole(raw: bytes, depth: int) -> tuple[Any, int]:
+    """Return the decoded value, and the result of `_count_keys` for it."""
     value = _decode(raw)
     if type(value) is dict and depth > 0 and _SCALARS.issuperset(map(type, value.values())):  # most readings
         return value, len(value)
@@ -113,6 +114,8 @@ def _check(raw: bytes, limits: Limits, pointer: str, decode: Callable[[bytes, in
         raise _refusal("not UTF-8" if "UTF-8" in str(error) else str(error), pointer) from None
     if keys < 0:
         raise _refusal("nested too deeply", pointer)
+    # Decoding keeps only one of two equal keys, and each key in the text has a colon. So if the decoded keys account
+    # for all colons that could follow a key, none was repeated, and the slow check is not needed.
     if keys != raw.count(b":") and keys != _most_keys(raw):
         _refuse_repeated_keys(raw, pointer)
     return value

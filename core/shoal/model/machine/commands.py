@@ -524,6 +524,7 @@ def decode(payload: bytes | memoryview) -> Proposal:
         raise CodecError(f"entry cannot be decoded: {error}") from error
 
 
+# In msgpack, these are an array of 5 or 2 items, the command's tag, and the first byte of a string (the store's name).
 _ERASING = (re.compile(rb"\x95\x02[\xa1-\xbf\xd9]"), re.compile(rb"\x92\x06[\xa1-\xbf\xd9]"))
 """How an encoded `DeleteStream` and `DropStore` begin. Most entries have neither, and so need not be decoded."""
 

@@ -35,10 +35,13 @@ class Deletion(msgspec.Struct, frozen=True, gc=False):
 
     def first_known(self, visible_from: int, epoch_us: int, total: int) -> int:
         """Return the oldest removed version whose event id is still remembered, or `visible_from` if there is none."""
+        # `visible_from` is the stream's first readable version. `epoch_us` and `total` are the store's current values.
         ids = visible_from - self.known_from
         if epoch_us >= self.epoch_us + KNOWN_US or ids <= 0:
             return visible_from
         before = self.before_known(visible_from)
+        # Number the store's removed ids in order. This stream's lie between `before` and `self.total`, perhaps mixed
+        # with those of other streams. The stream forgets the same share of its ids as the store has of that range.
         forgotten = max(0, total - KNOWN_IDS - before)
         return min(visible_from, self.known_from + forgotten * ids // (self.total - before))
 

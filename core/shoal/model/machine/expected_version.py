@@ -14,6 +14,7 @@ def check_expected_version(write: Write, head: Head | None) -> None:
     The caller handles `ANY_VERSION`, and has already checked for a tombstone.
     """
     expected = write.expected_version
+    # This is the common case: the stream's last version is the expected one, and it has not been deleted.
     if head is not None and head.visible_from <= expected == head.version:
         return
     actual = actual_version(head)

@@ -37,7 +37,10 @@ class RollUpsOutdated(Unavailable):
 
 
 class RollUpsChanged(msgspec.Struct, frozen=True, gc=False):
-    """Roll-ups to delete (`dropped`), and then to store (`rows`). `life` is the stream's `Head.recreated_from`."""
+    """Roll-ups to delete (`dropped`), and then to store (`rows`).
+
+    `life` is the stream's first version after its latest delete (`Head.recreated_from`).
+    """
 
     stream_id: str
     life: int

@@ -233,6 +233,7 @@ def _create(
         return None, SubscriptionResult(known)
     checkpoint = _start(state, command.definition.start_from, "/start_from")
     generation = _new_generation(state, clock_us)
+    # The generation is a timestamp, so it also serves as `created_us` and `advanced_us`.
     made = SubscriptionState(
         command.name, generation, command.definition, command.options, checkpoint, generation, generation
     )

@@ -22,6 +22,7 @@ def related_ids(metadata: bytes | None, media_type: str | None) -> dict[str, str
     Damaged metadata yields no ids and raises nothing, so that the writer keeps running. Verification reports the
     damage.
     """
+    # Avoid decoding JSON that cannot have either key. Both end in "tion_id", unless they are written with escapes.
     if metadata is None or (b"tion_id" not in metadata and b"\\u" not in metadata and media_type != CBOR):
         return {}
     if media_type == CBOR:

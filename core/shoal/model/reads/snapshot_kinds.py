@@ -26,9 +26,10 @@ def serves_aggregate(snapshot: Snapshot) -> bool:
 
 
 def irreplaceable(covering: Mapping[int, str | None], deleted: int | None) -> list[int]:
-    """Return the versions to keep when the snapshot `deleted` is deleted, or all if that is None.
+    """Return the versions that must survive deleting the snapshot `deleted`, or deleting all snapshots if it is None.
 
-    `covering` has the kinds of the snapshots that cover removed events, by their versions.
+    `covering` has the kinds of the snapshots that cover removed events, by their versions. One of each kind must
+    remain. When all are deleted, that is the newest.
     """
     if deleted is None:
         return sorted({covering[version]: version for version in sorted(covering)}.values())

@@ -1,4 +1,9 @@
-"""Derives `increase` and `time_mean` from the runs of a series, and from the readings next to its range."""
+"""Derives `increase` and `time_mean` from the runs of a series, and from the readings next to its range.
+
+A *run* is the condensed readings of one interval, and a *mark* is a reading that it keeps. A *blank* is a mark with the
+value NaN, from which on the field has no value (see `shoal.model.series.runs`). `earlier` and `later` are the readings
+just before and after the range.
+"""
 
 from __future__ import annotations
 
@@ -25,6 +30,8 @@ from shoal.model.time.timestamps import Span
 def with_increases(series: Series, intervals: Intervals, earlier: Run, later: Run) -> Series:
     """Add how much a counter grew in each interval, and the time that these amounts cover."""
     marks, starts_us = zip(*_assigned(series, intervals, without_blanks(earlier), later), strict=True)
+    # For each interval, collect its readings, preceded by the one from which its growth is measured. `true_readings`
+    # leaves out glitches, such as the 0 in 500, 0, 501.
     counted: dict[int, list[RunMark]] = {}
     for before, index in pairwise(true_readings(marks)):
         if starts_us[index] in series.points:
@@ -73,7 +80,10 @@ def _start_before(intervals: Intervals, start_us: int) -> int:
 
 
 def may_begin_asleep(earlier: Series, later: Sequence[Series]) -> bool:
-    """Whether `earlier` has only zeros, which a reading in `later` may show to be part of a longer sleep."""
+    """Whether `earlier` has only zeros, which a reading in `later` may show to be part of a longer sleep.
+
+    A counter *sleeps* if it reads 0 for a while, and then continues where it was.
+    """
     marks = without_blanks(chain(*earlier.runs.values()))
     following = (mark for each in later for run in each.runs.values() for mark in run if mark.value > 0)
     return all(may_sleep(marks[at]) for at in true_readings(marks)) and any(
@@ -89,6 +99,7 @@ def with_time_means(series: Series, intervals: Intervals, earlier: Run, later: R
     means = {}
     earlier = without_blanks(earlier)
     readings = series.readings()
+    # These are the indexes in `blanks_us` of the first blank after each run.
     ends = {bisect_left(blanks_us, run[-1].time_us) for _, run in [(0, earlier), *readings] if run}
     for start_us, run in readings:
         since_us, end_us = _window(series, intervals, start_us, run[0].time_us)
@@ -104,6 +115,8 @@ def _time_mean(earlier: Run, run: Run, window: Span, blanks_us: list[int]) -> fl
     """Return the mean of a run and of the values that hold before and after it, or NaN if that is not known."""
     first, last = run[0], run[-1]
     area, held_us = integral(run)
+    # Add the two edges: the last value holds until the window ends, and the previous run's last value holds until this
+    # run begins. A blank ends either sooner, and so does `HOLD_US`.
     for mark, until_us in [(last, window.until_us), *((mark, first.time_us) for mark in earlier[-1:])]:
         blank = bisect_left(blanks_us, mark.time_us)
         end_us = min(until_us, mark.time_us + HOLD_US, *blanks_us[blank : blank + 1])

@@ -26,7 +26,10 @@ class Pace(NamedTuple):
 
 
 def field_pace(times_us: Times, recent_us: int, heard_us: Times) -> Pace:
-    """Return the pace of a field's readings. Of those before `recent_us`, only a few are known."""
+    """Return the pace of a field's readings. Of those before `recent_us`, only a few are known.
+
+    `heard_us` has the times of the stream's newest events, with or without the field. They show the device's pace.
+    """
     if times_us[-1] >= recent_us:
         return median_pace(times_us)
     # So few may look steady by chance. They must therefore be exact, or have come at the pace of their device.

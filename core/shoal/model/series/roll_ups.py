@@ -73,6 +73,7 @@ class Column(NamedTuple):
         """Return the intervals that hold no reading which `sieve` takes out."""
         ends = (self.first_times_us, self.last_times_us, self.minima, self.maxima)
         kept = [not each for each in map(sieve.touches, *ends, map(self.gaps, self.starts_us))]
+        # All fields but the last two, `runs` and `gaps`, are the parallel sequences.
         arrays = ([*compress(each, kept)] for each in self[:-2])
         return Column._make((*arrays, lambda: [*compress(self.runs(), kept)], self.gaps))
 
@@ -117,7 +118,10 @@ def column_in(reader: Reader, fields: Fields, event_type: str | None, *, opening
 
 
 def blanks_in(reader: Reader, path: FieldPath, event_type: str | None) -> list[tuple[int, int]]:
-    """Return the times and positions of a field's blanks outside its intervals' runs."""
+    """Return the times and positions of a field's blanks outside its intervals' runs.
+
+    A *blank* is a value such as null, which says that the field has no number from then on.
+    """
     blanks = reader.blanks()
     keys = (Key(states=False, event_type=event_type, name=pointer(each)) for each in interpretations(path))
     return [blank for key in keys for blank in blanks.get(key, ())] if blanks else []
@@ -144,6 +148,7 @@ def _extremes(
     others = reader.cells(other) if other in reader else {}
     found = []
     for start_us, cell in reader.cells(key).items():
+        # `side` gives a cell's lowest or highest values. Each has a `shape`: the fields with a number in its event.
         values = [value for value, shape in side(cell) if other.name not in shape]
         if start_us in others:
             values += (value for value, shape in side(others[start_us]) if key.name in shape)

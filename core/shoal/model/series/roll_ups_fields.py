@@ -104,12 +104,13 @@ def describe(key: Key) -> str:
 
 
 def admit(kept: Collection[Key], readings: Sequence[Reading], left_out: set[str]) -> set[Key]:
-    """Return the columns of a row that has `kept` and takes `readings`. Add those without room to `left_out`.
+    """Return a row's columns: the `kept` ones, and those of `readings` that fit. Name the others in `left_out`.
 
     A column is never displaced, because its earlier events are gone.
     """
     admitted = set(kept)
     for states, limit in ((False, NUMBER_FIELDS), (True, STATE_FIELDS)):
+        # A field first needs a column for all event types (type None). Only then can it get one for each type.
         typed = Counter((each.event_type, name) for each in readings for name in each.values(states=states))
         overall: Counter[Key] = Counter()
         for (_, name), count in typed.items():
@@ -141,6 +142,7 @@ def _choose(admitted: set[Key], counts: dict[Key, int], limit: int, taken: int, 
         indexes = [int(step) for step in steps if is_index(step)]
         # No series can name such a field, so its roll-up would only take room.
         if len(indexes) <= INDEX_STEPS and len(plain_name(key.name).encode()) <= FIELD_BYTES:
+            # The lowest rank is admitted first. Its first item is -1 for a field that is in no array.
             ranks[key] = (max(indexes, default=-1), -count, len(steps))
     for key in sorted(ranks, key=ranks.__getitem__):
         is_doubtful = ranks[key][0] >= 0 or counts[key] == 1

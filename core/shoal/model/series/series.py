@@ -226,6 +226,7 @@ class Intervals(NamedTuple):
         """The length of each interval, or with `every` the usual length."""
         if self.every is not None:
             return self.every.length_us
+        # The two negations make the division round up.
         return max(1, -((self.whole.since_us - self.whole.until_us) // self.points))
 
     def around(self, time_us: int) -> Span:
@@ -279,6 +280,7 @@ def value_at(data: Any, path: FieldPath, default: Any = None) -> Any:
     An increment, which is written as `{"$sum": n}`, is returned as n.
     """
     for steps in interpretations(path):
+        # A field that is null is present, so the result is None unless the other interpretation finds a value.
         if (value := _follow(data, steps)) is None:
             default = None
         elif value is not ABSENT:

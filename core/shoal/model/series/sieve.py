@@ -1,4 +1,4 @@
-"""Decides which readings an admin's `valid` and `ignore` take out of a field."""
+"""Decides which readings of a field are left out, by an admin's range of `valid` values and periods to `ignore`."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ class Sieve(NamedTuple):
     high: float = math.inf
     periods: tuple[Span, ...] = ()
     leaves_gaps: bool = True
-    """If false, the value before holds through what is taken out."""
+    """If false, the previous value stays in force where readings are taken out, instead of leaving a gap."""
 
     def rejects(self, time_us: int, value: Any) -> bool:
         """Whether one reading is taken out."""
@@ -30,6 +30,7 @@ class Sieve(NamedTuple):
         """Whether readings with these extremes may include one that is taken out. None of them lies in `gaps`."""
         if not isinstance(low, str) and (low < self.low or high > self.high):
             return True
+        # Look for an ignored period that overlaps the readings, unless it lies wholly within one of their gaps.
         return any(
             not any(gap.has(since_us) and gap.has(until_us) for gap in gaps)
             for since_us, until_us in self.periods

@@ -95,6 +95,7 @@ def evaluate_reading(
         ceiling = reached + SLACK_US
     else:  # if NTP has never synchronised the clock, raise `ceiling` to at least the last event's time
         ceiling = known.ceiling if known.synchronised else max(known.ceiling, reached)
+    # Follow the untrusted clock only within the second below `ceiling`.
     time_us = now_us + min(max(offset, ceiling - SLACK_US), ceiling)
     return time_us, known._replace(ceiling=ceiling), False
 

@@ -55,6 +55,7 @@ def grace_left_ms(outages: Sequence[Outage], now_us: int, silent_ms: int, limit_
     Only the first outage that moves the deadline counts, so restarts cannot hide a dead sensor. The result is None
     if no outage fell into the silence before its deadline.
     """
+    # `left_ms` is the time that remains, whereas `left_us` and `left_ago_ms` say when the node went out of service.
     left_ms = None
     for each in outages:
         back_ago_ms = (now_us - each.back_us) // 1_000
@@ -63,6 +64,7 @@ def grace_left_ms(outages: Sequence[Outage], now_us: int, silent_ms: int, limit_
         if not 0 <= back_ago_ms <= silent_ms or was_overdue:
             continue
         grace_ms = limit_ms if each.is_long or each.cause == "crash" else min(limit_ms, BRIEF_MS)
+        # The grace counts from the node's return. It moves the deadline if more of it remains than of the usual limit.
         if grace_ms - back_ago_ms > limit_ms - silent_ms:
             return max(0, grace_ms - back_ago_ms)
         left_ms = 0

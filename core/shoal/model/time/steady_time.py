@@ -119,8 +119,8 @@ def _resumed(before: Observed | None, now_us: int) -> Observed:
     """
     if before is None or not -JUMP_US <= now_us - before.wall_us <= GAP_US:
         return Observed(now_us)
-    # `due_ms` is when this downtime stops counting. Round it up to a whole hour, so that frequent restarts share one
-    # entry in `gaps_us`.
+    # `due_ms` is when this downtime begins to count towards the age of events. Round it up to a whole hour, so that
+    # frequent restarts share one entry in `gaps_us`.
     due_ms = -(-(before.steady_ms + STEADY_MS) // HOUR_MS) * HOUR_MS
     gap_us = before.gaps_us.get(due_ms, 0) + max(0, now_us - before.wall_us)
     return Observed(now_us, before.steady_ms, before.gaps_us | {due_ms: gap_us})

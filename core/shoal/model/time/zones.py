@@ -45,6 +45,7 @@ ZONE_HOURS: Final[dict[str, tuple[float, ...]]] = {
 }
 """Maps common time zone abbreviations to their possible UTC offsets, in hours."""
 OFFSET: Final = r"(?P<sign>[+-])(?P<hours>2[0-3]|[01]?\d)(?::?(?P<minutes>[0-5]\d))?(?![\d:]|\.\d)"
+# This matches an offset such as `+01:00`, `GMT+1` or `+0100 (CET)`, or else an abbreviation alone, in the group `name`.
 ZONE: Final = re.compile(
     rf"\s*\(?(?:(?:UTC|GMT)? ?{OFFSET}(?: \(?[A-Z]{{3,5}}\b)?|(?<![A-Z])(?P<name>[A-Z]{{1,5}})\b)\)?",
     re.ASCII | re.IGNORECASE,

@@ -34,7 +34,10 @@ IN_MEMORY_BYTES: Final = 1024 * 1024
 
 
 def origins_of(node: BackedUpNode) -> dict[str, int]:
-    """Return the origins of a node's store, also of a recovery that has not reached the catalogue yet."""
+    """Map the id of each history from which the node's data descends to the last log entry that it has of that history.
+
+    This includes a history that a recovery has just ended, and that the catalogue does not list as an origin yet.
+    """
     meta = dict(node.engine.catalog.meta)
     index = node.sequencer.decider.applied_index
     ended = ended_by(node.consensus.configuration, meta, node.engine.identity.cluster_id, index)

@@ -11,6 +11,7 @@ from shoal.features.alarms.state import AlarmState, Notice
 from shoal.features.alarms.views import Notification
 
 LATE_MS: Final = 15_000
+"""A notice that has waited longer than this is late, and its text then says when it happened."""
 
 
 class Ages:

@@ -37,6 +37,7 @@ class Post(NamedTuple):
     headers: Mapping[str, str] = {}
     hint: str = "check which request format the receiver expects"
     is_for_people: bool = True
+    """Whether the receiver shows the text to people. Otherwise a program is assumed to read the fields."""
 
 
 def compose(url: str, notification: Notification, when: str = "") -> Post:
@@ -62,6 +63,7 @@ def compose(url: str, notification: Notification, when: str = "") -> Post:
         return Post(url, {"text": text.replace("<", "<\N{ZERO WIDTH SPACE}")})
     if is_unified_push(url):
         return Post(url, fields, is_for_people=False)
+    # These headers make the push service ntfy show the body's field `text` instead of the whole JSON.
     # Any webhook may be ntfy, and others ignore these headers. A header would override the URL's own parameter.
     query = parse_qs(parts.query)
     headers = {} if query.keys() & {"tpl", "template", "x-template"} else {"X-Template": "yes"}

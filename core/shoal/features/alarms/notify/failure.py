@@ -39,6 +39,7 @@ async def report_failure(notifications: Mapping[str, Notification], marker: Path
             errors[url] = error
             await asyncio.sleep(RETRY_S)
         del errors[url]
+        # Only the first successful delivery writes the marker.
         if len(errors) == len(notifications) - 1:
             await asyncio.to_thread(_mark, marker, now_s)
 

@@ -37,7 +37,7 @@ class Heartbeat:
 
     @property
     def error(self) -> str | None:
-        """Why it is paused for its alarm's targets, or else why its latest request failed."""
+        """Says that the heartbeat is paused because its alarm cannot notify, or else why its latest request failed."""
         return f"the heartbeat {self.shown}: {_UNHEARD}" if self._outbox.has_failed() else self._error
 
     @property
@@ -69,5 +69,6 @@ class Heartbeat:
         if error not in {None, self._error}:
             _log.warning("cannot send %s", error)
         self._error = error
+        # A failed request and its repeat count as one failed beat.
         self._failures = self._failures + (not is_repeat) if error else 0
         return reason

@@ -30,8 +30,8 @@ class Mailbox(NamedTuple):
 class Scheme(NamedTuple):
     """How the targets of a URL scheme are read and reached.
 
-    `module` names the neighbour whose `transmit` sends to a parsed target. `room` is how long a message for people may
-    be. It is 0 if programs read the messages, and None if that depends on the service.
+    `module` names the module in this package whose `transmit` sends to a parsed target. `room` is how long a message
+    for people may be. It is 0 if programs read the messages, and None if that depends on the service.
     """
 
     port: int

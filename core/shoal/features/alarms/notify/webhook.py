@@ -26,6 +26,7 @@ RETRY_AFTER_MAX_S: Final = 3600.0
 _UNKNOWN_CHECK: Final = b"OK (not found)"
 """What Healthchecks sends, with the status 200, for a mistyped or deleted check."""
 _MESSAGE_REFUSALS: Final = {400, 409, 413, 422, 451}
+"""With these statuses, the server refuses this particular message, and may still accept others."""
 _HINTS: Final = {
     401: "check the login or the key in the URL",
     403: "check that the key in the URL is valid and permits posting",
@@ -91,6 +92,7 @@ async def _is_from_ntfy(response: aiohttp.ClientResponse) -> bool:
                 case {"id": str(), "time": int(), "event": "message", "topic": str()}:
                     return True
                 case {"code": int(code), "http": response.status, "error": str()}:
+                    # An error code of ntfy is the HTTP status with two more digits, such as 42901.
                     return code // 100 == response.status
     return False
 

@@ -36,6 +36,7 @@ def returning_id(first_id: bytes, after_version: int) -> bytes:
     Concurrent requests derive the same id, also on different nodes, so only one of them stores the point. Never change
     this derivation, because stored points are recognised by it.
     """
+    # The mask is never 0 and has at most four bytes, so the id changes but keeps its first `_POINT` bytes.
     return (int.from_bytes(first_id) ^ (after_version % 0xFFFF_FFFF + 1)).to_bytes(16)
 
 
@@ -50,12 +51,15 @@ class _Moment:
     stored: dict[str, tuple[int, msgspec.Raw]] = field(default_factory=dict)
     """The version and value of the last stored point for each of `values`."""
     last_version: int = -1
+    """The version of the last stored point of this series and time, or -1 if none was found."""
     last_point: bytes = b""
+    """The first `_POINT` bytes of that point's id."""
 
     def drop_overwritten(self) -> None:
         if len(self.lines) == 1:
             return
         kept = []
+        # A line is (offset in the request, event, time in nanoseconds). Go from the last line to the first.
         for line in sorted(self.lines, key=lambda line: -line[0]):
             fields = _fields_of(line[1].data)
             if new := fields.keys() - self.values.keys():
@@ -74,6 +78,7 @@ class _Moment:
                     self.stored[name] = version, value.copy()
 
     def is_stored_last(self) -> bool:
+        """Return whether the store already ends with what the lines say, so that none must be appended again."""
         return self.lines[-1][1].event_id[:_POINT] == self.last_point and all(
             value == self.values[name] for name, (_, value) in self.stored.items()
         )
@@ -172,6 +177,7 @@ class Returns:
             await asyncio.to_thread(self._keep_due, comparison)
 
     def _comparison(self, part: Mapping[str, Lines]) -> _Comparison:
+        """Set up the comparison of `part`. Due lines of the same series and times leave `_due`, to be judged again."""
         earlier = [
             offset
             for stream_id, lines in part.items()

@@ -30,8 +30,8 @@ def _id_of(text: str) -> int:
 class Copies:
     """Detects copies on one connection, by the subscription ids of MQTT 5.
 
-    Equal messages for different subscriptions are copies. Equal messages for the same subscription are not. If the
-    filters are `changing`, every id counts.
+    Equal messages for different subscriptions are copies. Equal messages for the same subscription are not. Only the
+    ids of overlapping filters are compared, unless `changing` says that filters may be added later.
     """
 
     def __init__(self, filters: Sequence[str], *, changing: bool = False) -> None:
@@ -39,6 +39,7 @@ class Copies:
         self._ids = None if changing else frozenset(ids.values())
         self._patterns = {text: pattern_of([text]) for text in ids}
         self._recent: dict[str, frozenset[int]] = {}
+        """Maps the digest of each recent message to the subscription ids for which it has arrived."""
         self._previous: Message | None = None
 
     def is_copy(self, message: Message) -> bool:
@@ -59,6 +60,7 @@ class Copies:
     def doubt(self, message: Message) -> str | None:
         """Return a warning if the message may be a copy, but has no subscription id that could prove it."""
         previous, self._previous = self._previous, message
+        # The first two fields of a message are its topic and its payload.
         if message.subscription_ids or message.replayed or previous is None or previous[:2] != message[:2]:
             return None
         topic = message.topic.decode(errors="replace")

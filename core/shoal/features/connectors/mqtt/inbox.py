@@ -27,6 +27,8 @@ class Window:
     """
 
     def __init__(self) -> None:
+        # `_most` is the highest `_in_flight` so far. `_acknowledged` is the size of the last acknowledged batch, and
+        # `_responses` counts the messages that came in response to it. `_refills` counts the refills in a row.
         self._in_flight = self._most = self._acknowledged = self._responses = self._refills = 0
         self._known = False
 
@@ -38,6 +40,7 @@ class Window:
 
     @property
     def _is_refilled(self) -> bool:
+        """Whether the broker has responded to the last acknowledgements with more than half as many new messages."""
         return 0 < self._acknowledged < 2 * self._responses
 
     def received(self, count: int, *, in_response: bool) -> None:

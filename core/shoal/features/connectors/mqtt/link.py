@@ -42,8 +42,11 @@ class Link:
         """What `receive` waits for or last waited for, or None if the event loop does not watch the socket."""
         self._is_blocked = False
         client.on_socket_close = self._unwatch
+        # `_pings` and `_pongs` count the pings and their responses, which come in order. `_awaited` and `_marked` are
+        # the numbers of the pings that `ping` and `mark` sent last.
         self._pings = self._pongs = self._awaited = self._marked = 0
         self.in_response = False
+        """Whether the latest messages arrived within one round trip after `mark`."""
         self.granted: dict[int | None, list[ReasonCode]] = {}
         """The broker's responses to requests to subscribe, by packet id."""
         client.on_subscribe = lambda _client, _data, number, reasons, _: self.granted.update(

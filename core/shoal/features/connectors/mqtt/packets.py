@@ -52,6 +52,7 @@ class PacketReader:
         self._has_properties = has_properties
         self._buffer = bytearray()
         self._discard = 0
+        """How many bytes of an oversized message have yet to arrive, and will be skipped."""
 
     def feed(self, received: bytes) -> list[Message | bytes]:
         """Buffer `received`, and return all packets that are now complete. Raises ExchangeFailed.
@@ -88,6 +89,7 @@ class PacketReader:
             at += 2
         ids: tuple[int, ...] = ()
         if self._has_properties:
+            # If the size of the properties is cut off, the substitute puts `at` beyond the packet, which is refused.
             size, start = variable_integer(body, at) or (length, 1)
             at = start + size
             ids = _subscription_ids(body[start:at]) if size else ()

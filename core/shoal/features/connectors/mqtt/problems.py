@@ -10,6 +10,8 @@ import msgspec
 from shoal.features.connectors.connector import ConnectorContext
 from shoal.features.connectors.views import Counts, Refusal
 
+# A problem's kind is told from its texts: a lost session has the subject `_SESSION`, a warning has a reason that begins
+# with `_STORED`, and any other is a lost message. The last `_KEPT` of each kind are kept.
 _SESSION: Final = "its session"
 _STORED: Final = "stored"
 _KEPT: Final = 10

@@ -40,9 +40,12 @@ class Redeliveries:
 
     def __init__(self, stored: Mapping[int, str]) -> None:
         self.recent = dict(stored)
+        """Maps the packet id of each recent message to the digest of its content, oldest first."""
         self._only_repeats = True
+        """True until the first new message arrives on this connection."""
         self._last_id = next(reversed(self.recent), 0)
         self._doubtful: str | None = None
+        """The digest of a resent message with id 1, for as long as equal messages follow it."""
         self._batch_sizes = deque([len(stored), 0], maxlen=_BATCHES)
 
     def begin_batch(self, messages: Sequence[Message]) -> None:
@@ -64,7 +67,8 @@ class Redeliveries:
         if self._only_repeats and self._matches(message):
             self._doubtful = content if packet_id == 1 or content == self._doubtful else None
             return self._doubtful is None
-        # A longer step back is that of a counter which has passed 65,535.
+        # If the id has not risen, the broker has begun to count again, and the remembered ids mean nothing any more.
+        # A step back by half of all ids or more is only a counter that has passed 65,535.
         if 0 <= self._last_id - packet_id < _HALF_OF_IDS:
             self.recent.clear()
             content = _REUSED if packet_id == 1 else content
@@ -80,6 +84,7 @@ class Redeliveries:
         Those messages were acknowledged long ago, so the broker will not send them again.
         """
         if self._batch_sizes[-1]:
+            # If the ids began at 1 and none was reused (`_REUSED` is falsy), keep up to `_OPENING_MESSAGES`.
             if not self.recent.get(1) or len(self.recent) > _OPENING_MESSAGES:
                 self.recent = dict([*self.recent.items()][-sum(self._batch_sizes) :])
             self._batch_sizes.append(0)

@@ -39,7 +39,9 @@ def pattern_of(filters: Iterable[str]) -> re.Pattern[str]:
         pattern = "[^/]*".join(map(re.escape, text.removesuffix("#").split("+")))
         if text.endswith("#"):  # a/# also matches a
             pattern = f"{pattern[:-1]}(?:/.*)?" if pattern else ".*"
+        # In MQTT, a filter that begins with a wildcard does not match the broker's own topics, which begin with $.
         patterns.append(rf"(?!\$){pattern}" if text[0] in "+#" else pattern)
+    # Without filters, the pattern is `(?!)`, which matches nothing.
     return re.compile("|".join(patterns) or "(?!)", re.DOTALL)
 
 

@@ -27,12 +27,14 @@ async def deliver(target: Target, events: Sequence[Event], timeout_s: float) -> 
     try:
         async with asyncio.timeout(timeout_s):
             return Outcome(await target.send(events))
+    # `Suspect` is a refusal by a rule of the target's own. If it names events, all the others were delivered.
     except Suspect as error:
         if error.refused:
             return Outcome(error.refused, str(error))
         outcome = Outcome({events[0].position: str(error)}, str(error))
     except Refused as error:
         outcome = Outcome({events[0].position: str(error)})
+    # `outcome` blames the first event, so it is used only if that is the whole batch.
     if half := len(events) // 2:
         first = await deliver(target, events[:half], timeout_s)
         second = await deliver(target, events[half:], timeout_s)

@@ -45,6 +45,7 @@ def failure_of(error: Mapping[str, Any], remedies: Mapping[str, str]) -> Outage 
         return Suspect(f"{message}; a trigger or function of the table raised this, so change that")
     if remedy := remedies.get(state) or _REMEDIES.get(state):
         return WrongSetup(f"{message}; {remedy}")
+    # 42P01 is "undefined table". With `internal_query`, it is a table that a trigger or function uses.
     if state == "42P01" and not error.get("internal_query"):
         return Outage(f"{message}; the output will recreate the table, which is then filled again")
     if state == "08P01":  # PgBouncer uses this code for most errors, including a failed login.
@@ -84,6 +85,7 @@ def _remedy_for_row(error: Mapping[str, Any]) -> str:
         ),
         (routine == "ExecFindPartition", "create a partition for such rows, or a DEFAULT partition"),
         (
+            # Class 23 has the violations of constraints, and 23502 is that of NOT NULL.
             state == "23502" and error.get("column_name") not in COLUMNS,
             "give that column a default, or allow null in it",
         ),

@@ -146,7 +146,8 @@ def _row(event: Event) -> Row:
         event_id,
         event.version,
         event.position,
-        # Existing tables have no column for the mark. It is not a media type, so no append can imitate it here.
+        # No column says that a row is the placeholder of a destroyed event, so `content_type` does. `LOST_MARK` is not
+        # a media type, so no append can imitate it here.
         LOST_MARK if event.lost else content_type,
         None if content_type == JSON else data,
         event.epoch_us,

@@ -60,6 +60,8 @@ async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
     receipt = None
     header = call.header(PROGRESS)
     named = call.header(RECEIPTS) or ""
+    # A receipt records how far the sender has come. Without PROGRESS, the header RECEIPTS has the ids of receipts to
+    # look up. With it, RECEIPTS repeats the last response's value, so that a store which is behind that can refuse.
     asked, given = (parse_ids(named), {}) if header is None else ([], parse_receipts(named))
     if header is not None and call.store.feature_level >= RECEIPTS_KEPT:
         receipt = parse_progress(header, call.access.token_id)

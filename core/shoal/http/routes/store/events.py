@@ -99,6 +99,8 @@ class SentQuery(QueryItems, frozen=True, forbid_unknown_fields=True):
     tags_match: Literal["any", "all"] = "any"
 
 
+# The handlers read with `consistency="local"`, because the server has already waited for the consistency that a
+# `ReadQuery` asks for.
 ROUTES: Final = RouteTable()
 
 

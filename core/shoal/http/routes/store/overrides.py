@@ -133,6 +133,7 @@ async def _override_of(call: Call, stream_id: str) -> StreamOverride:
         stream_id, await home_assistant.completed(call.store, index.described(stream_id)), Override()
     )
     override = index.overrides.get(stream_id, Override())
+    # `continues` names the stream whose history this one carries on. A token that may not read it is not told of it.
     other = index.described(stream_id).continues
     if override.continues and not call.access.allows(override.continues):
         override = msgspec.structs.replace(override, continues=None)

@@ -124,7 +124,10 @@ async def scavenge_matching(call: Call, query: Matching) -> web.StreamResponse:
 
 
 async def _read_or_forward(call: Call) -> tuple[SentRemoval, web.StreamResponse | None]:
-    """Return the request, and the leader's response if it was forwarded. A named archive may exist only here."""
+    """Return the request, and the leader's response if it was forwarded.
+
+    Only a forced removal is forwarded, and only if it names no archive, because that may exist on this node alone.
+    """
     raw = await call.body()
     content_type = call.request.headers.get("Content-Type")
     sent = await call.context.bodies.parse(decode, raw, content_type, SentRemoval, call.context.limits)

@@ -110,6 +110,8 @@ class StoreCounts(msgspec.Struct, frozen=True):
     events: int
 
 
+# The handlers read with `consistency="local"`, because the server has already waited for the consistency that a
+# `ReadQuery` asks for.
 ROUTES: Final = RouteTable()
 
 

@@ -18,6 +18,7 @@ class NamedTopics:
     def __init__(self) -> None:
         self._uses: Counter[str] = Counter()
         self._matches: dict[str, set[str]] = {}
+        """Maps each filter with a wildcard to the topics that `admit` has counted towards it."""
         # A shape says for each level of a filter whether it is a wildcard. Real homes have one or two shapes.
         self._shapes: Counter[tuple[bool, ...]] = Counter()
 
@@ -62,7 +63,10 @@ class NamedTopics:
         return [each for each in candidates if each != topic and each in self._matches]
 
     def admit(self, topic: str) -> None:
-        """Count a topic towards a filter that matches it. Raises ValueError if it is too long or they are full."""
+        """Count a topic towards a filter that matches it.
+
+        Raises ValueError if the topic is too long, or if every such filter already has `MAX_MATCHES` topics.
+        """
         if topic in self._uses or self.has_admitted(topic) or not (filters := self.covering(topic)):
             return
         check_topic(topic)

@@ -8,10 +8,11 @@ from typing import Final
 from shoal.model.descriptions.types import StreamDescription
 
 SOURCE: Final = "$renames"
-"""The source under which renames are stored. They outlast the lists, because a device may be renamed again."""
+"""The source under which renames are stored. They outlast the device lists, because a device may be renamed again."""
 KEPT: Final = 1_000
 
 Sources = Mapping[str, Sequence[StreamDescription]]
+"""Descriptions by their source, such as the topic on which Zigbee2MQTT publishes its list of devices."""
 
 
 class Renames:
@@ -19,7 +20,9 @@ class Renames:
 
     def __init__(self, stored: Sources) -> None:
         self._former = {each.stream: each.continues for each in stored.get(SOURCE, ()) if each.continues}
+        """Maps the stream of a renamed device to the stream that it had before."""
         self._streams: dict[str, dict[str, str]] = {}
+        """For each list of devices, the current stream of each device."""
         self.follow(stored)
 
     def follow(self, changed: Sources) -> dict[str, list[StreamDescription]]:

@@ -76,6 +76,7 @@ def check_topic(topic: str, *, wildcards: bool = False) -> None:
         return
     elif not wildcards or "#" in "/".join(levels).removesuffix("#") or any(map(_has_stray_wildcard, levels)):
         problem = "has a wildcard where none is allowed"
+    # The last test refuses a filter in which more than half of the non-empty levels are `+`.
     elif "#" in levels or levels[0] == "homeassistant" or 2 * levels.count("+") > sum(map(bool, levels)):
         problem = "matches too many topics: add it to the input's topics if you want them all"
     else:

@@ -11,9 +11,11 @@ from shoal.model.series.series import field_name, is_index
 _CHARACTERS: Final = 1_000
 _QUOTED: Final = r"""(?:'[^'\\]*+'|"[^"\\]*+")"""
 _LITERAL: Final = rf"(?:{_QUOTED}|-?[\d.]++|[Tt]rue|[Ff]alse|[Nn]one)"
+# This matches one step of a path, with a group for each form: `.get('key')`, `.key`, and `['key']` or `[0]`.
 _STEP: Final = re.compile(
     rf"\.get\( ?({_QUOTED}) ?(?:, ?(?:{_LITERAL}|\{{\}}) ?)?\)|\.(\w++)(?!\()|\[ ?({_QUOTED}|\d++) ?\]"
 )
+# This matches `value`, or `value_json` with its steps in group 1, as in `value_json.ENERGY['Power']`.
 _REFERENCE: Final = re.compile(rf"(?<![\w.'\"])value(?:_json({repeated(_STEP.pattern)}))?(?!\w)")
 _ARGUMENTS: Final = r"(?:\(" + repeated(rf"(?:\w+=)?{_LITERAL},?") + r"\))?"
 # In these patterns, @ stands for the field, and there are no spaces. The second argument of `int` is a base.
@@ -21,6 +23,7 @@ _FILTER: Final = (
     rf"\|(?:(?:float|round|is_defined|default|d|string|trim|truncate|lower|upper){_ARGUMENTS}"
     rf"|int(?:\((?:(?:default=)?{_LITERAL})?\))?)"
 )
+# This matches an expression that only converts or tidies the field, such as `float(@)|round(1)`, but not `@*10`.
 _PLAIN: Final = re.compile(repeated(r"(?:float|int)?\(") + "@" + repeated(rf"{_FILTER}|(?:,{_LITERAL})?\)"))
 _OUTPUT: Final = re.compile(r"\{\{-?(.*?)-?\}\}")
 _CONDITION: Final = re.compile(r"\{%-? ?(?:if|elif|else|endif)\b.*?%\}")
