@@ -15,7 +15,7 @@ from playwright.sync_api import Page, expect, sync_playwright
 ROOT = Path(__file__).parents[1]
 DOCS = ROOT / "docs"
 WIDTH, HEIGHT = 1440, 900
-GUIDE_WIDTH = 1000
+GUIDE_WIDTH = 1200
 GUIDE_HEIGHT = 720
 
 

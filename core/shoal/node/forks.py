@@ -19,7 +19,7 @@ from shoal.consensus.driver import RaftDriver
 from shoal.consensus.membership_changes import MembershipChanges
 from shoal.errors import Unavailable
 from shoal.node.state_file import StateFile, Workplace
-from shoal.raft.entry_ids import EntryId, exclude, term_between
+from shoal.raft.entry_ids import EntryId, are_incompatible, term_between
 from shoal.raft.history import after_fork, history_id
 from shoal.raft.log import Configuration
 from shoal.raft.membership import is_retired
@@ -94,7 +94,7 @@ class Forks(Job):
     def contradicts(self, entry_id: EntryId) -> bool:
         """Return whether no history has both this entry and the committed entries of this node."""
         return self._driver.core.log.contradicts(*entry_id) or any(
-            exclude(entry_id, each) for each in self._bounds
+            are_incompatible(entry_id, each) for each in self._bounds
         )
 
     def term_at(self, index: int) -> int | None:

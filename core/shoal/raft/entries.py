@@ -12,7 +12,7 @@ from itertools import pairwise
 
 import msgspec
 
-from shoal.raft.entry_ids import EntryId, exclude
+from shoal.raft.entry_ids import EntryId, are_incompatible
 from shoal.raft.errors import ProtocolViolation
 from shoal.raft.log import Configuration
 from shoal.raft.messages import CONFIGURATION, Entry
@@ -95,7 +95,9 @@ class LogView:
         """Return whether a log with this entry must have forked from the committed entries here."""
         # Compare with the committed entry that is closest to `index`, among those whose terms are still known.
         nearest = max(min(index, self.commit), self.first_index - 1)
-        return exclude((index, term), (nearest, self._terms[bisect_right(self._starts, nearest) - 1]))
+        return are_incompatible(
+            (index, term), (nearest, self._terms[bisect_right(self._starts, nearest) - 1])
+        )
 
     def term_bounds(self) -> list[EntryId]:
         """Return the committed entries on both sides of each change of term, in order."""

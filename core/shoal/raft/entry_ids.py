@@ -25,7 +25,7 @@ def next_term(term: int, random_bytes: bytes) -> int:
     return (term // TERM_IDS + 1) * TERM_IDS + int.from_bytes(random_bytes) % TERM_IDS
 
 
-def exclude(one: EntryId, other: EntryId) -> bool:
+def are_incompatible(one: EntryId, other: EntryId) -> bool:
     """Return whether no log can have both entries."""
     return (one[0] <= other[0] and one[1] > other[1]) or (one[0] >= other[0] and one[1] < other[1])
 

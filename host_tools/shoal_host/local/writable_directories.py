@@ -31,7 +31,7 @@ class Directory(NamedTuple):
     path: Path
     real: Path
     here: Path
-    is_archive: bool
+    holds_copies: bool
     """True for a directory of archives or of backups, and false for one that holds a store."""
     has_backups: bool = False
 
@@ -51,7 +51,7 @@ def directories_of(config: Config, state_dir: Path, root: Path) -> list[Director
     stores = [config.data_dir, *(config.store(store.name).data_dir for store in config.stores)]
     marked = [*config.archives.values(), *filter(None, [config.backup_dir])]
     found = []
-    for given, is_archive in (dict.fromkeys(marked, True) | dict.fromkeys(stores, False)).items():
+    for given, holds_copies in (dict.fromkeys(marked, True) | dict.fromkeys(stores, False)).items():
         path = Path(os.path.normpath(state_dir / given))  # systemd ignores a path with ".."
         here = root / path.relative_to(path.anchor)
         resolved = Path(os.path.realpath(here))
@@ -68,7 +68,7 @@ def directories_of(config: Config, state_dir: Path, root: Path) -> list[Director
             path = real
             here = resolved
         if not real.is_relative_to(state_dir):
-            found.append(Directory(path, real, here, is_archive, given == config.backup_dir))
+            found.append(Directory(path, real, here, holds_copies, given == config.backup_dir))
     key = Path(os.path.normpath(state_dir / (config.backup_key_file or "")))
     if _is_below(key, HOMES + TEMPORARY) and not any(key.is_relative_to(each.path) for each in found):
         raise Failure(f"systemd hides the backup_key_file {key} from the node: keep it in /etc/shoal", USAGE)
@@ -86,7 +86,9 @@ def with_access(unit: str, directories: list[Directory]) -> str:
     protection = "tmpfs" if any(_is_below(path, HOMES) for path in paths) else "yes"
     # A store's disk is required, or the store would start empty on the bare mount point. An archive's disk may be
     # absent, because the node recognises it by a marker file.
-    mounts = [f"RequiresMountsFor={quoted(str(each.real))}\n" for each in directories if not each.is_archive]
+    mounts = [
+        f"RequiresMountsFor={quoted(str(each.real))}\n" for each in directories if not each.holds_copies
+    ]
     # A node makes a last backup while it stops, so systemd must not unmount that disk before the node has ended.
     for real in (each.real for each in directories if each.has_backups):
         mounts += [f"After={_mount_unit(path)}\n" for path in (real, *real.parents[:-1])]

@@ -11,7 +11,7 @@ import pytest
 
 from shoal.consensus.log_io import read_start
 from shoal.raft.entries import LogStart, LogView
-from shoal.raft.entry_ids import TERM_IDS, exclude, next_term, term_between
+from shoal.raft.entry_ids import TERM_IDS, are_incompatible, next_term, term_between
 from shoal.raft.errors import Forked
 from shoal.raft.history import after_fork, began_with_fork, history_id, mark_of, with_new_history
 from shoal.raft.log import HardState, Kind
@@ -65,7 +65,7 @@ def test_marks_exclude_each_other_exactly_if_no_log_has_both():
     marks = list(product(range(3), repeat=2))
     for one, other in product(marks, marks):
         is_possible = any(log[one[0]] == one[1] and log[other[0]] == other[1] for log in logs)
-        assert exclude(one, other) is not is_possible, (one, other)
+        assert are_incompatible(one, other) is not is_possible, (one, other)
 
 
 def test_bounds_give_the_terms_that_they_enclose_and_no_others():

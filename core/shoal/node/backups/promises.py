@@ -74,7 +74,8 @@ class Promises:
             return [each for each in self.known if self.is_present(each) and not each.is_remote]
         # A local promise follows every change of the interval, but a remote one changes only to a shorter interval.
         # Otherwise, several machines with different intervals would rewrite the record with each of their backups.
-        if 0 < before_ms <= every_ms if is_remote else before_ms == every_ms:
+        is_unchanged = (0 < before_ms <= every_ms) if is_remote else (before_ms == every_ms)
+        if is_unchanged:
             return self.known
         # The promises of absent members are dropped. Their remote ones stay if this change is about local backups,
         # because a member's own disk is no substitute for another machine.

@@ -76,7 +76,7 @@ def surplus(
         end = max(end, _first_since(connection, number, end, version, before_us))
     sizes = _Sizes(connection, number, first, version)
     if max_bytes is not None:
-        end = max(end, sizes.last_within(max_bytes))
+        end = max(end, sizes.first_within(max_bytes))
     end = min(end, version)
     return Surplus(first, end, version, sizes.before(end))
 
@@ -118,7 +118,7 @@ class _Sizes:
         size = self._sums.get(block)
         return self._average if size is None else size / (min(self._last + 1 - block * BLOCK, BLOCK))
 
-    def last_within(self, max_bytes: int) -> int:
+    def first_within(self, max_bytes: int) -> int:
         """Return the lowest version such that the events from that version onwards take at most `max_bytes`."""
         left = float(max_bytes)
         for block in reversed(self._blocks):

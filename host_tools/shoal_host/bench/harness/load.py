@@ -17,6 +17,7 @@ import msgspec
 
 from shoal.base.futures import fail
 from shoal.store.api import Store
+from shoal.types import ANY_VERSION
 from shoal_host.bench.harness.processes import on_best_loop
 from shoal_host.bench.harness.rows import Spread, latency_details, percentile, timed
 from shoal_host.bench.harness.workload import COMMON_TYPE, Append, mixed_type, payload, writer
@@ -191,8 +192,7 @@ async def fill_by_http(port: int, events: int, rare: int, long_stream: str, long
                 for at in range(start, min(start + 1_000, events))
             ]
         )
-        # The version -2 is ANY_VERSION.
-        return post(f"/v1/streams/{stream_id}?expected_version=-2", body)
+        return post(f"/v1/streams/{stream_id}?expected_version={ANY_VERSION}", body)
 
     return await timed(_converse([port], [next_request] * 4))
 

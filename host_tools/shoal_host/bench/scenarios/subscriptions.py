@@ -11,7 +11,7 @@ import msgspec
 
 import shoal
 from shoal.store.local import LocalStore
-from shoal.types import NO_STREAM, SubscriptionType
+from shoal.types import ANY_VERSION, NO_STREAM, SubscriptionType
 from shoal_host.bench.harness.bench import PHASES, Bench
 from shoal_host.bench.harness.probe import mean_disk, probe_disk
 from shoal_host.bench.harness.processes import call
@@ -141,8 +141,7 @@ async def fill_kinds(directory: str, events: int) -> None:
     async with shoal.open(data_dir=Path(directory)) as store:
         for start in range(0, events, size):
             block = [new_events(at, 1, type_at(at))[0] for at in range(start, start + size)]
-            # The version -2 is ANY_VERSION.
-            await store.streams.append(f"stream-{start // size % _KINDS}", -2, block)
+            await store.streams.append(f"stream-{start // size % _KINDS}", ANY_VERSION, block)
 
 
 def type_at(position: int) -> str:

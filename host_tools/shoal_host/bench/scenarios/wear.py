@@ -16,6 +16,7 @@ from shoal.config import Config
 from shoal.node.node import Dependencies, Node
 from shoal.observe.metrics import bytes_written
 from shoal.testing.clock import FakeClock
+from shoal.types import ANY_VERSION
 from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.probe import Device
 from shoal_host.bench.harness.processes import JobFailed, call
@@ -149,7 +150,7 @@ async def _append_slowly(data_dir: Path, seconds: int, clock: FakeClock) -> int:
     async with shoal.open(data_dir=data_dir, means=Dependencies(clock=clock)) as store:
         for second in range(seconds):
             clock.advance(1_000)
-            await store.streams.append(f"stream-{second % _STREAMS}", -2, new_events(second, 1))
+            await store.streams.append(f"stream-{second % _STREAMS}", ANY_VERSION, new_events(second, 1))
             (event,) = await store.streams.read_all(second)
             event_bytes += len(event.data_raw)
     return event_bytes

@@ -90,5 +90,5 @@ def release(
         )
     else:
         click.echo(
-            f"Version {offer.version} is offered, but no device has the target {offer.target} and an older one."
+            f"Version {offer.version} is offered, but no device with the target {offer.target} has an older version."
         )
