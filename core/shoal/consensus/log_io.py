@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from itertools import pairwise
 from pathlib import Path
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 
@@ -153,6 +153,13 @@ class LogWriter:
             return self._log.append_records(records, use_reserve=True)
 
 
+class _Remainder(NamedTuple):
+    """The record that did not fit into a read, and the records after it."""
+
+    first: LoggedEntry
+    rest: Iterator[LoggedEntry]
+
+
 class LogReader:
     """Reads log entries from the journal when a follower needs entries that are no longer in memory.
 
@@ -164,10 +171,7 @@ class LogReader:
 
     def __init__(self, log: Log) -> None:
         self._log = log
-        self._next = 0
-        self._records: Iterator[LoggedEntry] | None = None
-        self._peeked: LoggedEntry | None = None
-        """The record that was taken from `_records`, but did not fit into the previous read."""
+        self._remainder: _Remainder | None = None
         self._idle_ticks = 0
 
     def read(self, index: int) -> list[Entry]:
@@ -176,32 +180,31 @@ class LogReader:
         try:
             return self._read(index)
         except FileNotFoundError:  # the segment was deleted after the log had listed it
-            self._records = self._peeked = None
             return []
 
     def _read(self, index: int) -> list[Entry]:
-        if self._records is None or self._next != index:
-            self._records = iter(self._log.read(index - 1))
-            self._peeked = None
-        found: list[Entry] = []
-        size = 0
-        while (record := self._peeked or next(self._records, None)) is not None:
-            size += len(record.payload)
-            self._peeked = record
-            if found and size > FETCH_BYTES:
-                break
-            self._peeked = None
-            found.append(_entry(record))
-        if record is None:
-            self._records = None  # we reached the end of the journal, so the next read needs a new iterator
-        if not found or found[0].index != index:
-            self._records = self._peeked = None  # the entry at `index` is no longer in the journal
+        # A read keeps its state in local variables, because `release_if_idle` can run while it waits for the disk.
+        remainder, self._remainder = self._remainder, None
+        if remainder is not None and remainder.first.index == index:
+            first: LoggedEntry | None = remainder.first
+            rest = remainder.rest
+        else:
+            rest = iter(self._log.read(index - 1))
+            first = next(rest, None)
+        if first is None or first.index != index:
             return []
-        self._next = index + len(found)
+        found = [_entry(first)]
+        size = len(first.payload)
+        for record in rest:
+            size += len(record.payload)
+            if size > FETCH_BYTES:
+                self._remainder = _Remainder(record, rest)
+                break
+            found.append(_entry(record))
         return found
 
     def release_if_idle(self) -> None:
         """Call this on each timer tick. Frees the buffered records after `IDLE_TICKS_MAX` ticks without a read."""
         self._idle_ticks += 1
         if self._idle_ticks > IDLE_TICKS_MAX:
-            self._records = self._peeked = None
+            self._remainder = None

@@ -79,9 +79,21 @@ def test_an_idle_read_is_released(log):
     assert log.reads == 1
     for _ in range(IDLE_TICKS_MAX + 1):
         reader.release_if_idle()
-    assert reader._records is None
+    assert reader._remainder is None
     assert indexes(reader.read(7)) == [7, 8, 9]
     assert log.reads == 2
+
+
+def test_a_read_survives_a_disk_that_stalls_for_longer_than_the_idle_time(log):
+    def stalling(after):
+        for record in log.journal.read(after):
+            for _ in range(IDLE_TICKS_MAX + 1):
+                reader.release_if_idle()
+            yield record
+
+    log.read = stalling
+    reader = LogReader(log)
+    assert [indexes(reader.read(index)) for index in (1, 4)] == [[1, 2, 3], [4, 5, 6]]
 
 
 def test_a_segment_dropped_during_a_read_gives_an_empty_batch(tmp_path, monkeypatch):
