@@ -1,4 +1,10 @@
-"""Runs one alarm on the leader, with one task for evaluation and one delivery task per target."""
+"""Runs one alarm on the leader, with one task for evaluation and one delivery task per target.
+
+- A *check* polls the alarm's probe, and records which subjects (streams or nodes) begin or cease to fire.
+- The *scan* is the probe's first pass over all subjects. It can take several checks.
+- A *survey* looks for sensors that are silent or low on battery. Only a `value` alarm has that third task. It starts
+  with a survey, then scans, and counts as checked after another survey, which covers what the scan has found.
+"""
 
 from __future__ import annotations
 
@@ -373,11 +379,10 @@ class RunningAlarm:
     async def _check_condition(self) -> None:
         probe = self._probe
         state = self.state
-        deletes = self._store.deletes
+        deletes_before_poll = self._store.deletes
         await probe.poll()
-        if isinstance(state.rule.condition, ValueCondition) and (now := self._store.deletes) != self._deletes:
-            self._quoted.update(state.firing, (each.subject for each in state.outbox if each.subject))
-            self._deletes = deletes if deletes == now else None
+        if isinstance(state.rule.condition, ValueCondition):
+            self._note_deletes(deletes_before_poll)
         now_ms = self._clock.monotonic_ms()
         if self._first_check_ms is None:
             self._first_check_ms = now_ms
@@ -387,19 +392,41 @@ class RunningAlarm:
         state.position = probe.position  # saved only when the alarm's state next changes
         for change in probe.evaluator.changes(now_ms):
             self._record(change)
-        if (message := probe.evaluator.overflow.announce(now_ms, scanning=probe.scanning)) is not None:
-            beyond = probe.evaluator.overflow.announced
-            self._announce(notice := self._notice("firing" if beyond else "over", WHOLE_ALARM, message))
-            state.record_overflow(notice, beyond)
-            if beyond:
-                self.schedule.told(state, WHOLE_ALARM)
-        if (sensors := self._sensors) is not None:
-            known = sensors.announced, sensors.silent(state.rule.condition), {**sensors.batteries.low}
-            if known != (state.announced, state.silent, state.low_batteries):
-                state.announced, state.silent, state.low_batteries = known
-                self._changed()
+        self._report_overflow(now_ms)
+        if self._sensors is not None:
+            self._store_survey(self._sensors)
         if self._stores_waits():
             self._store_waits(now_ms)
+
+    def _note_deletes(self, deletes_before_poll: int) -> None:
+        """If any stream was deleted, let `_erase_values` examine the streams that the alarm's messages quote."""
+        deletes = self._store.deletes
+        if deletes == self._deletes:
+            return
+        self._quoted.update(self.state.firing, (each.subject for each in self.state.outbox if each.subject))
+        # After a delete during the poll, a value of that stream may still be recorded. So the next check looks again.
+        self._deletes = deletes if deletes == deletes_before_poll else None
+
+    def _report_overflow(self, now_ms: int) -> None:
+        """Notify of the subjects that fire beyond `MAX_FIRING`, in one message for all, if one is due."""
+        overflow = self._probe.evaluator.overflow
+        message = overflow.announce(now_ms, scanning=self._probe.scanning)
+        if message is None:
+            return
+        count = overflow.announced
+        notice = self._notice("firing" if count else "over", WHOLE_ALARM, message)
+        self._announce(notice)
+        self.state.record_overflow(notice, count)
+        if count:
+            self.schedule.told(self.state, WHOLE_ALARM)
+
+    def _store_survey(self, sensors: WatchedSensors) -> None:
+        """Store what the surveys have found about the sensors, so that the next leader knows it."""
+        state = self.state
+        known = sensors.announced, sensors.silent(state.rule.condition), {**sensors.batteries.low}
+        if known != (state.announced, state.silent, state.low_batteries):
+            state.announced, state.silent, state.low_batteries = known
+            self._changed()
 
     async def _erase_values(self) -> None:
         """Erase the values that messages quote from hard-deleted streams."""
@@ -409,7 +436,8 @@ class RunningAlarm:
                 self.state.forget_values(subject)
                 self._changed()
                 await self._save()
-                # The erasure may have run before this save. Repeating the delete starts another.
+                # The store may have overwritten its deleted data before this save, which leaves the alarm's former
+                # state on the disk. Repeating the delete makes it do so again.
                 await streams.delete(subject, hard=True)
             self._quoted.discard(subject)
 

@@ -1,4 +1,8 @@
-"""Finds what can be read in a backup file. Each chunk has a checksum, so damage costs at most its own chunk."""
+"""Finds what can be read in a backup file, chunk by chunk.
+
+A chunk's checksum is seeded with its number and with the previous chunk's checksum. After a damaged chunk, the chain
+continues from the checksum that is stored there. If that is destroyed too, the next chunk is read without proof.
+"""
 
 from __future__ import annotations
 
@@ -20,10 +24,14 @@ from shoal.storage.transfer.chunk_format import CHUNK_BYTES, HEAD_BYTES, MAGIC, 
 from shoal.storage.transfer.pieces import joined_size, open_joined
 
 _FRAME: Final = struct.Struct("<I4sIQ")
-"""What precedes a chunk's content: its length, `MAGIC`, its number and its checksum."""
+"""What precedes a chunk's content: its length, `MAGIC`, its number and its checksum.
+
+The length counts the content and the last three of these, which take `HEAD_BYTES`.
+"""
 _HEAD_AT: Final = 16
 """The offset of the file's head, which follows its 4-byte length (see `shoal.storage.transfer.backup_file`)."""
-_HEAD_BYTES: Final = 2048
+_SEARCHED_START_BYTES: Final = 2048
+"""How much of a damaged file is searched for its first chunk."""
 _LARGEST_CHUNK: Final = 64 * 1024 * 1024
 _SEARCHED_BYTES: Final = 2 * CHUNK_BYTES if is_native() else 2048
 _SEARCHES: Final = 8
@@ -49,7 +57,7 @@ class Chunks:
             raise
         except (StorageError, InvalidRequest, OSError):
             self.damaged = True
-            start = self._bytes(0, _HEAD_BYTES)
+            start = self._bytes(0, _SEARCHED_START_BYTES)
             # The head's length may be wrong too, so look for the chunk with the number 0.
             found = start.find(MAGIC + bytes(4), _HEAD_AT)
             self._first = found - 4 if found > 0 else min(self._first, len(start))
@@ -68,37 +76,40 @@ class Chunks:
         """Yield each chunk, or None if it cannot be decoded, and whether its checksum vouches for it."""
         at = self._first
         number = 0
-        before = 0
+        previous_checksum = 0
         while at + _FRAME.size <= self.size:
-            length, _, _, stored = _FRAME.unpack(self._bytes(at, _FRAME.size))
-            seed = xxh3_64(MAGIC + number.to_bytes(4, "little"), before)
-            content = self._checked(at, length, stored, seed)
+            length, _, _, checksum = _FRAME.unpack(self._bytes(at, _FRAME.size))
+            seed = xxh3_64(MAGIC + number.to_bytes(4, "little"), previous_checksum)
+            content = self._checked(at, length, checksum, seed)
             if content is None:
                 yield _decoded(self._content(at, length)), False
                 at, number = self._following(at, number)
-                before = stored
+                previous_checksum = checksum
                 continue
             yield (body := _decoded(content)), body is not None
             if isinstance(body, End):
                 return
             at = at + _FRAME.size + len(content)
             number = number + 1
-            before = xxh3_64(content, seed)
+            previous_checksum = xxh3_64(content, seed)
+        # The file has no valid `End`, so its rest is lost.
         yield None, False
 
     def _content(self, at: int, length: int) -> bytes:
         return self._bytes(at + _FRAME.size, length - HEAD_BYTES) if length <= _LARGEST_CHUNK else b""
 
-    def _checked(self, at: int, length: int, stored: int, seed: int) -> bytes | None:
+    def _checked(self, at: int, length: int, checksum: int, seed: int) -> bytes | None:
         """Return the content of a chunk, unless more than one bit of its length, checksum and content is wrong."""
+        # Try the length as it is and with each bit flipped, and allow for one flipped bit in the checksum.
         for each in (length, *(length ^ 1 << bit for bit in range(32))):
             content = self._content(at, each)
-            if (xxh3_64(content, seed) ^ stored).bit_count() <= 1:
+            if (xxh3_64(content, seed) ^ checksum).bit_count() <= 1:
                 return content
+        # Otherwise the flipped bit may be in the content.
         if at not in self._mended and len(self._mended) < _SEARCHES and length <= _SEARCHED_BYTES:
             self._progress(at)
             right = (
-                bytes(each) for each in flips(self._content(at, length)) if xxh3_64(each, seed) == stored
+                bytes(each) for each in flips(self._content(at, length)) if xxh3_64(each, seed) == checksum
             )
             self._mended[at] = next(right, None)
         return self._mended.get(at)

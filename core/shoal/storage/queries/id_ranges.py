@@ -1,6 +1,7 @@
-"""Finds events by the beginning of their ids, which is their time if line protocol stored them.
+"""Finds events by a prefix of their ids. The id of an event from line protocol begins with its timestamp.
 
-These queries need feature level 2.
+No query here returns an *altered* event, which is one that damage has changed. `@reads` declares that to the guard
+in `shoal.storage.extents`, and filters nothing. These queries need feature level 2.
 """
 
 from __future__ import annotations
@@ -41,7 +42,10 @@ def last_ids(connection: apsw.Connection, stream_ids: Collection[str]) -> Iterat
 
 @reads(only_sound)
 def ids_beginning(connection: apsw.Connection, wanted: Mapping[bytes, Collection[str]]) -> Iterator[IdRow]:
-    """Yield the events whose UUIDs begin with a key of `wanted`, in the streams that it lists for that key."""
+    """Yield the events whose UUIDs begin with a key of `wanted`, in the streams that it lists for that key.
+
+    Removed events follow, with None as their time and data. Raises DatabaseCorrupt at an altered event.
+    """
     ranges = [(start, start + _AFTER_ANY_UUID, json.dumps([*names])) for start, names in wanted.items()]
     sql = (
         f"SELECT s.name, {fields(connection)} FROM event e INDEXED BY event_by_id "  # noqa: S608 - constants
