@@ -15,7 +15,7 @@ from tests.support import ROOT
 from tests.support.processes.emulated_board import patiently
 from tests.support.waiting import containing
 
-PAGE, DEPLOY, RELEASE = "operate/containers.md", "host_tools/deploy", "7f06faf"
+PAGE, DEPLOY, RELEASE = "operate/containers.md", "host_tools/deploy", "0ed3285"
 DATA = "/var/lib/shoal"
 
 
@@ -147,6 +147,8 @@ def test_an_unwritable_directory_for_backups_is_a_finding_that_names_the_user_id
 def test_the_last_release_without_compose_is_upgraded_to_this_one_with_it(owner, engine):
     engine.run("docker compose down; rm .env compose.override.yaml; podman volume rm shoal", within=DEPLOY)
     engine.run(f"mkdir ../released; git -C '{ROOT}' archive {RELEASE} | tar -x -C ../released")
+    # The engine has no network, and its folder of packages has only the versions that are pinned today.
+    engine.run("cp constraints.txt ../released")
     owner.appended = 0
     owner.follow("Without Compose", within="../released")
     owner.append()
