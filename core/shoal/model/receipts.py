@@ -3,6 +3,10 @@
 A receipt is saved in one command with its batch, so every backup has the receipts that fit its events. The id of a
 receipt begins with the id of the token that wrote it. So no other token can change it, but a sender with a new token
 can still ask for it.
+
+A receipt's id is `TOKEN_ID.SENDER`, where SENDER has 16 hexadecimal digits. For example, a batch that is sent with the
+token `ab12` and the header `Shoal-Progress: 00000000000000f3=1:250` saves the receipt `ab12.00000000000000f3` in the
+document `receipts/f3`. It says that this output has offered its events through position 250, in round 1.
 """
 
 from __future__ import annotations
@@ -46,9 +50,9 @@ def encode_progress(named: Mapping[str, Progress]) -> str:
 
 def parse_progress(header: str, token_id: str) -> tuple[str, Progress]:
     """Return the id and the content of the receipt that a request asks for. Raises InvalidRequest."""
-    if (found := re.fullmatch(PROGRESS_FORM, header)) is None:
+    if (match := re.fullmatch(PROGRESS_FORM, header)) is None:
         raise InvalidRequest(f"{PROGRESS} must have the form SENDER=ROUND:POSITION", pointer=PROGRESS)
-    return f"{token_id}.{found[1]}", Progress(int(found[2]), int(found[3]))
+    return f"{token_id}.{match[1]}", Progress(int(match[2]), int(match[3]))
 
 
 def parse_ids(header: str) -> list[str]:
@@ -61,10 +65,10 @@ def parse_ids(header: str) -> list[str]:
 
 def parse_receipts(header: str) -> dict[str, Progress]:
     """Return the receipts in a header. One that is malformed counts as missing, which loses no event."""
-    found = (
+    matches = (
         re.fullmatch(f"({_ID}){_VALUE}", each.strip(), re.ASCII) for each in header.split(",")[:MAX_ASKED]
     )
-    return {each[1]: Progress(int(each[2]), int(each[3])) for each in found if each}
+    return {each[1]: Progress(int(each[2]), int(each[3])) for each in matches if each}
 
 
 def is_behind(found: Mapping[str, Progress], given: Mapping[str, Progress]) -> bool:

@@ -2,6 +2,18 @@
 
 Each member does this by itself. The journal is cleaned last, so its entry of the delete is what makes an interrupted
 erasure resume. One round serves all deletes that came before it.
+
+A round takes these steps:
+
+1. It ends the journal's current segment, and waits until the databases have all entries up to there.
+2. It has the `Eraser` clean the databases, in short steps.
+3. It removes the other copies of the data: summaries, unfinished copies of the databases, and files that were set
+   aside.
+4. It records up to which entry the databases are clean.
+5. It gives lagging members some time, makes the databases durable, and drops the journal up to the end of that segment.
+
+A step that cannot be taken, as on a full disk, raises `_Postponed`, and the round is tried again later.
+`Journal.erasing_index` is the last entry with a hard delete or a drop.
 """
 
 from __future__ import annotations
@@ -93,7 +105,9 @@ class Erasure(Job):
         self._done_index = 0
         """The entry of the last hard delete or drop that a completed round has erased."""
         self._has_older = False
+        """Whether the databases may hold deleted data whose delete the journal does not show."""
         self._waits_until = ""
+        """What the round is waiting for, as the end of a sentence for the operator. Empty if it is not waiting."""
 
     async def start(self) -> None:
         """Resume an erasure that is pending, and begin one whenever a hard delete or a drop reaches the journal."""
@@ -251,10 +265,10 @@ class Erasure(Job):
     async def _clean_journal(self, through: int) -> None:
         journal = self._journal
         consensus = self._consensus
-        patience = self._loop.time() + LAGGING_S
+        deadline = self._loop.time() + LAGGING_S
         while consensus.replicated_index < through and not self._closing.is_set():
-            copied, sent_at = self._copy_sent
-            if self._loop.time() >= max(patience, sent_at + INSTALLING_S if copied < through else 0):
+            copied_index, sent_at = self._copy_sent
+            if self._loop.time() >= max(deadline, sent_at + INSTALLING_S if copied_index < through else 0):
                 break
             await self._pause(POLL_S)
         while self._has_databases() and (await self._writer.checkpoint()).durable_index < through:

@@ -1,4 +1,15 @@
-"""A node without a network interface: the journal, databases, sequencer and stores of one data directory."""
+"""A node without a network interface: the journal, databases, sequencer and stores of one data directory.
+
+`Node` creates these parts and connects them with callbacks. A store gives each command to the *sequencer*, which
+proposes it to the log (`consensus`) and decides it once it is committed. The *writer* then queues the changes for the
+*engine*, which has the SQLite databases. `jobs` does the background work, such as backups and erasure.
+
+`open` locks the directories, recovers the journal and the databases, and opens the log. It then makes the writer, the
+sequencer, the jobs and the stores, and starts the log last. Most attributes are set on this way, not in `__init__`.
+
+`close` waits for the accepted commands, stops the jobs and the log, and commits the databases. If a copy of another
+node's databases has arrived, it installs that instead. After `fail`, it does neither.
+"""
 
 from __future__ import annotations
 
@@ -163,8 +174,8 @@ class Node:
         self.last_event_at_start_us = opened.last_event_us
         self._journal = opened.journal
         self._engine = opened.engine
-        known = (self.dependencies.installation, self._journal.identity, self._journal.configuration)
-        setup = await run_job(self._threads.writer, partial(setup_of, config, *known))
+        setup_facts = (self.dependencies.installation, self._journal.identity, self._journal.configuration)
+        setup = await run_job(self._threads.writer, partial(setup_of, config, *setup_facts))
         self._damage = NodeDamage(setup, self._engine, self._journal, self._threads.writer, self.fail)
         self.notes += [f"{each}. {self._damage.advice}" for each in describe(self._damage.known)]
         self.random = Random(int.from_bytes(self.dependencies.entropy(8)))  # noqa: S311 - only for jitter
@@ -598,7 +609,7 @@ class Node:
 
     async def _verify_committed(self) -> Verification:
         """Verify the committed data of each store on a separate thread, which stops if the caller is cancelled."""
-        found = Verification()
+        verification = Verification()
         engine = self._engine
         abandoned = threading.Event()
 
@@ -626,11 +637,11 @@ class Node:
             await asyncio.to_thread(worker.close)
         # Report only at the end, because a member of a cluster stops at the first report in order to repair itself.
         for name, part in parts.items():
-            found.merge(part)
+            verification.merge(part)
             for what, effect in part.effects:
                 if not self._closed:
                     self._damage.report_effect(name, what, effect)
-        return found
+        return verification
 
     # -- closing ---------------------------------------------------------------------------------
 

@@ -2,6 +2,16 @@
 
 A row is *verified* if its hash, computed from the hash before it, is stored somewhere: in the row, in the next row's
 chain, or in the stream's head. A changed payload therefore costs one event, and a changed hash costs none.
+
+`follow` takes one version at a time, and uses these terms:
+
+- An *anchor* is a hash that is known to be right, because it comes from an intact head or record of a deletion.
+- The *tips* are the values that the hash of the previous version may have. Each copy of a row is tried against them.
+- A *hope* is a row whose computed hash differs from its stored one. Both hashes become tips. If the next row follows
+  the computed one, only the stored hash was damaged, and the row is verified after all.
+
+A row that fails is dropped if the hash before it is certain. Otherwise, as after a missing version, nothing disproves
+the row, and it is picked as *unverified* if it is plausible.
 """
 
 from __future__ import annotations
@@ -55,25 +65,25 @@ def follow(
     `anchors` has the hashes that digests vouch for, by version.
     """
     tips: Tips = {}
-    expected = 0
-    certain = False
+    next_version = 0
+    previous_verified = False
     for version, group in groupby(rows, key=lambda row: row.version):
-        if version != expected:
+        if version != next_version:
             tips = {}
-            certain = False
-        known = [GENESIS] if version == 0 else anchors.get(version - 1, ())
-        tips = dict.fromkeys(known) | tips
+            previous_verified = False
+        previous_anchors = [GENESIS] if version == 0 else anchors.get(version - 1, ())
+        tips = dict.fromkeys(previous_anchors) | tips
         copies = [(row, type_name(row.type)) for row in group]
-        picks, tips, found = _step(name, copies, tips, anchors.get(version, ()))
+        picks, tips, is_verified = _step(name, copies, tips, anchors.get(version, ()))
         yield from picks
-        if not (found or certain or known):
+        if not (is_verified or previous_verified or previous_anchors):
             yield from (
                 Pick(row.position, version, row.number, verified=False)
                 for row, event_type in copies
                 if event_type is not None and row.chain is not None and _is_plausible(row)
             )
-        expected = version + 1
-        certain = found
+        next_version = version + 1
+        previous_verified = is_verified
 
 
 def _step(

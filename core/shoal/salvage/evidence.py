@@ -1,4 +1,13 @@
-"""Collects what is left of one store in a scratch database, so that memory does not limit the size of the store."""
+"""Collects what is left of one store in a scratch database, so that memory does not limit the size of the store.
+
+A *tree* is a table or an index of the damaged file, and a *gap* is a place where it may lack rows. A tree without gaps
+is *whole*. `Evidence.read` walks each tree, notes the indexes that lack some of the events found, and then searches the
+pages that no tree leads to. Rows from backups and the journal come later, through `add`.
+
+A row may thus be found several times, in different states. The copies are kept side by side, with their `source` (see
+`FoundIn`), and other modules choose among them. A row with a digest is checked as it is added, and `mended` repairs a
+single flipped bit. Events are added unchecked, because their hashes depend on the events before them.
+"""
 
 from __future__ import annotations
 
@@ -123,7 +132,11 @@ _LACKS_ROWS: Final = "it lacks rows, so a page is outdated"
 
 
 class FoundIn(IntEnum):
-    """Where a row was found, best first. Rows up to ORPHAN are taken to be in use in the damaged file."""
+    """Where a row was found, best first. Rows up to ORPHAN are taken to be in use in the damaged file.
+
+    A DOUBTFUL row is on a page of its tree, but unlisted or out of order. An ORPHAN is on a page that no tree leads to.
+    A FREE row is on a page that is no longer in use, so it may have been changed or deleted since.
+    """
 
     TREE = 0
     DOUBTFUL = 1

@@ -2,6 +2,16 @@
 
 The SQL works on the scratch tables that `shoal.salvage.evidence` describes. Above all, `candidate` has every copy of an
 event that was found, and `kept` has the events of the new store. A kept event without a candidate is lost.
+
+`of_file` and `of_backups` first collect the copies. `_decide` then takes these steps, and the roll-ups are chosen last:
+
+1. It checks the hash chains, and decides where each stream begins and ends.
+2. It finds the store's last position. The meta table *states* one, but may be lost or outdated. Each version of a
+   stream took one position, so the last one can also be *counted*. If that count falls short, some heads are not known.
+3. It gives each lost event a position, for its placeholder.
+4. It finds the log entry after which the journal must be replayed.
+5. It fills gaps from the folders of backups to which the node no longer writes.
+6. It records in `losses` what is lost or in doubt.
 """
 
 from __future__ import annotations
@@ -89,10 +99,10 @@ class Examination:
             source = FoundIn.TREE
             if table == "snapshot" and has_secrets(row[0]):
                 # A backup leaves secrets out, but the file or the journal may have them.
-                own = documents.get((row[0], row[1]))
+                row_with_secrets = documents.get((row[0], row[1]))
                 source = FoundIn.BACKUP
-                if own is not None and own[_SNAPSHOT_DATA] == row[_SNAPSHOT_DATA]:
-                    whole = (*row[: _SNAPSHOT_METADATA.start], *own[_SNAPSHOT_METADATA])
+                if row_with_secrets is not None and row_with_secrets[_SNAPSHOT_DATA] == row[_SNAPSHOT_DATA]:
+                    whole = (*row[: _SNAPSHOT_METADATA.start], *row_with_secrets[_SNAPSHOT_METADATA])
                     self.evidence.add(table, FoundIn.TREE, (*whole, row_digest(whole)))
             if not self.evidence.add(table, source, row):
                 self.losses.report.dropped.append(f"A row of the table {table} is altered in the backup.")
@@ -303,16 +313,20 @@ class Examination:
         return end
 
     def _find_start(self, meta: dict[str, Any] | None, reached: Reached | None, *, heads_known: bool) -> None:
+        """Set `settings` and `start`. If the meta table is lost or outdated, the file's last entry must be inferred.
+
+        `reached` is the last of the journal's appends that has left a trace in the file, if any has.
+        """
         directory = self._directory
         report = self.losses.report
         end = self.state.position
-        index = int((meta or {}).get("applied_index", self._store.created_index - 1))
+        meta_index = int((meta or {}).get("applied_index", self._store.created_index - 1))
         is_meta_current = meta is not None and meta.get("position") == self.state.position
         self.settings = {key: value for key, value in (meta or {}).items() if key in _SETTINGS}
         if is_meta_current:
-            self.start = Start(after=index, meta_after=index, heads_known=heads_known)
+            self.start = Start(after=meta_index, meta_after=meta_index, heads_known=heads_known)
             return
-        if meta is None or not directory.covers(index):
+        if meta is None or not directory.covers(meta_index):
             self.settings.pop("policies", None)  # an outdated policy could remove events that must stay
             self.settings.pop("roll_up_ms", None)
             report.dropped.append(
@@ -322,17 +336,17 @@ class Examination:
         if reached is not None:
             after, exact = self._entry_at_end(reached)
         elif whole("event"):  # so the journal's appends, which left no trace, are all still to come
-            after = max(index, directory.journal.first_index - 1)
+            after = max(meta_index, directory.journal.first_index - 1)
             exact = True
         elif heads_known and whole("stream") and end and directory.catalog_index:
             after = directory.catalog_index
             exact = False
         else:  # the replay then reports the entries that are not in the journal as lost
-            after = index
+            after = meta_index
             exact = False
         self.start = Start(
             after=after,
-            meta_after=index,
+            meta_after=meta_index,
             probably=directory.catalog_index,
             heads_known=heads_known,
             exact=exact,

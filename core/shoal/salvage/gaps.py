@@ -1,4 +1,16 @@
-"""Finds a position for each lost event, and the positions whose events belonged to unknown streams."""
+"""Finds a position for each lost event, and the positions whose events belonged to unknown streams.
+
+The SQL works on scratch tables. `kept` has the events of the new store, and a position that it lacks is *free*.
+`by_stream`, `by_id` and `by_type` have what is left of the damaged file's indexes. `guess` holds a trial placement.
+
+A *run* is a range of missing versions of one stream. If versions 3 and 6 are kept at positions 10 and 20, the run of
+versions 4 and 5 needs two free positions between these. The caller takes two steps:
+
+1. `place_lost_versions` takes the positions of each run from the indexes. Where they do not tell, it guesses from ever
+   larger pools of free positions: those that an index lists, then also those in damaged parts of the event table, and
+   then all. If even that fails, it moves the store's end.
+2. `place_lost_positions` gives the stream `$lost` the remaining free positions, unless a removal explains them.
+"""
 
 from __future__ import annotations
 
@@ -72,11 +84,11 @@ class Gaps:
 
     def _guess_with_later_end(self) -> None:
         """Raise `end` until the runs fit. If they need more positions than are free, the log was longer than known."""
-        known = self.end
-        enough = self._one("SELECT total(last - first + 1) FROM run WHERE before > ?", known)
-        while self.end < known + enough:
-            self.end += max(1, self.end - known)
-            self._execute("UPDATE run SET before = ? WHERE before > ?", (self.end + 1, known))
+        known_end = self.end
+        most_added = self._one("SELECT total(last - first + 1) FROM run WHERE before > ?", known_end)
+        while self.end < known_end + most_added:
+            self.end += max(1, self.end - known_end)
+            self._execute("UPDATE run SET before = ? WHERE before > ?", (self.end + 1, known_end))
             if self._guess(self._free(), hinted=False):
                 return
         raise StorageError(
@@ -98,6 +110,7 @@ class Gaps:
             yield _Run(self.end + 1, stream, last, expected, after)
 
     def _from_versions(self, before: int, stream: int, last: int, first: int, after: int) -> None:
+        """Place those versions of a run whose positions the index by stream still has."""
         sql = (
             "SELECT version, position FROM by_stream x WHERE stream = ? AND version BETWEEN ? AND ? "
             "AND NOT EXISTS (SELECT 1 FROM kept WHERE position = x.position) AND (EXISTS (SELECT 1 FROM by_id "
@@ -113,6 +126,7 @@ class Gaps:
                 after = position
 
     def _from_ids(self, before: int, stream: int, last: int, first: int, after: int) -> None:
+        """Place a whole run, if the index of ids gives its stream exactly as many free positions as the run needs."""
         sql = (
             "SELECT DISTINCT position FROM by_id x WHERE stream = ? AND position > ? AND position < ? "
             "AND NOT EXISTS (SELECT 1 FROM kept WHERE position = x.position) ORDER BY position"
@@ -267,6 +281,7 @@ class Gaps:
         self._execute("UPDATE stream SET version = ?, tombstoned = 0 WHERE id = ?", (version, stream))
 
     def _unexplained(self) -> Iterator[int]:
+        """Yield the free positions that no delete or cut of a known stream accounts for."""
         if not self._one("SELECT 1 FROM stream WHERE visible_from OR tombstoned"):
             yield from self._free()
             return

@@ -2,6 +2,11 @@
 
 An entry does not say which positions it got, but its event ids do. The match yields copies of events whose rows are
 destroyed, and shows how far the file had come if its meta table is lost.
+
+`Matcher` looks up each event of the journal by its id, in the scratch tables `candidate` (the copies of rows) and
+`by_id` (the index of ids). An event that is not found was either destroyed or refused, and its neighbours tell which.
+If the journal has A, B, C and D, and A and D are at positions 7 and 10, then B and C were at 8 and 9. If D is at 9, one
+of the two was refused, and neither is added.
 """
 
 from __future__ import annotations
@@ -129,6 +134,11 @@ class Matcher:
                 self._add(logged, position)
 
     def _add(self, logged: Logged, position: int) -> None:
+        """Add a copy of the event at `position`, unless a row there has its content.
+
+        The journal has neither its version nor its final timestamp, so these are inferred from the index and the events
+        before it.
+        """
         evidence = self._evidence
         event = logged.event
         stream = self._names.id_of(logged.stream_id)
@@ -157,8 +167,8 @@ class Matcher:
         version = one("SELECT version FROM by_stream WHERE position = ? AND +stream = ?", position, stream)
         if version is not None:
             return int(version)
-        before = self._versions.get(stream)
-        if before is None:
+        previous_version = self._versions.get(stream)
+        if previous_version is None:
             sql = "SELECT version FROM candidate WHERE stream = ? AND +position < ? ORDER BY version DESC"
-            before = one(sql, stream, position)
-        return 0 if before is None else before + 1
+            previous_version = one(sql, stream, position)
+        return 0 if previous_version is None else previous_version + 1

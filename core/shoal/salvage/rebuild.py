@@ -1,4 +1,13 @@
-"""Writes the new file of a store from the evidence, through the same code that a node uses for appends."""
+"""Writes the new file of a store from the evidence, through the same code that a node uses for appends.
+
+Two databases are involved, and both have a table `stream`. `self._evidence.execute` reads the scratch database, and
+`self._execute` works on the new file. In the scratch database, `kept` lists the events to write. Each refers to the
+chosen copy of its row in `candidate`, or to none if it is lost and gets a placeholder.
+
+The streams are written first, with their final heads. The events follow in the order of their positions, which computes
+their hashes and indexes again. The other tables come last, without the rows that belong to something deleted. Of
+several copies of such a row, the best is inserted first, and the others are ignored.
+"""
 
 from __future__ import annotations
 
@@ -78,8 +87,8 @@ class Rebuilder:
         for number, name, version, visible_from, tombstoned, chain, deletion in self._evidence.execute(sql):
             head = (name, version, visible_from, tombstoned, chain)
             # SQLite chooses a new id in place of None. Negative ids come last, so that theirs take none that is needed.
-            own = number if 0 < number < 2**31 else None
-            self._execute("INSERT INTO stream VALUES (?,?,?,?,?,?,?)", (own, *head, stream_digest(*head)))
+            row_id = number if 0 < number < 2**31 else None
+            self._execute("INSERT INTO stream VALUES (?,?,?,?,?,?,?)", (row_id, *head, stream_digest(*head)))
             if deletion is not None:
                 removal = msgspec.msgpack.decode(deletion, type=Deletion)
                 save_deletion(
@@ -93,21 +102,25 @@ class Rebuilder:
         for position, version, verified, name, last, visible_from, first, *fields in self._evidence.execute(
             _EVENTS
         ):
-            found = Candidate.of(fields)
+            candidate = Candidate.of(fields)
             row: Row = placeholder(name, version, position, epoch_us or 0)
             own_id = False
             reading_us = row[EPOCH_US]
             # Without a candidate, the event is lost. Its placeholder has the time of the last verified event before it,
             # or else that of the first one.
             if fields[0] is not None:
-                stored: Any = (*found.hashed(name, self._type_name(found.type) or ""), 0, found.occurred_us)
+                stored: Any = (
+                    *candidate.hashed(name, self._type_name(candidate.type) or ""),
+                    0,
+                    candidate.occurred_us,
+                )
                 row = (name, version, *stored[2:])
-                own_id = bool(found.own_id)
-                reading_us = found.reading
-                epoch_us = found.epoch_us if verified else epoch_us
+                own_id = bool(candidate.own_id)
+                reading_us = candidate.reading
+                epoch_us = candidate.epoch_us if verified else epoch_us
             if version >= first:
                 yield RowsAppended([row], [own_id], [(name, Head(last, visible_from))], reading_us)
-            elif fields[0] is not None and found.source <= FoundIn.ORPHAN and not is_lost(row):
+            elif fields[0] is not None and candidate.source <= FoundIn.ORPHAN and not is_lost(row):
                 self._remember_id(row)
 
     def _remember_id(self, row: Row) -> None:
@@ -115,8 +128,10 @@ class Rebuilder:
         name, version, position, event_id, event_type = row[:5]
         head = queries.head(self._connection, name)
         if head is not None and head.deletion is not None and version >= head.deletion.known_from:
-            cut = version >= head.recreated_from
-            stored = (position, stored_digest((event_type, *row[DATA:-2], row[-1]))) if cut else (None, None)
+            was_cut = version >= head.recreated_from
+            stored = (
+                (position, stored_digest((event_type, *row[DATA:-2], row[-1]))) if was_cut else (None, None)
+            )
             self._store.db.begin()
             self._execute(
                 "INSERT OR REPLACE INTO deleted_id SELECT id, ?, ?, ?, ? FROM stream WHERE name = ?",
@@ -181,6 +196,7 @@ class Rebuilder:
             tick()
 
     def _write_removed(self, end: int) -> None:
+        """Write the ids and the last positions of removed events, and adjust the sizes of their streams."""
         for _, values in self._evidence.others("deleted_id"):
             sql = "SELECT 1 FROM deletion WHERE stream = ? AND version >= ?"
             if self._execute(sql, (values[0], values[2])).fetchall():

@@ -2,6 +2,19 @@
 
 An entry holds commands, not their outcomes. Where an outcome depended on something that is lost, the command is
 accepted, because its events may have been acknowledged, and the doubt is recorded.
+
+For each command, `_adapted` first relaxes the checks that a loss could make fail. The node's state machine then decides
+the command against `_View`, and the change is written to the new file. At the end, the deletes and cuts are repeated
+that the damaged file shows, but whose entries are lost. A *cut* removes a stream's oldest events.
+
+- The replay is *shifted* once entries are missing, or if its start is not exact. Later events may then get other
+  versions and positions than they had, and are reported as unverified.
+- An append is *doubted* if it is stored now, but may originally have been refused.
+- A lost version is *vacated* if a first replay has removed it, and its guessed position was then given to `$lost`. It
+  has no row in the second replay.
+
+For example, entries are missing, and the next append expects version 7 of a stream that ends at 5. Its sender must have
+seen versions 6 and 7, so they get placeholders, and the append is stored.
 """
 
 from __future__ import annotations
@@ -198,8 +211,8 @@ class Replayer:
         for name, visible_from, tombstoned, recreated_from in chain(shown, vacated):
             head = self._view.head(name) or Head(-1)
             end = head.version + 1
-            before = min(visible_from, self._first_unsure.get(name, end))
-            if head.tombstoned or not (tombstoned or before > head.visible_from):
+            first_kept = min(visible_from, self._first_unsure.get(name, end))
+            if head.tombstoned or not (tombstoned or first_kept > head.visible_from):
                 continue
             repeated.append(name)
             if self._interval_of(name):
@@ -209,7 +222,9 @@ class Replayer:
                     [StreamDeleted(name, Head(head.version, end, tombstoned=True))], self._store.state
                 )
             else:
-                self._remove(name, head, before, max(head.recreated_from, min(recreated_from, before)))
+                self._remove(
+                    name, head, first_kept, max(head.recreated_from, min(recreated_from, first_kept))
+                )
         if repeated:
             self._losses.new_history = True
             self._losses.report.unknown.append(
@@ -235,8 +250,8 @@ class Replayer:
             if before > version:  # A cut leaves an event, so a later one is lost.
                 self._lose(stream_id, 1)
                 version += 1
-        after = Head(version, before, deletion=Deletion(0, 0, before, recreated_from, 0))
-        self._cut(StreamCut(stream_id, after, removed))
+        new_head = Head(version, before, deletion=Deletion(0, 0, before, recreated_from, 0))
+        self._cut(StreamCut(stream_id, new_head, removed))
         sql = "DELETE FROM snapshot WHERE stream = ? AND version < ?"
         store.connection.execute(sql, (stream_id, recreated_from))
 

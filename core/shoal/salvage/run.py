@@ -1,4 +1,17 @@
-"""The entry point of a salvage. All functions do blocking I/O. See docs/design/salvage.md."""
+"""The entry point of a salvage. All functions do blocking I/O. See docs/design/salvage.md.
+
+`salvage` takes these steps:
+
+1. It locks the damaged directory, and marks the target as incomplete, so that no node starts on either.
+2. `_survey` finds the stores and their backups, and fills gaps in the journal from the backups' rounds. If no store can
+   be read, a backup takes the place of the directory.
+3. `_fill` writes a new file for each store, and carries over the tokens and the small files. It then marks each store's
+   file with the node's identity and verifies it, and writes the catalogue and a new journal.
+4. It removes the target's mark, and returns the report.
+
+The result is always a single node. It keeps its identity only if it was a single node before. It keeps its history id
+only if, in addition, every position is known to mean the same event as before.
+"""
 
 from __future__ import annotations
 
@@ -72,9 +85,9 @@ def role_of(damaged: Config) -> Role:
 def replaceable_node(config: Config) -> Identity | None:
     """Return the identity of a node whose data a restore may replace, if it has one. Raises InvalidRequest."""
     has_store = any((config.data_dir / name).is_dir() for name in ("db", "journal"))
-    found = DamagedDirectory(config, open_source) if has_store else None
-    require_replaceable(config, "single" if found is None else found.role)
-    return None if found is None else found.identity
+    directory = DamagedDirectory(config, open_source) if has_store else None
+    require_replaceable(config, "single" if directory is None else directory.role)
+    return None if directory is None else directory.identity
 
 
 def mark_incomplete(damaged: Config, target: Config, files: Files) -> None:
@@ -151,29 +164,31 @@ def _survey(
     stores = directory.stores()
     identity = directory.identity
     history = None if identity is None else history_id(directory.configuration, identity.cluster_id, 0)
-    found = open_backups(directory, history, paths, own_dir, progress)
-    given = found.backups
-    rounds = found.rounds
+    given = open_backups(directory, history, paths, own_dir, progress)
+    backups = given.backups
+    rounds = given.rounds
     if not stores and (identity is None or not directory.knows_stores):
-        if given:
-            newest = stand_in(given)
+        if backups:
+            newest = stand_in(backups)
             directory.replace_by_backup(newest.index, newest.level, dict([*newest.stores]))
         elif history := next((name for name, files in rounds.items() if files), None):
             directory.replace_by_backup(0, LATEST_LEVEL, {})
         else:
             raise StorageError(f"no store can be read in {directory.path}: pass a full backup with --backup")
     elif history is None:
-        recognise(given, stores)
-    own = [each for each in given if each.same_history]
-    after = min(directory.catalog_index, max((each.index for each in own if stores), default=MAX_VERSION))
+        recognise(backups, stores)
+    same_history = [each for each in backups if each.same_history]
+    after = min(
+        directory.catalog_index, max((each.index for each in same_history if stores), default=MAX_VERSION)
+    )
     for name, files in rounds.items():
-        if name == history or any(each.is_of(name) for each in own):
+        if name == history or any(each.is_of(name) for each in same_history):
             progress("reading the rounds", 0, 1)
             directory.journal.add_rounds(files, after)
     if directory.is_replaced or directory.journal.last_from_rounds:
         stores = directory.stores()
-        found.notes.append("Backups hold no tokens, passwords or keys: set those again that are missing.")
-    return stores, found, max(own, key=lambda each: each.whole).history if own else history
+        given.notes.append("Backups hold no tokens, passwords or keys: set those again that are missing.")
+    return stores, given, max(same_history, key=lambda each: each.whole).history if same_history else history
 
 
 def _fill(
@@ -186,16 +201,20 @@ def _fill(
     progress: Progress,
 ) -> Report:
     layout = layout_of(target)
-    before = _level_of(directory, stores)
+    former_level = _level_of(directory, stores)
     backups = given.backups
     with closing(EarlierFolders(given.earlier, layout, dependencies, progress)) as earlier_folders:
-        writer = StoreSalvage(directory, backups, earlier_folders, layout, before, dependencies, progress)
+        writer = StoreSalvage(
+            directory, backups, earlier_folders, layout, former_level, dependencies, progress
+        )
         losses = [writer.salvage(store) for store in stores]
     for backup in backups:
         backup.require_related()
     # Only a node that was its cluster's sole member keeps its identity.
-    own = directory.identity if directory.role == "single" and directory.configuration.members else None
-    identity = own or new_identity(target, dependencies.entropy)
+    kept_identity = (
+        directory.identity if directory.role == "single" and directory.configuration.members else None
+    )
+    identity = kept_identity or new_identity(target, dependencies.entropy)
     reached = max(directory.catalog_index, *(each.applied_index for each in stores), 0)
     reached = max([reached, *(each.index for each in backups if each.same_history)])
     # A backup that names its own history as an origin was made after a salvage that kept the history.
@@ -206,14 +225,14 @@ def _fill(
     report = Report(
         identity.cluster_id,
         identity.node_id,
-        own is not None,
-        before,
-        max(before, PLACEHOLDERS) if writer.has_placeholders else before,
-        own is None or bool(unknown) or any(each.new_history for each in losses),
-        carry_tokens(directory, target.data_dir, same_node=own is not None),
+        kept_identity is not None,
+        former_level,
+        max(former_level, PLACEHOLDERS) if writer.has_placeholders else former_level,
+        kept_identity is None or bool(unknown) or any(each.new_history for each in losses),
+        carry_tokens(directory, target.data_dir, same_node=kept_identity is not None),
         [each.report for each in losses],
         unknown,
-        carry_files(directory, target.data_dir, same_node=own is not None) + earlier_folders.notes,
+        carry_files(directory, target.data_dir, same_node=kept_identity is not None) + earlier_folders.notes,
     )
     if directory.journal.problems:
         report.notes.append(f"The journal is damaged: {listed(directory.journal.problems)}.")
@@ -223,7 +242,7 @@ def _fill(
         )
     # One index is left out, so that no earlier backup seems to lead up to the new journal.
     index = max(reached, directory.journal.last_index) + 1
-    members = directory.configuration if own else Configuration()
+    members = directory.configuration if kept_identity else Configuration()
     configuration = msgspec.structs.replace(members, feature_level=report.level)
     state = TransferState(index, _last_term(directory, stores), configuration, index, ())
     meta: dict[str, bytes | int | str] = {}
@@ -233,9 +252,9 @@ def _fill(
         meta[RECHAINED] = index
     if report.level >= ROLL_UPS:
         meta[SALVAGED] = index
-    for store, saved in zip(stores, report.stores, strict=True):
+    for store, store_report in zip(stores, report.stores, strict=True):
         _seal(writer.path_of(store), identity, state, dependencies, meta)
-        _verify(writer.path_of(store), saved, dependencies, progress)
+        _verify(writer.path_of(store), store_report, dependencies, progress)
     rows = [(store.name, store.created_index) for store in stores]
     meta |= {
         STORES_DIGEST: row_digest(rows),
@@ -243,8 +262,10 @@ def _fill(
         "configuration_index": index,
     }
     if history:
-        earlier = {k: v for each in backups if each.same_history for k, v in each.file.head.origins.items()}
-        meta |= with_origins(directory.catalog or {}, earlier | {history: index - 1})
+        backup_origins = {
+            k: v for each in backups if each.same_history for k, v in each.file.head.origins.items()
+        }
+        meta |= with_origins(directory.catalog or {}, backup_origins | {history: index - 1})
         meta[RESTORED_FROM] = history
     if report.tokens == "kept" and directory.shared_tokens.index:
         meta[TOKENS] = encode_shared(directory.shared_tokens)
@@ -282,29 +303,29 @@ def _last_term(directory: DamagedDirectory, stores: Sequence[DamagedStore]) -> i
 
 def _unknown(directory: DamagedDirectory, reached: int, *, was_continued: bool) -> list[str]:
     """Return what may be lost outside any one store. `reached` is the last entry that a database or backup has."""
-    found = []
+    sentences = []
     journal = directory.journal
     if directory.is_replaced:
-        found.append(
+        sentences.append(
             "Only backups were read. Any appends and deletes after their last readable part are lost."
         )
     elif was_continued:
-        found.append(
+        sentences.append(
             "A node has run on an earlier salvage of this directory, and what it stored after its last backup is "
             "missing here. To keep that, salvage that node's directory instead."
         )
     elif directory.end_may_be_lost or journal.last_index < reached:
-        found.append(
+        sentences.append(
             f"The end of the journal cannot be read. Any appends and deletes after entry "
             f"{max(reached, journal.last_index)} are lost."
         )
     if directory.vanished:
-        found.append(
+        sentences.append(
             "The catalogue is outdated, and these stores have no file, so they count as dropped: "
             f"{listed(directory.vanished)}."
         )
     if directory.role != "single":
-        found.append(
+        sentences.append(
             "The other nodes may have later events, and may have discarded the last entries of this one."
         )
     if (
@@ -312,8 +333,8 @@ def _unknown(directory: DamagedDirectory, reached: int, *, was_continued: bool) 
         and not directory.knows_stores
         and any(gap.stop > directory.catalog_index + 1 for gap in journal.missing)
     ):
-        found.append("A store may have been created or dropped in the lost entries of the journal.")
-    return found
+        sentences.append("A store may have been created or dropped in the lost entries of the journal.")
+    return sentences
 
 
 def _seal(
@@ -342,19 +363,19 @@ def _seal(
 
 
 def _verify(path: Path, store: StoreReport, dependencies: Dependencies, progress: Progress) -> None:
-    found = Verification()
+    verification = Verification()
     step = f"verifying {store.name}"
     total = store.events + store.lost_events
     progress(step, 0, total)
     verify_file(
         path,
         store.name,
-        found,
+        verification,
         progress=lambda _, done: progress(step, min(done, total), total),
         vfs=dependencies.vfs,
     )
-    if not found.ok:
-        problem = found.problems[0]
+    if not verification.ok:
+        problem = verification.problems[0]
         raise StorageError(
             f"the new store failed verification ({problem.where}: {problem.what}). Salvage to another disk. If that "
             "fails too, it is a defect in shoal: please report it, and keep the damaged directory"

@@ -2,6 +2,19 @@
 
 The format is described in sections 1.6 and 2.1 of https://www.sqlite.org/fileformat2.html. shoal's files have no
 reserved bytes in their pages, and their text is UTF-8.
+
+A page has a header, then a two-byte pointer to each *cell*, then unused space, and the cells at its end. Between the
+cells lie *freeblocks*, which form a linked list, and *fragments* of up to three bytes, which the header only counts. A
+cell has, in this order:
+
+- the number of a child page, if its own page is an inner one;
+- the size of its payload, except on the inner pages of a table, which have no payloads;
+- a rowid, if it belongs to a table;
+- as much of the payload as stays on the page, and the number of the first overflow page if there is more.
+
+The payload is a *record*: a header with one *serial type* for each column, and then the values. Serial type 0 is NULL,
+1 to 6 are integers, 7 is a float, and 8 and 9 are the constants 0 and 1. From 12 on, even types are blobs and odd ones
+are texts, of `(type - 12) // 2` bytes. Many records have the same header, so `Shape` caches a `_Plan` for each.
 """
 
 from __future__ import annotations
@@ -74,11 +87,13 @@ def cell_at(data: bytes, start: int, kind: int) -> Cell | None:
             at = at + 4
         if kind != TABLE_INNER:
             size, at = _varint(data, at)
+        # The page types of tables are the odd ones. A rowid is a signed number of 64 bits.
         if kind & 1:
             rowid, at = _varint(data, at)
             rowid -= rowid >> 63 << 64
     except IndexError:
         return None
+    # The file format prescribes these formulas for how much of a payload stays on the page.
     most = usable - 35 if kind == TABLE_LEAF else (usable - 12) * 64 // 255 - 23
     if size <= most:
         end = max(at + size, start + 4)
@@ -123,7 +138,11 @@ def _freeblocks(data: bytes, at: int) -> Iterator[tuple[int, int]]:
 
 
 class _Plan(NamedTuple):
-    """How to decode the records that have one particular header."""
+    """How to decode the records that have one particular header.
+
+    `body` unpacks a whole record, and `formats` has its parts. The other fields list the columns that need more work:
+    constants, which take no bytes, integers of 3 or 6 bytes, for which `struct` has no format, and texts.
+    """
 
     body: struct.Struct
     formats: list[str]

@@ -3,6 +3,17 @@
 No content of a file makes this reader raise, loop, or hold more than one row and a few bytes for each page. It finds
 damage to the structure. It cannot see a changed byte inside a value, or an outdated page whose keys are plausible:
 the caller must check rows against their hashes, and tables against their indexes.
+
+A *tree* is a table or an index, and its *shape* is the types that its columns allow. A file is read in three stages:
+
+1. Opening finds the root page of each tree. The file's schema may be damaged, so it is compared with the *layouts*: the
+   root pages that shoal's migrations are known to produce.
+2. `walk` descends from a root. Each page gets from its parent the range in which its keys must lie. Where a page or a
+   row is unusable, the walk yields a `Gap` with the range of keys that may be missing, and continues.
+3. `strays` reads the pages that no walk has reached, and assigns their rows to the trees whose shapes fit best.
+
+In a file with auto-vacuum, SQLite's *pointer map* gives the use and the parent of each page. It serves as a second
+opinion on which pages are roots or free, and on the tree that a stray page belongs to.
 """
 
 from __future__ import annotations
@@ -247,6 +258,8 @@ class SqliteFile:
     def _descend(
         self, walk: _Walk, number: int, after: Values | None, before: Values | None, level: int
     ) -> Iterator[Found | Gap]:
+        """Yield the rows and gaps in and below page `number`, whose keys must lie between `after` and `before`."""
+        # This gap also carries the page's number and range of keys to the methods that read an intact page.
         gap = Gap(walk.trees[0], number, after, before, "the page cannot be read")
         data = self._pager.page(number)
         if data is None:

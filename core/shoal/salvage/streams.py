@@ -2,6 +2,18 @@
 
 A stream's version, its first readable version and its tombstone only ever advance, so the highest value in any copy
 counts. Where the current row of a stream is lost, its events are kept only if other tables rule out a delete.
+
+The SQL works on scratch tables. `head`, `deletion` and `candidate` have every copy that was found of the streams' rows,
+of the records of their removals, and of events. `by_stream`, `by_id` and `by_type` have the entries of the indexes. A
+*tree* is a table or an index of the damaged file, and is *whole* if no damage was noticed in it. Even then, one of its
+pages may be *stale*: valid, but outdated. `Streams.decide` takes these steps:
+
+1. `_follow` checks each stream's hash chain, and puts the usable events into `kept`.
+2. `_find_stale_pages` notes the pages with a head that is behind the stream's events or deletions.
+3. `_merge` combines the copies of each head. The result is *certain* if the stream's current row is among them.
+4. `_rule_out_deletes` *withholds* the events that may have been deleted. They lose their candidate in `kept`, and so
+   become placeholders.
+5. `_store` writes the stream to the table `stream`.
 """
 
 from __future__ import annotations
@@ -293,9 +305,11 @@ class Streams:
         return int(max(start, first - earlier))
 
     def _first_confirmed(self, stream: _Stream) -> tuple[int, int, int]:
-        """Return the first readable version that one tree has, that two have, and how many deny earlier ones.
+        """Return three numbers that say where the event table and its three indexes see the stream begin.
 
-        One tree is not enough, because an outdated page still has the events that were deleted since.
+        These are the first readable version that any tree has, the first that a second tree confirms, and the number of
+        fully readable trees that have nothing before the latter. One tree is not enough, because an outdated page still
+        has the events that were deleted since.
         """
         firsts = {}
         for tree in EVENT_TREES:
@@ -318,10 +332,12 @@ class Streams:
         if stream.visible_from >= end:
             return
         first = self._first_trace(stream)
-        witnesses = sum(map(whole, ("event", "event_by_stream", "event_by_id")))
-        gone = first > stream.visible_from and witnesses > 1
-        pending = not whole("reclaim") or self._one("SELECT 1 FROM reclaim WHERE stream = ?", stream.number)
-        if gone:
+        whole_trees = sum(map(whole, ("event", "event_by_stream", "event_by_id")))
+        has_vanished = first > stream.visible_from and whole_trees > 1
+        may_await_removal = not whole("reclaim") or self._one(
+            "SELECT 1 FROM reclaim WHERE stream = ?", stream.number
+        )
+        if has_vanished:
             self.findings.vanished.append(stream.name)
             stream.visible_from = first
             stream.certain = False
@@ -331,8 +347,8 @@ class Streams:
         denied = denials > 1
         if stream.certain:
             # Even a row that looks current may be outdated, so events that two readable trees deny are withheld.
-            safe_from = confirmed if denied else first if witnesses else stream.visible_from
-        elif pending or not self._records_deletes(stream):
+            safe_from = confirmed if denied else first if whole_trees else stream.visible_from
+        elif may_await_removal or not self._records_deletes(stream):
             safe_from = end
         else:
             # If the stream is not deleted forever, the table `deletion` can stand in for the second tree.
@@ -380,15 +396,15 @@ class Streams:
     def _deletion_of(self, stream: _Stream) -> tuple[bytes, Deletion]:
         """Return the hash of the last removed event, and the record of its removal."""
         last = stream.visible_from - 1
-        found = self._deletions(stream.number)
-        if found and found[0][0] == last:
-            return found[0][1], Deletion(*found[0][2:])
+        deletions = self._deletions(stream.number)
+        if deletions and deletions[0][0] == last:
+            return deletions[0][1], Deletion(*deletions[0][2:])
         sql = (
             "SELECT chain FROM candidate WHERE stream = ? AND version = ? AND chain NOT NULL ORDER BY source"
         )
         chain = self._one(sql, stream.number, last)
         if (
-            not found and chain is not None and self._evidence.is_whole("deletion")
+            not deletions and chain is not None and self._evidence.is_whole("deletion")
         ):  # deleted at feature level 1
             return chain, Deletion(_NEVER, _NEVER, 0)
         if last == stream.version:
@@ -396,5 +412,7 @@ class Streams:
         # Take it for a cut, so that an aggregate is refused rather than computed from a part of its events.
         self.findings.without_deletion.append(stream.name)
         # Column 5 is `life_from`. A delete leaves it empty, because the next life begins right after its version.
-        recreated_from = (found[0][0] + 1 if found[0][5] is None else found[0][5]) if found else 0
+        recreated_from = (
+            (deletions[0][0] + 1 if deletions[0][5] is None else deletions[0][5]) if deletions else 0
+        )
         return chain or GENESIS, Deletion(0, 0, stream.visible_from, recreated_from, 0)

@@ -1,4 +1,16 @@
-"""Finds out what a field is from its name, with the table of well-known names."""
+"""Finds out what a field is from its name, with the table of well-known names.
+
+`guess` takes three steps:
+
+1. It chooses the name to look up. That is usually the field's path. A field that is just called `value` goes by its
+   event type, or else by the end of its stream's id.
+2. `_by_name` looks for the whole name in the table, and then for its parts. For example, `temperature_c` is a
+   temperature in °C, `power_l1` is one channel of power, and `boiler_temperature` is judged by its last word.
+3. The stream's publisher and its other fields may add a unit, or show that the field is a *diagnostic*, which is about
+   the sensor itself.
+
+A field's *rank* orders it for display, lowest first. From `table.DIAGNOSTIC` on, it also marks a diagnostic.
+"""
 
 from __future__ import annotations
 
@@ -52,24 +64,24 @@ def guess(field: LatestField, stream: Surroundings) -> Guess:
     kind = "binary" if field.kind == "number" and field.value in {0, 1} else field.kind
     steps = tuple(field_path(field.field, "field"))
     if (own_steps := sensors_own_path(steps, stream.values)) is None:
-        found = _by_name(steps, kind)
-        return found._replace(known=found.known._replace(rank=table.ENVELOPE))
+        guessed = _by_name(steps, kind)
+        return guessed._replace(known=guessed.known._replace(rank=table.ENVELOPE))
     if field.field == _SIGNAL_K:
-        found = _by_name((last_name(stream.stream_id).rpartition(".")[2] or BARE,), kind)
+        guessed = _by_name((last_name(stream.stream_id).rpartition(".")[2] or BARE,), kind)
     elif field.field != BARE:
-        found = _by_name(own_steps, kind)
-    elif (found := _by_name((field.type,), kind)).known.rank >= table.NUMBER:
-        found = _by_name((last_name(stream.stream_id) or BARE,), kind)
-        if "/" not in stream.stream_id and not found.is_exact:
-            found = _by_name(steps, kind)
+        guessed = _by_name(own_steps, kind)
+    elif (guessed := _by_name((field.type,), kind)).known.rank >= table.NUMBER:
+        guessed = _by_name((last_name(stream.stream_id) or BARE,), kind)
+        if "/" not in stream.stream_id and not guessed.is_exact:
+            guessed = _by_name(steps, kind)
     # Shelly names the component either in the topic or in the message.
     components = (stream.topic.part, *steps[:-1])
-    known = found.known._replace(unit=found.known.unit or _unit(found.key, field, stream, components))
-    if _is_diagnostic(found, field, stream, components):
+    known = guessed.known._replace(unit=guessed.known.unit or _unit(guessed.key, field, stream, components))
+    if _is_diagnostic(guessed, field, stream, components):
         known = known._replace(rank=max(known.rank, table.DIAGNOSTIC + 20))
-    elif found.key == "gas" and field.kind == "number" and stream.topic.publisher == "zigbee2mqtt":
+    elif guessed.key == "gas" and field.kind == "number" and stream.topic.publisher == "zigbee2mqtt":
         known = table.CLASSES_OF_NUMBERS["gas"]
-    return found._replace(known=known)
+    return guessed._replace(known=known)
 
 
 def hazard_named(name: str) -> table.Hazard | None:
@@ -122,8 +134,8 @@ def _by_name(steps: tuple[str, ...], kind: str) -> Guess:
     if any(len(each) > 1 or int(each) >= _LISTED_ITEMS for each in items):
         known = known._replace(rank=max(known.rank, table.MINOR))
     # An unknown name, such as `x` or `total`, means little without the key of its object.
-    own = names[-1:] if is_exact else [each for each in names if each != "params"][-2:] or names
-    label = known.label or readable(" ".join(map(_words, own))).strip() or "Value"
+    label_names = names[-1:] if is_exact else [each for each in names if each != "params"][-2:] or names
+    label = known.label or readable(" ".join(map(_words, label_names))).strip() or "Value"
     return Guess(known, " ".join((label, *items)), key, is_exact)
 
 
@@ -151,7 +163,7 @@ def _similar(key: str, kind: str) -> Known:
     if known := _exact(stem, "", kind):
         return known._replace(label=None, unit=unit or known.unit, rank=known.rank + 1)
     last = stem.rpartition("_")[2]
-    # Words are left out, because the rest of the name may reverse them, as in `no_motion`.
+    # The words for states, such as "detected", are not taken over, because a name like `no_motion` reverses them.
     if (
         (known := _exact(last, "", kind))
         and not table.NUMBER <= known.rank < table.DIAGNOSTIC

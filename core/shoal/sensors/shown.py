@@ -1,4 +1,13 @@
-"""Decides how a stream is shown. An admin's override wins over the sensor's description, and that over the table."""
+"""Decides how a stream is shown. An admin's override wins over the sensor's description, and that over the table.
+
+These three sources have the same names throughout: `override` is what an admin has set, `said` is the sensor's own
+description, and `known` is what the table of well-known names has for a field.
+
+`shown` gives each field a label, a unit and a rank, tells equal labels apart, and sorts the fields. The first is the
+*main* field, and the *diagnostics*, which are about the sensor itself, come last. It then decides when each field
+counts as silent. A field *rests* if it is quiet because nothing changes, like the power of a plug that is off. It
+*drifts* if it changes every day, like a temperature, so that a long pause means trouble.
+"""
 
 from __future__ import annotations
 
@@ -23,7 +32,6 @@ T = TypeVar("T")
 MAX_FIELDS: Final = 24
 """The maximum number of fields for each stream in a list of streams."""
 _NOTHING_SAID: Final = FieldDescription()
-"""In this module, `said` is a sensor's own description, and `known` is what the table of well-known names has."""
 _ONLY_DIAGNOSTIC: Final = FieldDescription(diagnostic=True)
 _NOTHING_SET: Final = FieldOverride()
 
@@ -103,6 +111,7 @@ def heading(stream_id: str, said: StreamDescription, override: Override) -> Head
     """Return the names of a stream. Each word in them is from the id, the description or the override."""
     topic = topic_of(stream_id)
     device = said.device_name or _device(topic)
+    # The title is the device's name followed by `part`, which says what the stream has of that device.
     is_whole_device = topic.part == "SENSOR" or (topic.publisher, topic.part) == ("shelly1", "status")
     part = "" if is_whole_device else topic.part.removeprefix("sensor/").removesuffix(":0")
     if topic.part == "STATE" and any(each.quantity == "switch" for each in said.fields.values()):
@@ -202,7 +211,7 @@ def _with_silence(fields: list[ShownField], stream: LatestStream) -> list[ShownF
     # What came with the last change of the main field rests with it, as a plug's meter does with its power.
     rest_us = next((each.epoch_us for each in fields[:1] if _rests(each)), None)
     reports_health &= any(each.epoch_us != rest_us for each in fields)
-    found = []
+    judged = []
     for each in fields:
         drifts = _drifts(each)
         rests = _rests(each) or (not drifts and each.epoch_us == rest_us)
@@ -212,24 +221,30 @@ def _with_silence(fields: list[ShownField], stream: LatestStream) -> list[ShownF
         )
         reports_daily = reports_health or drifts or is_live_voltage
         after_us, at_us = silence(field, stream.epoch_us, reports_daily=reports_daily)
-        found.append(replace(field, silent_after_us=after_us, silent_at_us=at_us))
-    return found
+        judged.append(replace(field, silent_after_us=after_us, silent_at_us=at_us))
+    return judged
 
 
 def _rests(field: ShownField) -> bool:
-    """Only a load rests at another number than 0. Anything else that stops there may be a broken probe."""
+    """Whether the field is quiet because nothing changes.
+
+    Only a load rests at another number than 0. Anything else that stops there may be a broken probe.
+    """
     is_load = field.unit in {"W", "kW"} or field.label == "Power"
     return bool(field.resting) and (is_load or field.kind != "number" or not (field.value or _drifts(field)))
 
 
 def _drifts(field: ShownField) -> bool:
-    """A door or a meter may rest for weeks, but the air does not stay the same for a day, nor does it rest at 0."""
+    """Whether the field measures the air, which neither stays the same for a day nor rests at 0."""
     is_air = field.unit in table.DRIFTING_UNITS or field.label in table.DRIFTING_LABELS
     return is_air and field.kind == "number" and not table.SETTINGS.search(f"{field.field} {field.label}")
 
 
 def _is_measured_voltage(field: ShownField, stream_id: str) -> bool:
-    """Such a voltage changes every day like the air, but it may also rest, as at a plug that is off."""
+    """Whether the field is a voltage, and no setting or limit.
+
+    Such a voltage changes every day like the air, but it may also rest, as at a plug that is off.
+    """
     names = f"{last_name(stream_id) if field.field in UNNAMED else field.field} {field.label}"
     is_voltage = field.unit in {"V", "mV"} or table.VOLTAGES.search(names) is not None
     return (
@@ -336,14 +351,14 @@ def _told_apart(fields: list[ShownField], override: Override) -> list[ShownField
         for label, alike in names.items()
         if len(alike) > 1
     }
-    found = []
+    labelled = []
     for each in fields:
         keys = []
         if each.label in shared and not override.fields.get(each.field, _NOTHING_SET).label:
             keys = [key for key in field_path(each.field, "field") if key not in shared[each.label]]
             keys = [key for key in keys if key.casefold() != each.label.casefold()]
-        found.append(replace(each, label=f"{each.label} ({' '.join(keys)})") if keys else each)
-    return found
+        labelled.append(replace(each, label=f"{each.label} ({' '.join(keys)})") if keys else each)
+    return labelled
 
 
 def _first(preferred: T | None, otherwise: T) -> T:

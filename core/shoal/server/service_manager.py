@@ -30,9 +30,9 @@ class ServiceManager:
         # A leading @ stands for the NUL of an abstract socket. Any other name must be an absolute path, or is ignored.
         self._address = f"\0{name[1:]}" if name.startswith("@") else name if name.startswith("/") else ""
         watchdog_us = environ.get("WATCHDOG_USEC", "")
-        for_us = environ.get("WATCHDOG_PID", str(pid)) == str(pid)
+        is_watched = environ.get("WATCHDOG_PID", str(pid)) == str(pid)
         self.interval_s: float | None = STATUS_S if self._address else None
-        if self._address and for_us and watchdog_us.isdecimal() and int(watchdog_us) > 0:
+        if self._address and is_watched and watchdog_us.isdecimal() and int(watchdog_us) > 0:
             self.interval_s = int(watchdog_us) / 1_000_000 / _REPORTS_PER_TIMEOUT
 
     def notify(self, **values: object) -> None:

@@ -40,8 +40,8 @@ class Head(msgspec.Struct, frozen=True, gc=False):
 
         The event at that version may since have been removed.
         """
-        removed = None if self.deletion is None else self.deletion.recreated_from
-        return self.visible_from if removed is None else removed
+        recorded = None if self.deletion is None else self.deletion.recreated_from
+        return self.visible_from if recorded is None else recorded
 
     @property
     def begins_at(self) -> int | None:
@@ -67,8 +67,10 @@ def require_live(stream_id: str, head: Head | None) -> Head:
 
 def successive_heads(writes: Iterable[Write], heads: Iterable[Head | None]) -> Iterator[Head]:
     """For each write, yield its stream's head (latest version) as it is just before that write."""
-    moved: dict[str, Head] = {}
-    for write, before in zip(writes, heads, strict=True):
-        head = moved.get(write.stream_id) or before or Head(NO_STREAM)
+    advanced_heads: dict[str, Head] = {}
+    for write, stored_head in zip(writes, heads, strict=True):
+        head = advanced_heads.get(write.stream_id) or stored_head or Head(NO_STREAM)
         yield head
-        moved[write.stream_id] = msgspec.structs.replace(head, version=head.version + len(write.events))
+        advanced_heads[write.stream_id] = msgspec.structs.replace(
+            head, version=head.version + len(write.events)
+        )

@@ -59,13 +59,13 @@ def change(before: SharedTokens, command: ChangeTokens, index: int) -> SharedTok
 def fitting(tokens: Collection[Token], new: Sequence[Token]) -> list[Token]:
     """Return the longest prefix of `new` that can be added to `tokens` within `TOKENS_BYTES_MAX`."""
     size = sum(len(encode_shared(token)) for token in tokens)
-    found = []
+    accepted = []
     for token in new:
         size += len(encode_shared(token))
         if size > TOKENS_BYTES_MAX:
             break
-        found.append(token)
-    return found
+        accepted.append(token)
+    return accepted
 
 
 def merge(
@@ -83,12 +83,13 @@ def merge(
     """
     here = {token.id for token in held or ()}
     known = {token.id for token in shared.tokens} | set(shared.revoked)
-    had = before.unshared if held is None else before.seen
-    revoked = [each for each in had if each not in here and each not in shared.revoked]
+    # `revoked` and `made` are the changes on this node that have not reached the cluster yet.
+    previous_ids = before.unshared if held is None else before.seen
+    revoked = [each for each in previous_ids if each not in here and each not in shared.revoked]
     made = [token for token in held or () if token.id not in known]
     if len(shared.revoked) >= REVOKED_MAX:
-        old = set(before.seen) - set(before.unshared)
-        made = [token for token in made if before.shared and token.id not in old]
+        once_shared_ids = set(before.seen) - set(before.unshared)
+        made = [token for token in made if before.shared and token.id not in once_shared_ids]
     tokens = [*(token for token in shared.tokens if token.id not in revoked), *made]
     record = TokenRecord(
         shared=True,

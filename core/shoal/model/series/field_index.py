@@ -1,4 +1,15 @@
-"""Keeps the newest few values of each field of a stream, so that a rare field is found without a search."""
+"""Keeps the newest few values of each field of a stream, so that a rare field is found without a search.
+
+An index covers one unbroken range of a stream's versions. For each event type, field and kind of value (number,
+boolean, text or blank), it keeps the `KEPT_VALUES` newest values. It also notes the highest version with a value that
+it has dropped. When old events are removed, that shows whether a dropped value may be needed again.
+
+Two terms help to avoid work on the many events that look alike:
+
+- The *shape* of decoded data is its fields and the kinds of their values. Only the newest events of a shape matter.
+- The *outline* of a JSON text is that text with 1 for each digit of its values: `{"t2":20.5}` has the outline
+  `{"t2":11.1}`. Texts with the same outline have the same shape, so they can be grouped without being decoded.
+"""
 
 from __future__ import annotations
 
@@ -92,8 +103,9 @@ class FieldIndex(msgspec.Struct, array_like=True):
                 self.overflow = max(self.overflow, field.dropped, *(each.version for each in field.samples))
 
     def _add(self, event_type: str, event: Sample, dropped: int) -> None:
-        found = leaves(event.value)
-        for steps, value in islice(found, LEAVES):
+        """Add the fields of one event. `dropped` is the highest version of its shape that `add` skips, or -1."""
+        remaining_leaves = leaves(event.value)
+        for steps, value in islice(remaining_leaves, LEAVES):
             if (kind := _kind(value)) is None or not _is_storable(steps):
                 continue
             field = self.fields.setdefault((event_type, steps, kind), _Field())
@@ -102,26 +114,27 @@ class FieldIndex(msgspec.Struct, array_like=True):
             field.dropped = max(field.dropped, dropped)
             if len(field.samples) > KEPT_VALUES:
                 field.dropped = max(field.dropped, field.samples.pop().version)
-        if next(found, None) is not None:
+        if next(remaining_leaves, None) is not None:
             self.overflow = max(self.overflow, event.version, dropped)
 
     def settled_until_us(self, event_type: str, data: Any) -> float:
         """Return the time up to which an event below `low` with the shape of `data` would not change the index."""
-        found = leaves(data)
+        remaining_leaves = leaves(data)
         until_us = inf
-        for steps, value in islice(found, LEAVES):
+        for steps, value in islice(remaining_leaves, LEAVES):
             if (kind := _kind(value)) is None or not _is_storable(steps):
                 continue
             field = self.fields.get((event_type, steps, kind))
             if field is None or len(field.samples) < KEPT_VALUES or field.dropped < self.low:
                 return -inf
             until_us = min(until_us, field.samples[-1].time_us)
-        return until_us if self.overflow >= self.low or next(found, None) is None else -inf
+        return until_us if self.overflow >= self.low or next(remaining_leaves, None) is None else -inf
 
     def remove_before(self, first: int) -> bool:
         """Forget the versions below `first`. Return False if the index must be built again.
 
-        That is the case if a value that was dropped has to replace a removed one, which takes events out of order.
+        That is the case if a kept value is removed while the event of a dropped one remains. It happens only if the
+        times of the events are out of order.
         """
         if first == self.first:
             return True

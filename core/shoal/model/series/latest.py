@@ -1,4 +1,18 @@
-"""Finds a stream's fields that can be charted, and their latest values."""
+"""Finds a stream's fields that can be charted, and their latest values.
+
+`latest_fields` gathers the *samples* of each field, newest first. The *recent* ones are from the stream's newest
+events, and the field index adds a few older ones. `_described` then judges each field in these steps:
+
+1. It chooses the field's kind: number, boolean or text. Ids, times and constant labels are left out, unless the caller
+   needs them.
+2. It takes the *usable* samples, which are those of that kind. The newest is the latest value, so a sensor that sends
+   21.5 and then "error" still shows 21.5, with `unusable_since_us`.
+3. It decides whether the field is *resting*: silent because nothing changes, like the power of a plug that is off.
+4. It finds the field's *pace*: the usual time between its readings, and whether they keep to it. A *radio* is a sender
+   whose packets are repeated or lost, and its pace allows for that.
+
+`rolled_up_fields` does the same for the fields whose events retention has removed.
+"""
 
 from __future__ import annotations
 
@@ -132,14 +146,14 @@ def latest_fields(
     ordered = {key: sorted(each.values(), reverse=True) for key, each in values.items()}
     radio = radio_of(history_us or (*times_us,))
     sender = _Sender((*times_us,), mean_us, radio, radio is not None and any(map(_repeats, ordered.values())))
-    found = []
+    fields = []
     # Put fields that are inside arrays last, so that a long array cannot displace other fields in a list.
     for key in sorted(values, key=lambda key: any(map(is_index, key[1]))):
         samples = ordered[key]
-        count = len([each for each in samples if each >= oldest]) or 1
-        if field := _described(key, samples, needed, count, sender):
-            found.append(field)
-    return found
+        recent_count = len([each for each in samples if each >= oldest]) or 1
+        if field := _described(key, samples, needed, recent_count, sender):
+            fields.append(field)
+    return fields
 
 
 def rolled_up_fields(
@@ -147,8 +161,8 @@ def rolled_up_fields(
 ) -> list[LatestField]:
     """Return the latest values of the fields that only a stream's roll-ups still have. `rows` begin with the newest."""
     seen = {each.field for each in known}
-    found = []
-    with_numbers = 0
+    fields = []
+    rows_with_numbers = 0
     for reader in map(Reader, islice(rows, SEARCHED_ROWS)):
         keys = [key for key in reader.column_keys() if key.name.startswith("/") and not key.opening]
         # A boolean is kept both as a state and as a number, and only the state shows its kind.
@@ -165,12 +179,12 @@ def rolled_up_fields(
             if field := _described(
                 (key.event_type, path_of(key.name)), samples, needed, len(samples), _Sender()
             ):
-                found.append(field)
+                fields.append(field)
                 seen.add(field.field)
-        with_numbers += any(not key.states for key in keys)
-        if with_numbers == ROLLED_UP_ROWS:
+        rows_with_numbers += any(not key.states for key in keys)
+        if rows_with_numbers == ROLLED_UP_ROWS:
             break
-    return found
+    return fields
 
 
 def _described(
@@ -250,19 +264,25 @@ def _repeats(samples: Sequence[Sample]) -> bool:
 
 
 def _rests(values: Sequence[float], times_us: Times, heard_us: Times, mean_us: float) -> bool:
-    """Whether numbers, newest first, may have ended because nothing changes any more."""
+    """Whether numbers, newest first, may have ended because nothing changes any more.
+
+    `times_us` has the field's times, and `heard_us` those of the stream's newest events. There are two signs of a rest:
+    a burst of changes has ended while the stream goes on, or the value has fallen to about 0 and is not repeated.
+    """
     interval_us = median_pace(times_us)[0] or 0
-    is_in_all = times_us == heard_us
-    if not is_in_all and (later_us := [each for each in heard_us if each > times_us[0]]):
+    is_in_every_event = times_us == heard_us
+    if not is_in_every_event and (later_us := [each for each in heard_us if each > times_us[0]]):
         values = values[:KEPT_VALUES]  # the verdict must not change when the others are forgotten
         was_burst = interval_us < min(BURST_US, (median_pace((*later_us, times_us[0]))[0] or 0) / 2)
         if was_burst and all(one != other for one, other in pairwise(values)):
             return True
-    elif is_in_all and abs(mean_us - interval_us) < interval_us / 4:
+    elif is_in_every_event and abs(mean_us - interval_us) < interval_us / 4:
         return False  # it has never paused
     # A plug may send 0 twice as its load ends. A third time shows that it also reports while it is idle.
-    idle = NEAR_ZERO * abs(max(values))
-    return 0 <= values[0] <= idle and all(each > idle or len([*run]) < 3 for each, run in groupby(values))
+    idle_limit = NEAR_ZERO * abs(max(values))
+    return 0 <= values[0] <= idle_limit and all(
+        each > idle_limit or len([*run]) < 3 for each, run in groupby(values)
+    )
 
 
 def _kind_of(samples: list[Sample], recent: int, *, is_needed: bool) -> Kind | None:

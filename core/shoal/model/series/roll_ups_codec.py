@@ -1,5 +1,11 @@
 """The stored form of a roll-up: what `RUN` consecutive intervals keep of one stream's removed events.
 
+A *row* is one such roll-up. Its *columns* each hold one field, of one event type or of all, either as numbers or as
+states such as "on". A *cell* is what one interval keeps of one column. A cell of numbers includes a `Run`: the few
+readings that `increase` and `time_mean` need. Despite its name, that has nothing to do with `RUN`. A *shape* is the
+set of numeric fields of an event. An *opening* is a second column of a field, which repeats only the readings at the
+very start of each interval. `encode` writes a row, and `Reader` decodes as much of one as is asked for.
+
 Releases must keep reading all versions of this format. Any change needs a new `VERSION`.
 
     data  = version (u8), CRC-32 (u32), length of the index (u32), index, parts
@@ -150,15 +156,15 @@ def encode(start_us: int, interval_us: int, content: Content, version: int) -> R
     for key, by_start in content.columns.items():
         starts_us = sorted(by_start)
         cells = [by_start[each] for each in starts_us]
-        own = (
+        column_parts = (
             _timing([(each - start_us) // interval_us for each in starts_us], cells, interval_us),
             b"" if _is_implied(key, content) else _states(cells) if key.states else _numbers(cells, version),
             _extremes(cells, shapes),
         )
-        columns.append((*key, *(parts.setdefault(part, len(parts) + 1) for part in own)))
+        columns.append((*key, *(parts.setdefault(part, len(parts) + 1) for part in column_parts)))
     numbers = {key.name: number for number, key in enumerate(content.columns) if not key.states}
-    listed = [sorted(numbers[name] for name in shape if name in numbers) for shape in shapes]
-    packed = [_deflated(part) for part in (msgspec.msgpack.encode(listed), *parts)]
+    shape_columns = [sorted(numbers[name] for name in shape if name in numbers) for shape in shapes]
+    packed = [_deflated(part) for part in (msgspec.msgpack.encode(shape_columns), *parts)]
     lost = {(each - start_us) // interval_us: count for each, count in sorted(content.lost.items())}
     gaps = [
         (number, at_us, *gap)
@@ -307,7 +313,7 @@ class Reader:
         count, left = divmod(len(part), 5 * 8)
         self._require(0 < count <= RUN and not left, "a field has the wrong length")
         plain = _unpacked("q", part)
-        numbers, counts, heads_us, tails_us, steps = (
+        numbers, counts, heads_us, tails_us, position_steps = (
             plain[at : at + count] for at in range(0, 5 * count, count)
         )
         start_us, interval_us = self.row[:2]
@@ -321,7 +327,7 @@ class Reader:
             counts,
             [each + head_us for each, head_us in zip(starts_us, heads_us, strict=True)],
             [each + interval_us - tail_us for each, tail_us in zip(starts_us, tails_us, strict=True)],
-            [*accumulate(steps)],
+            [*accumulate(position_steps)],
         )
 
     def values(self, key: Key, starts_us: Sequence[int]) -> list[Sequence[Any]]:

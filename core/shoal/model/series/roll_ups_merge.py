@@ -2,6 +2,21 @@
 
 The exception is a reading whose time lies between two that an earlier step has merged: it changes neither
 `increase` nor `time_mean`.
+
+A *row* covers consecutive intervals of one stream. Its *columns* each hold one field, of one event type or of all, and
+a *cell* is what one interval keeps of one column. A *shape* is the set of numeric fields of an event. A *sieve* takes
+out the readings that an admin has ruled out, with the overrides `valid` and `ignore`.
+
+`merge` takes these steps for each row that the events belong to:
+
+1. It decodes the stored row, if there is one, and turns the events into readings. Placeholders are only counted.
+2. It replaces by blanks the values that a sieve rejects.
+3. It admits new columns, as far as the row has room for them.
+4. It adds the values of each interval to their cells. Those at the very start of the interval also go to a second
+   column, the *opening*. Blanks between two readings count in their cell, and the row lists the others separately.
+5. It encodes the row, and gives up detail until that fits into `MAX_ROW_BYTES`.
+
+The set `left_out` is passed through all steps, and collects the names of the fields that did not fit.
 """
 
 from __future__ import annotations
@@ -85,9 +100,9 @@ def merge(
         by_row[run_start(happened(event), interval_us)].append(event)
     rows = []
     left_out: set[str] = set()
-    for start_us, own in by_row.items():
+    for start_us, row_events in by_row.items():
         content = Reader(stored[start_us]).content() if start_us in stored else Content({}, {}, {})
-        _add(content, own, interval_us, version, cache(sieves), left_out)
+        _add(content, row_events, interval_us, version, cache(sieves), left_out)
         rows.append(_fitted(start_us, interval_us, content, version, left_out))
     return Merged(rows, tuple(sorted(left_out)[:REPORTED_FIELDS]), len(left_out))
 
@@ -138,21 +153,25 @@ def _add(
     by_interval = defaultdict(list)
     for reading in readings:
         by_interval[reading.clock_us // interval_us * interval_us].append(reading)
-    for start_us, own in by_interval.items():
-        found = _samples(own, admitted)
-        opening = _samples([each for each in own if each.clock_us == start_us], admitted)
-        found.update((key._replace(opening=True), samples) for key, samples in opening.items())
-        made: dict[Key, tuple[object, Cell]] = {}
-        for key, samples in found.items():
+    for start_us, interval_readings in by_interval.items():
+        samples_by_key = _samples(interval_readings, admitted)
+        opening = _samples([each for each in interval_readings if each.clock_us == start_us], admitted)
+        samples_by_key.update((key._replace(opening=True), samples) for key, samples in opening.items())
+        cell_cache: dict[Key, tuple[object, Cell]] = {}
+        for key, samples in samples_by_key.items():
             cells = content.columns.setdefault(key, {})
-            known = blanks.get(key, [])
-            within = known[bisect_left(known, (start_us,)) : bisect_left(known, (start_us + interval_us,))]
+            column_blanks = blanks.get(key, [])
+            interval_blanks = column_blanks[
+                bisect_left(column_blanks, (start_us,)) : bisect_left(
+                    column_blanks, (start_us + interval_us,)
+                )
+            ]
             # Most fields come in one event type, whose cell equals that of all types.
             field = key._replace(event_type=None)
-            inputs = (cells.get(start_us), samples, within)
-            if field not in made or made[field][0] != inputs:
-                made[field] = inputs, _cell(*inputs, states=key.states)
-            cell = made[field][1]
+            inputs = (cells.get(start_us), samples, interval_blanks)
+            if field not in cell_cache or cell_cache[field][0] != inputs:
+                cell_cache[field] = inputs, _cell(*inputs, states=key.states)
+            cell = cell_cache[field][1]
             if sieve := sieves(key.name):
                 cell = cell._replace(gaps=_gaps(cells.get(start_us), cell, sieve))
             cells[start_us] = _shortened(key, cell, EXTREMES, left_out)
@@ -166,16 +185,16 @@ def _all_blanks(
     content: Content, readings: Sequence[Reading], admitted: Collection[Key], sieves: Sieves
 ) -> dict[Key, _Blanks]:
     """Return the blanks of a row and of `readings`, and the starts of ignored periods."""
-    found: dict[Any, _Blanks] = defaultdict(list, content.blanks)
+    blanks: dict[Any, _Blanks] = defaultdict(list, content.blanks)
     for reading in readings:
         for name in reading.blanks:
             for event_type in (None, reading.event_type):
                 # This tuple equals the `Key` of the field's column of numbers.
-                found[False, event_type, name, False].append(reading[:2])
+                blanks[False, event_type, name, False].append(reading[:2])
     for key in admitted:
         if not key.states and (sieve := sieves(key.name)):
-            found[key] += ((each.since_us, _NO_EVENT) for each in sieve.periods)
-    return {Key(*key): sorted(each) for key, each in found.items()}
+            blanks[key] += ((each.since_us, _NO_EVENT) for each in sieve.periods)
+    return {Key(*key): sorted(each) for key, each in blanks.items()}
 
 
 def _outer_blanks(blanks: _Blanks, cells: dict[int, Cell], interval_us: int) -> _Blanks:

@@ -1,5 +1,9 @@
 """Converts the run of a rolled-up interval to the numbers that a row stores, and back.
 
+A *run* is the few readings of an interval that `increase` and `time_mean` need, each as a *mark*. At most one mark is
+*summed up*: it also stands for the readings that were left out before it. Its `extra` is what a counter has gained
+there beyond the difference of the values, as through a reset, and its `area` is the integral of the values over time.
+
 All formats store the first and the last reading, the `extra` of the run, and a head and a tail of further readings.
 
 - The first format has no times and no integral. Its head is the second reading if the first is near zero, and its tail
@@ -36,8 +40,8 @@ class Stored(NamedTuple):
 def compacted(runs: Sequence[Run]) -> list[Run]:
     """Return what a row keeps of the runs of one field.
 
-    Noise is full of excursions, whose readings would make a row a third larger. It is no counter, so only readings far
-    outside its range are kept.
+    In a noisy field, many values look like the false readings of a counter, and keeping them would make a row a third
+    larger. Such a field is no counter, so a run keeps only its ends, unless it has a value far outside the usual range.
     """
     marks = [*chain.from_iterable(runs)]
     values = [marks[index].value for index in true_readings(marks)]

@@ -4,6 +4,16 @@ Whether a counter's reading is false depends on its neighbours. A run therefore 
 sums up only those between two readings that no neighbour can prove false. Runs can thus be joined in any grouping.
 
 A *blank* is a value of NaN, which says that the field has no value from then on. A run may begin and end with one.
+
+A counter that falls or jumps is understood in one of three ways:
+
+- A *reset* is real, and the counter begins again at 0. In 500, 3, 7, the increase is 7.
+- An *excursion* is a few false readings, after which the counter continues. In 500, 0, 501, the increase is 1.
+- A *sleep* is any number of false zeros of a large counter. In 5000, 0, 0, 0, 0, 5001, the increase is also 1.
+
+Each reading that a run keeps is a *mark*, and a *step* leads from one mark to the next. `run_of` makes a run from
+readings, and `joined` from other runs. To shorten it, `_reduced` searches from each end for a reading that is certainly
+true. `summed_up` then replaces the steps between these two by one, which carries their increase and integral.
 """
 
 from __future__ import annotations
@@ -171,21 +181,21 @@ def integral(marks: Run) -> tuple[float, int]:
 
 def true_readings(marks: Sequence[RunMark]) -> list[int]:
     """Return the indexes of a counter's readings, without those of short excursions and the zeros of a sleep."""
-    found: list[int] = []
-    # `zeros` counts the marks at the end of `found` that may be a sleep.
+    true_indexes: list[int] = []
+    # `zeros` counts the marks at the end of `true_indexes` that may be a sleep.
     index = zeros = 0
     while index < len(marks):
         mark = marks[index]
-        if 0 < zeros < len(found) and may_wake(mark):
-            before = marks[found[-zeros - 1]].value
-            if SLEEPS_FROM <= before <= mark.value <= before * WAKES_WITHIN:
-                del found[-zeros:]
+        if 0 < zeros < len(true_indexes) and may_wake(mark):
+            value_before_sleep = marks[true_indexes[-zeros - 1]].value
+            if SLEEPS_FROM <= value_before_sleep <= mark.value <= value_before_sleep * WAKES_WITHIN:
+                del true_indexes[-zeros:]
         zeros = zeros + 1 if may_sleep(mark) else 0
-        found.append(index)
+        true_indexes.append(index)
         index += 1
         if index < len(marks) and marks[index].extra is None and marks[index].value != mark.value:
             index += _excursion(marks, index - 1)
-    return found
+    return true_indexes
 
 
 def may_sleep(mark: RunMark) -> bool:
@@ -208,7 +218,11 @@ def _is_reset(before: float, value: float) -> bool:
 
 
 def _excursion(marks: Sequence[RunMark], index: int) -> int:
-    """Return how many readings after `index` are false, if that one is true. The last return wins."""
+    """Return how many readings after `index` are false, if that one is true.
+
+    They end at a *return*: a reading with which the counter continues where it was. If several readings qualify as the
+    return, the last one counts.
+    """
     before = marks[index].value
     length = 0
     nearest = math.inf

@@ -1,4 +1,16 @@
-"""Puts a series together from the values of events and from roll-ups, which hold those of removed events."""
+"""Puts a series together from the values of events and from roll-ups, which hold those of removed events.
+
+A series has one *point* for each interval that has values. `Timeline.series` gets the values from three sources:
+
+- `rolled_up` has the intervals of roll-ups. These cannot be split, so each goes to the point of its first value.
+- `cached` has blocks of values with a summary each. Their single values are loaded only where a summary will not do.
+- `loose` has the values that are in no block, such as those of the newest events.
+
+The minimum, maximum, sum, count and last value of a point can be merged in any order. `increase` and `time_mean` depend
+on the order, so for them `_count` also goes through all sources together, by time. It reduces the readings of each
+interval to a *run*, which keeps only a few of them, its *marks*. The query's *sieve* takes out the readings that an
+admin has ruled out.
+"""
 
 from __future__ import annotations
 
@@ -110,16 +122,16 @@ class Timeline:
                 ):
                     self._note_first(load(index).times_in(step))
         firsts_us = [*chain.from_iterable(each.blocks.first_us[:1] for each in cached)]
-        kept = []
+        loose_blocks = []
         for values in loose:
             self._add_all(values.summaries(self.intervals))
             self._note_first(values.times_in(step))
             firsts_us += values.times_us[:1]
             if self._query.needs_runs and values.values:  # Only runs need all readings at once.
-                kept.append(Cached(Blocks.of([values]), [values].__getitem__))
+                loose_blocks.append(Cached(Blocks.of([values]), [values].__getitem__))
         self.events_from_us = min(firsts_us, default=math.inf)
         if self._query.needs_runs and not sampled:
-            sources = (self._place_and_read(rolled_up), *map(self._readings, chain(cached, kept)))
+            sources = (self._place_and_read(rolled_up), *map(self._readings, chain(cached, loose_blocks)))
             blanks = (_Readings.of_blank(Value(each, 0, math.nan)) for each in self.ignored_from_us)
             self._count(heapq.merge(*sources, blanks, key=attrgetter("first_us")))
         else:
@@ -182,6 +194,8 @@ class Timeline:
         since_us, until_us = self.intervals.span
         if whole.start_us > until_us or whole.start_us + whole.length_us <= since_us:
             return None
+        # `part` becomes what is added. `fits` becomes false if the roll-up crosses an edge of its point or of the
+        # range, in which case the series reports that it is less detailed than was asked for.
         part: RolledUp | None = whole
         last_us = whole.summary.last.clock_us
         looks_back = self._query.looks_back
@@ -250,6 +264,7 @@ class Timeline:
                 and self._reached[0] < part.first_us
                 and part.last.clock_us < min(next_us, self.around(part.first_us).until_us + 1)
             ):
+                # The block lies within one interval and overlaps no other part, so it need not be loaded.
                 self._extend(part.first_us, part.run, part.last)
             else:
                 waiting += zip(*part.load()[:3], strict=True)

@@ -1,4 +1,13 @@
-"""Backs the node up to `backup_dir`, remembers the last backup of any kind, and reports regular ones that stop."""
+"""Backs the node up to `backup_dir`, remembers the last backup of any kind, and reports regular ones that stop.
+
+Regular backups are of two kinds. The node makes its *own* by running a *keeper*, which adds to `backup_dir` in rounds.
+*Remote* ones are made by a keeper on another machine, which calls `changes` and then `reported`. For either kind, the
+member records a *promise* in the store, so that the backups are missed even if that member is gone.
+
+Two tasks run in the background. `_keep` runs the node's keeper, and `_watch` renews the promise and notes whether the
+members with promises are running. `findings` reports backups as stopped once `MISSED_ROUNDS` intervals have passed
+without a sign of life, or without any member that has promised them.
+"""
 
 from __future__ import annotations
 
@@ -78,10 +87,7 @@ class RegularBackups(Job):
         self._runs = node.backup_runs
         self._promises = Promises(node)
         self._present_ms: dict[bool, int] = {}
-        """When a member with a promise was last present, by the promise's `is_remote`.
-
-        A *promise* is a member's record in the store that it watches regular backups (see docs/design/backups.md).
-        """
+        """When a member with a promise was last present, by the promise's `is_remote`."""
         self.source = source
         self._secrets = secrets
         self._file = StateFile(workplace, BACKUP_FILE, _State)
@@ -158,33 +164,40 @@ class RegularBackups(Job):
     async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
         state = self._state
         path = self._config.backup_dir
-        own = self._runs.own
-        served = self._runs.served
-        found = own.findings(f"to {path}", "backup-failed") if own else []
-        found += served.findings("for a client", "backup-stopped") if served else []
+        own_run = self._runs.own
+        client_run = self._runs.served
+        findings = own_run.findings(f"to {path}", "backup-failed") if own_run else []
+        findings += client_run.findings("for a client", "backup-stopped") if client_run else []
         now_ms = self._clock.monotonic_ms()
         # A disk that was missing is back once it takes data. One that is too small would only fail again.
-        if self._failure is not None and (self._failed_midway or not (own and own.share)):
-            found.append(self._failure)
+        if self._failure is not None and (self._failed_midway or not (own_run and own_run.share)):
+            findings.append(self._failure)
         elif path is not None and _is_overdue(
-            now_ms - max(self._active_ms, own.moved_ms if own else 0), self._config.backup_every * 1_000
+            now_ms - max(self._active_ms, own_run.moved_ms if own_run else 0),
+            self._config.backup_every * 1_000,
         ):
             what = f"backups have stopped, because {path} does not respond"
-            found.append(Finding("backup-failed", "warning", what, "Check the disk or the share's server"))
+            findings.append(Finding("backup-failed", "warning", what, "Check the disk or the share's server"))
         # Rounds pause during a long backup, which therefore only has to begin in time.
-        due_ms = served.began_ms if served and served.is_running() and not served.is_stalled() else now_ms
-        is_ended = state.is_recorded and not self._promises.own(is_remote=True)
-        if state.every_ms and not is_ended and _is_overdue(due_ms - self._remote_ms, state.every_ms):
+        due_ms = (
+            client_run.began_ms
+            if client_run and client_run.is_running() and not client_run.is_stalled()
+            else now_ms
+        )
+        is_withdrawn = state.is_recorded and not self._promises.own(is_remote=True)
+        if state.every_ms and not is_withdrawn and _is_overdue(due_ms - self._remote_ms, state.every_ms):
             what = f"the regular backups by another machine have stopped: the last was at {timestamp(state.remote_us)}"
-            found.append(Finding("backup-stopped", "warning", what, f"{_CHECK_REMOTE}. {_TO_END}"))
+            findings.append(Finding("backup-stopped", "warning", what, f"{_CHECK_REMOTE}. {_TO_END}"))
         if self._secrets and self._secrets.failure:
-            found.append(self._secrets.failure)
+            findings.append(self._secrets.failure)
         elif self._config.backup_key_file and path is None:
             what = "tokens and secrets are not backed up, because they go only to the node's own backup_dir"
-            found.append(Finding("backup-secrets", "info", what, "Set backup_dir, or remove backup_key_file"))
+            findings.append(
+                Finding("backup-secrets", "info", what, "Set backup_dir, or remove backup_key_file")
+            )
         if now_ms < self._warning[0]:
-            found.append(Finding("backup-directory", "info", self._warning[1], ""))
-        return [*found, *self._missed(now_ms)]
+            findings.append(Finding("backup-directory", "info", self._warning[1], ""))
+        return [*findings, *self._missed(now_ms)]
 
     def _missed(self, now_ms: int) -> Iterator[Finding]:
         """Report each kind of promise whose members have all been absent for too long."""

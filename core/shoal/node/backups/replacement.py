@@ -1,4 +1,16 @@
-"""Restores backups in place of a node's data, so that the node keeps its names and secrets. All calls block."""
+"""Restores backups in place of a node's data, so that the node keeps its names and secrets. All calls block.
+
+Backups hold no secrets, so a replacement has two stages:
+
+1. `Replacement(...)` restores the backups into a new directory.
+2. `complete` adds the secrets, once the *former* node, which is being replaced, has stopped. It prefers that node's own
+   secrets to the *carried* ones, which come from the encrypted (*sealed*) files beside the backups.
+
+The caller then puts the new directory in place, for which `copy_kept_files` and `exchange` are provided.
+
+A restore must not bring back a revoked token. A carried token is therefore added only if this node has never had the
+tokens of that history, and if every node that is known to have taken them over still has it.
+"""
 
 from __future__ import annotations
 
@@ -95,28 +107,31 @@ class Replacement:
         """
         carried = sealed.newest_first if sealed else []
         # These are the histories whose tokens this node has had.
-        had = note_histories(tokens_dir, *former.histories)
-        # Tokens are a poor sign of this: they come only with a key, and stay after an interrupted restore.
-        lineage = had if former.origins is None else (*former.histories, *former.origins)
+        token_histories = note_histories(tokens_dir, *former.histories)
+        # The node is related to the backup if they have a history in common. The histories of its tokens are only a
+        # fallback, because tokens are restored only with a key, and stay after an interrupted restore.
+        lineage = token_histories if former.origins is None else (*former.histories, *former.origins)
         is_related = not self._lineage.isdisjoint(lineage)
         set_again: list[str] = []
         with changing(self._layout, self._node, Dependencies()) as engine:
             for name, store in engine.stores.items():
                 restored = read_documents(store.db.connection, sessions=True)
-                own = former.stores.get(name, {})
+                former_documents = former.stores.get(name, {})
                 sources = [each.stores[name] for each in carried if name in each.stores]
-                changed = with_secrets(restored, own, sources, own_input, is_related=is_related)
+                changed = with_secrets(restored, former_documents, sources, own_input, is_related=is_related)
                 write_documents(store.db, changed)
                 set_again += missing_secrets(changed, "" if name == "main" else f" --store {name}")
         added: list[Token] = []
         left_out: list[LeftOutToken] = []
         if sealed and sealed.current:
             # If the node has had these tokens before, it may have revoked those that it lacks.
-            is_own = not {self._origin, *(each.histories[-1] for each in sealed.current)}.isdisjoint(had)
+            is_own = not {self._origin, *(each.histories[-1] for each in sealed.current)}.isdisjoint(
+                token_histories
+            )
             added, doubtful = _add_tokens(tokens_dir, sealed.current, is_own=is_own, is_related=is_related)
             set_again += (f"the token {each.id} {each.name}, unless you have revoked it" for each in doubtful)
             left_out = _left_out(tokens_dir, carried, _REVOKED_HERE if is_own else _REVOKED_THERE)
-        elif self._origin not in had:
+        elif self._origin not in token_histories:
             set_again.insert(0, _NO_TOKENS)
         node = self._node
         return Restored(node.node_id, node.cluster_id, "", [*map(shown, added)], set_again, left_out)
@@ -128,11 +143,11 @@ def _add_tokens(
     """Return the tokens that were added, and those that were not because one of the nodes may have revoked them."""
     file = TokenFile(directory)
     file.clear_if_wiped()
-    own = {each.id for each in file.tokens()}
+    present_ids = {each.id for each in file.tokens()}
     tokens = without_those_of_boards([*dict.fromkeys(token for each in carried for token in each.tokens)])
-    lacking = [each for each in tokens if each.id not in own]
+    lacking = [each for each in tokens if each.id not in present_ids]
     if is_own:  # An unrelated node has got them from a restore that was interrupted.
-        return [each for each in tokens if each.id in own and not is_related], lacking
+        return [each for each in tokens if each.id in present_ids and not is_related], lacking
     if added := [token for token in lacking if all(token in each.tokens for each in carried)]:
         file.keep(*added)
     note_histories(directory, *carried[0].histories)
@@ -143,11 +158,11 @@ def _left_out(directory: Path, carried: Sequence[Secrets], doubt: str) -> list[L
     """Return each carried token that the node lacks in the end, whichever rule has kept it out."""
     tokens = {token.id: token for each in reversed(carried) for token in each.tokens}
     of_users = without_those_of_boards([*tokens.values()])
-    own = {each.id for each in TokenFile(directory).tokens()}
+    present_ids = {each.id for each in TokenFile(directory).tokens()}
     return [
         LeftOutToken(**msgspec.structs.asdict(shown(each)), reason=doubt if each in of_users else _OF_BOARD)
         for each in tokens.values()
-        if each.id not in own
+        if each.id not in present_ids
     ]
 
 

@@ -1,4 +1,9 @@
-"""Reads and writes the private documents that can have secrets, directly in a store's database. All calls block."""
+"""Reads and writes the private documents that can have secrets, directly in a store's database. All calls block.
+
+A private document is a row of the table `snapshot` whose stream begins with `PRIVATE_PREFIX`. The columns are stream,
+version, epoch_us, data, content_type, metadata, metadata_type and digest. The document's content is in `data`, and its
+secrets are in `metadata`.
+"""
 
 from __future__ import annotations
 
@@ -18,14 +23,14 @@ _BEGINNING_WITH: Final = (
 
 
 def read_documents(connection: apsw.Connection, *, sessions: bool = False) -> dict[str, Document]:
-    """Return the documents with credentials, and perhaps those of inputs. Raises DatabaseCorrupt."""
-    found = {}
+    """Return the documents with credentials, and with `sessions` also those of inputs. Raises DatabaseCorrupt."""
+    documents = {}
     for prefix in (*WITH_CREDENTIALS, "inputs/") if sessions else WITH_CREDENTIALS:
         for row in [*connection.execute(_BEGINNING_WITH, (PRIVATE_PREFIX + prefix,))]:
             if row_digest(row[:-1]) != row[-1]:
                 raise DatabaseCorrupt(f"the store's record of its {prefix} is damaged: run `shoal verify`")
-            found[row[0].removeprefix(PRIVATE_PREFIX)] = Document(row[1], row[3], row[5])
-    return found
+            documents[row[0].removeprefix(PRIVATE_PREFIX)] = Document(row[1], row[3], row[5])
+    return documents
 
 
 def write_documents(database: Database, documents: Documents) -> None:

@@ -1,6 +1,15 @@
 """Estimates when a disk is full, from its growth and from the retention policies that will end that growth.
 
 A sample of recent events tells which streams grow, so the cost does not depend on the number of streams.
+
+The caller takes these steps:
+
+1. `growing_streams` divides a store's daily events among the sampled streams, and leaves out imports.
+2. `with_large_streams` adds the streams whose events are large, but may be too few to be sampled.
+3. `calibrated` raises their growth towards the measured growth of the databases.
+4. `days_of_growth` says for how long each stream grows until a policy holds its size steady.
+5. `days_until_full` adds up this growth, the unexplained rest and that of other (*foreign*) programs. It finds by
+   bisection the day on which the sum reaches the free space.
 """
 
 from __future__ import annotations
@@ -82,10 +91,12 @@ def growing_streams(
 ) -> list[Growing]:
     """Return the streams that grow, from a sample of each day's events. None stands for a removed event."""
     # An import shrinks the other streams' shares, so their own counts set a lower bound.
-    at_least: dict[str, float] = {}
+    least_per_day: dict[str, float] = {}
     for index, day in enumerate(days):
         for each in filter(None, day):
-            at_least.setdefault(each.stream_id, min(events_per_day, each.later_events / (len(days) - index)))
+            least_per_day.setdefault(
+                each.stream_id, min(events_per_day, each.later_events / (len(days) - index))
+            )
     days = [day for day in days if day]
     days = [day for day in days if day.count(None) <= (1 - INTACT) * len(day)] or days
     # What was written on one day only is an import. Streams of a few events each are new every day, and stay.
@@ -98,24 +109,24 @@ def growing_streams(
         for name, events in by_stream.items()
         if seen[name] == 1 < max(seen.values()) and len(events) > len(days[0]) // 8
     }
-    count = sum(map(len, days)) - sum(len(by_stream.pop(name)) for name in imported)
-    found = []
+    sample_size = sum(map(len, days)) - sum(len(by_stream.pop(name)) for name in imported)
+    growing = []
     for name, events in by_stream.items():
         first = min(events, key=lambda each: each.version)
         size = sum(each.bytes for each in events)
-        found.append(
+        growing.append(
             Growing(
                 store,
                 name,
-                bytes_per_day=events_per_day * size / count,
-                events_per_day=max(events_per_day * first.share, at_least[name]),
+                bytes_per_day=events_per_day * size / sample_size,
+                events_per_day=max(events_per_day * first.share, least_per_day[name]),
                 event_bytes=size / len(events),
                 events=first.stream_events,
                 age_days=_age_days(first, now_us),
                 has_ended=first.is_last,
             )
         )
-    return found
+    return growing
 
 
 def with_large_streams(

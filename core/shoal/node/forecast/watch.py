@@ -1,4 +1,14 @@
-"""Measures a node's disks every hour, and forecasts when the first of them is full."""
+"""Measures a node's disks every hour, and forecasts when the first of them is full.
+
+`_update` runs when a measurement is due, and whenever findings are asked for. It has two parts:
+
+1. `_measure`, if it is due, adds to the saved *history* how much of each disk the databases and other (*foreign*)
+   programs use, and each store's last position. Its times are those of a *timeline*, which continues across restarts.
+2. `_estimate` derives each disk's daily growth from that history. If the disk will soon be full, or has stores with
+   retention policies, it also samples events to learn which streams grow, because a policy may end their growth.
+
+The result is `days`. Disks are keyed by the first of the node's directories on them, and the data directory's by "".
+"""
 
 from __future__ import annotations
 
@@ -280,19 +290,21 @@ class GrowthWatch(Job):
         if self._loop.time() - self._sampled_s >= (FRESH_S if is_watched else HOUR_MS / 1000):
             self._samples = {}
             self._sampled_s = self._loop.time()
-        found: list[tuple[float, Disk]] = []
+        forecasts: list[tuple[float, Disk]] = []
         for name, space in spaces.items():
             disk = await self._disk(name, space, state)
             days = await asyncio.to_thread(_days_until_full, disk, rules)
             if days is not None or state.is_full:
-                found.append((math.inf if days is None else days, disk))
-        before, self.days = self.days, None
-        if not found:
+                forecasts.append((math.inf if days is None else days, disk))
+        previous_days, self.days = self.days, None
+        if not forecasts:
             return
-        days, disk = min(found, key=lambda each: each[0])
+        days, disk = min(forecasts, key=lambda each: each[0])
         self.days = days = 0.0 if state.is_full else days
         self._remedy = partial(advice.remedy, disk, rules, can_roll_up=state.can_roll_up)
-        if not state.is_full and days < advice.WARNING_DAYS <= (math.inf if before is None else before):
+        if not state.is_full and days < advice.WARNING_DAYS <= (
+            math.inf if previous_days is None else previous_days
+        ):
             _log.warning("%s: `shoal doctor` shows what grows and what to do", advice.summary(days))
 
     def _rules(self, state: NodeState) -> Rules:
@@ -317,13 +329,13 @@ class GrowthWatch(Job):
         # The reserve is already allocated, and appends stop while half as much again is still free.
         floor_bytes = 0 if name else self._config.storage.reserve_bytes // 2
         room_bytes = space.free_bytes + sum(each.reusable_bytes for each in stores.values()) - floor_bytes
-        known = [each for each in history if name in each.used_bytes]
-        own = growth_per_day([(each.at_ms, each.used_bytes[name]) for each in known])
-        foreign = growth_per_day([(each.at_ms, each.foreign_bytes[name]) for each in known])
-        disk = Disk(max(0, room_bytes), own, foreign)
-        is_near = state.is_full or (own + foreign) * (advice.WARNING_DAYS + 1) > room_bytes
+        measurements = [each for each in history if name in each.used_bytes]
+        own_per_day = growth_per_day([(each.at_ms, each.used_bytes[name]) for each in measurements])
+        foreign_per_day = growth_per_day([(each.at_ms, each.foreign_bytes[name]) for each in measurements])
+        disk = Disk(max(0, room_bytes), own_per_day, foreign_per_day)
+        is_near = state.is_full or (own_per_day + foreign_per_day) * (advice.WARNING_DAYS + 1) > room_bytes
         has_policies = any(each.policies for each in stores.values())
-        if not own or not (is_near or has_policies):
+        if not own_per_day or not (is_near or has_policies):
             return disk
         if name not in self._samples:
             try:
@@ -332,8 +344,8 @@ class GrowthWatch(Job):
                 return disk
         streams, met_removal = self._samples[name]
         # What a policy removed throughout the measurements is not part of the measured growth.
-        was_cut = has_policies and met_removal and self._saved.policies_ms > known[0].at_ms
-        return disk._replace(streams=calibrated(streams, own), was_cut=was_cut)
+        was_cut = has_policies and met_removal and self._saved.policies_ms > measurements[0].at_ms
+        return disk._replace(streams=calibrated(streams, own_per_day), was_cut=was_cut)
 
     async def _sample(self, stores: Mapping[str, StoreState], now_us: int) -> _Sample:
         """Find the growing streams of the busiest stores."""

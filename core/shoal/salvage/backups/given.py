@@ -1,4 +1,14 @@
-"""Finds the backups of a damaged node, in what the user names and in the node's own `backup_dir`."""
+"""Finds the backups of a damaged node, in what the user names and in the node's own `backup_dir`.
+
+A directory of backups has *folders*, each of one history, and a folder's files are its *points*. An *origin* is a
+history from which the node descends, as after a restore. `origins` maps each to the last log entry that the node has of
+it. `Given` sorts what it finds into three collections:
+
+- `backups` has the full backups and increments, from named files and from the folders that lead up to the node's state.
+- `rounds` has the files of log entries in those folders, which can fill gaps in the journal.
+- `earlier` has the folders to which the node no longer writes: those of its origins, those from before an earlier
+  salvage, and those that have forked from it.
+"""
 
 from __future__ import annotations
 
@@ -64,8 +74,8 @@ class Given:
         origins = origins_in(self._directory.catalog or {})
         # Prefer a folder of the node's history that agrees with its journal. Next come one that has forked, and one of
         # an origin, which is a history from which the node descends.
-        if same := [each for each in folders if each.line.history == history and self._agrees(each)]:
-            latest = same[-1]
+        if agreeing := [each for each in folders if each.line.history == history and self._agrees(each)]:
+            latest = agreeing[-1]
         elif related := [each for each in folders if each.line.history in (history, *origins)]:
             latest = related[-1]
         elif is_own and (history or not folders):
@@ -74,47 +84,52 @@ class Given:
             family, warnings = choose(path, folders)
             self.notes += [f"{warning}." for warning in warnings]
             latest = family[-1]
-        if same or not history:
+        if agreeing or not history:
             origins |= {name: max(last, origins.get(name, 0)) for name, last in latest.origins.items()}
         for folder in folders:
             if folder.line.path.resolve() not in self._seen:
                 self._add_folder(folder, latest, origins, is_own=is_own)
 
     def _add_folder(self, folder: Folder, latest: Folder, origins: dict[str, int], *, is_own: bool) -> None:
-        name = folder.line.history
+        """Read a folder, list it in `earlier`, or both, unless it is of no use. `latest` fits the node best."""
+        history = folder.line.history
         path = folder.line.path
         # A salvage that keeps the history records it as an origin too, and the node then begins another folder.
-        is_same = name == (self._history or latest.line.history)
-        precedes = is_same and folder.points[-1].entry <= origins.get(name, -1)
-        is_current = folder == latest and (name != self._history or self._agrees(folder))
-        if is_current or (precedes and self._history):
-            self._read(folder, is_optional=is_own or name in origins)
-        elif is_same and not precedes:
+        is_same_history = history == (self._history or latest.line.history)
+        precedes_salvage = is_same_history and folder.points[-1].entry <= origins.get(history, -1)
+        is_current = folder == latest and (history != self._history or self._agrees(folder))
+        if is_current or (precedes_salvage and self._history):
+            self._read(folder, is_optional=is_own or history in origins)
+        elif is_same_history and not precedes_salvage:
             self.notes.append(f"{path} has forked from this node, so only the events that both had are used.")
         elif self._history in folder.origins:
             self.notes.append(
                 f"{path} is of a node that has continued from this data. Its later events and deletes are left out."
             )
-        if precedes or (not is_current if is_same else name in origins):
+        if precedes_salvage or (not is_current if is_same_history else history in origins):
             # A salvage that began a new history has ended the former one just before its own entry, or at it.
-            salvaged = int((self._directory.catalog or {}).get(SALVAGED, -1))
-            lost_entries = not is_same and origins[name] in (salvaged - 1, salvaged)
-            self.earlier.append(EarlierFolder(path, is_prefix=precedes, has_lost_entries=lost_entries))
+            salvage_index = int((self._directory.catalog or {}).get(SALVAGED, -1))
+            lost_entries = not is_same_history and origins[history] in (salvage_index - 1, salvage_index)
+            self.earlier.append(
+                EarlierFolder(path, is_prefix=precedes_salvage, has_lost_entries=lost_entries)
+            )
         self._seen.add(path.resolve())
 
     def _read(self, folder: Folder, *, is_optional: bool) -> None:
         """Add the rounds of a folder and its latest chain of files, or all its files if that chain is damaged."""
-        own = folder.line.history
+        history = folder.line.history
         files = [each for each in folder.points if each.kind != "round"]
         chain = needed(files[-1], files) if files else []
-        found = [Backup(Chunks(each.path, self._progress), self._history, own) for each in chain]
-        if chain and (chain[0].parent or not all(each.whole for each in found)):
+        backups = [Backup(Chunks(each.path, self._progress), self._history, history) for each in chain]
+        if chain and (chain[0].parent or not all(each.whole for each in backups)):
             others = (each for each in files if each not in chain)
-            found += [Backup(Chunks(each.path, self._progress), self._history, own) for each in others]
-        for each in found:
+            backups += [Backup(Chunks(each.path, self._progress), self._history, history) for each in others]
+        for each in backups:
             each.is_optional = is_optional
-        self._add_files(found)
-        self.rounds.setdefault(own, []).extend(each.path for each in folder.points if each.kind == "round")
+        self._add_files(backups)
+        self.rounds.setdefault(history, []).extend(
+            each.path for each in folder.points if each.kind == "round"
+        )
 
     def _add_files(self, backups: Sequence[Backup]) -> None:
         self.backups += [each for each in backups if each.stores]
@@ -133,14 +148,22 @@ class Given:
         if self._last_command is None:
             return True
         index, term = self._last_command
-        before = [each for each in folder.points if each.entry <= index][-1:]
+        last_points = [each for each in folder.points if each.entry <= index][-1:]
         # A point's mark begins with the random part of its last entry's term.
-        for point in (each for each in before if each.mark):
-            own = next(self._directory.journal.entries(point.entry - 1), None)
-            if own and own.index == point.entry and not point.mark.startswith(f"{own.term % TERM_IDS:04x}"):
+        for point in (each for each in last_points if each.mark):
+            record = next(self._directory.journal.entries(point.entry - 1), None)
+            if (
+                record
+                and record.index == point.entry
+                and not point.mark.startswith(f"{record.term % TERM_IDS:04x}")
+            ):
                 return False
-        after = next((each for each in folder.points if each.entry > index), None)
-        records = self._directory.journal.records_in(after.path) if after and after.kind == "round" else []
+        next_point = next((each for each in folder.points if each.entry > index), None)
+        records = (
+            self._directory.journal.records_in(next_point.path)
+            if next_point and next_point.kind == "round"
+            else []
+        )
         return all(each.term == term for each in records if each.index == index)
 
     @cached_property

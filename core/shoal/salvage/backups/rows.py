@@ -1,4 +1,19 @@
-"""Adds the rows of backup files to the evidence about a store."""
+"""Adds the rows of backup files to the evidence about a store.
+
+The *evidence* is a scratch database with every copy of a row that a salvage has found. Its table `candidate` has the
+copies of events. A backup may itself be damaged, so its file yields each chunk with a flag, `checked`, which says that
+the chunk is intact. Other chunks give only the rows that a hash or a digest can check later.
+
+Rows refer to streams and types by number, and a backup may number them differently from the damaged file. Its rows are
+therefore added in this order:
+
+1. `add_names` offers the backup's names, and the caller decides which name belongs to which number.
+2. `add_rows` adds the events and deletions, and translates their numbers through the scratch table `theirs`.
+3. `add_copied` adds rows of the other tables, where the damaged file may lack them.
+
+A `key` of a store is its name and the index of the entry that created it. An event row begins with its position,
+stream, version, type and id.
+"""
 
 from __future__ import annotations
 
@@ -150,10 +165,10 @@ def chain_of(last: Backup, backups: Sequence[Backup]) -> list[Backup]:
     """Return `last` and the backups that it continues, or nothing if one of those is missing."""
     chain = [last]
     while base := chain[-1].file.head.base:
-        found = [each for each in backups if each not in chain and resembles(base, each.file.digest)]
-        if not found:
+        bases = [each for each in backups if each not in chain and resembles(base, each.file.digest)]
+        if not bases:
             return []
-        chain.append(found[0])
+        chain.append(bases[0])
     return chain
 
 

@@ -1,6 +1,12 @@
 """Decides which roll-ups a salvaged store gets, and says what is lost or in doubt.
 
 A row is left out if it may belong to a deleted stream, or if it holds an event that is still in its stream.
+
+The SQL works on scratch tables. `roll_up` has every intact copy of a row, and `roll_up_key` the entries of their index.
+`rolled_up` has the damaged file's *record* of each life of a stream: the number of its rows, and their checksum.
+
+For each stream, `_choose` finds the current life, rules out a later delete, and keeps the best copy of each row.
+`_compare` then checks the rows against the record. Both return a `_Fate`, or None if there is nothing to report.
 """
 
 from __future__ import annotations
@@ -81,11 +87,11 @@ class RollUpChooser:
         if last_life < head.recreated_from and self._knows_life(number, head):
             return None  # The rows are from before a delete.
         # Unlike `last_life`, this comes only from rows that are known to be intact.
-        proven = self._one("SELECT max(life) FROM roll_up WHERE stream = ?", number)
-        if proven is not None and proven >= head.visible_from:
+        proven_life = self._one("SELECT max(life) FROM roll_up WHERE stream = ?", number)
+        if proven_life is not None and proven_life >= head.visible_from:
             # No event of that life counts as removed, so all that its rows hold is back in the stream.
             return _Fate.OVERLAPPING
-        life = max(proven or 0, head.recreated_from)
+        life = max(proven_life or 0, head.recreated_from)
         if not self._is_alive(number, name, life, head):
             return _Fate.WITHHELD
         first_position = self._one(
@@ -157,18 +163,18 @@ class RollUpChooser:
         recorded: list[Any] = evidence.execute(sql, (number, life, FoundIn.ORPHAN)).fetchall()
         if (count, checksum) in recorded:
             return None
-        keys = self._one(f"SELECT count(*) FROM roll_up_key WHERE {_OF_LIFE}", number, life)
-        if count < min((each[0] for each in recorded), default=keys):
+        indexed_count = self._one(f"SELECT count(*) FROM roll_up_key WHERE {_OF_LIFE}", number, life)
+        if count < min((each[0] for each in recorded), default=indexed_count):
             return _Fate.MISSING
-        agree = (
+        agrees_with_index = (
             from_tree
-            and keys == count
+            and indexed_count == count
             and evidence.is_whole("roll_up")
             and evidence.is_whole("roll_up_by_time")
         )
         return (
             None
-            if agree and not recorded and not (count and evidence.is_whole("rolled_up"))
+            if agrees_with_index and not recorded and not (count and evidence.is_whole("rolled_up"))
             else _Fate.DOUBTFUL
         )
 

@@ -1,6 +1,18 @@
 """Brings the field indexes of streams (shoal.model.series.field_index) up to date, in steps of limited size.
 
 Streams share the pages of the file, so the events of all streams are read together, in the order of their positions.
+
+An index has the newest few values of each field, for one range of a stream's versions. A *gap* is a range that it
+lacks. The gap after its end is read forwards, and then the gap before its beginning backwards. `_Reader.read` repeats
+the following until no gap is left, or its budget is spent:
+
+1. `_next_gaps` chooses gaps of one direction, and `_window` takes from them what lies in one range of positions.
+2. `_scan` reads the JSON of those events without decoding it.
+3. `_add` groups the events by *kind*, which is a pair of origin and outline. The *origin* is the stream and the event
+   type, packed into one number. The *outline* is the JSON with the digits of its values masked, so events of one kind
+   have the same fields. Going backwards, a kind is skipped if it is *settled*: the index has newer values of all its
+   fields.
+4. `_add_newest` decodes only the newest few events of each remaining kind, and adds them to the indexes.
 """
 
 from __future__ import annotations
@@ -129,6 +141,8 @@ def _window(
     # Positions are multiplied by `step`, so that they ascend in either direction.
     of_gap = "FROM event e WHERE e.stream = j.value ->> 0 AND e.version"
     columns = [f"(SELECT :step * e.position {of_gap} = j.value ->> {at})" for at in (1, 2, 4)]
+    # Each gap gets a share of `events` in proportion to its length. The range ends where the first gap has used up its
+    # share, but no sooner than `events` positions after its start.
     shares = {number: -(-events * len(gap) // total) for number, gap in gaps.items()}
     # A probe has (0) the stream's number, and these versions: (1) the gap's first, (2) its last, (3) one shortly before
     # the end of its share, and (4) the first beyond its share, if there is one.
@@ -178,9 +192,9 @@ class _Reader:
         while self._budget > 0 and (gaps := _next_gaps(self._streams, self._budget)):
             taken, positions = _window(self._connection, gaps, events)
             count = sum(map(len, taken.values()))
-            *found, size = self._scan(taken, *positions)
+            *scanned, size = self._scan(taken, *positions)
             if size <= SCAN_BYTES or events == 1:
-                self._add(taken, *found)
+                self._add(taken, *scanned)
                 self._budget -= max(count, size / EVENT_BYTES) / SKIPPED
                 events = min(SCAN_EVENTS, 2 * events)
             # Aim below the limit, so that few scans have to be repeated.
@@ -283,11 +297,13 @@ class _Reader:
             # An index also records the highest version that it does not keep.
             chosen += rows[:KEPT_VALUES] + nlargest(1, rows[KEPT_VALUES:], key=lambda row: row[2])
         data = dict(data_at(self._connection, [row[1] for row in chosen]))
-        found = defaultdict(list)
+        samples_by_stream = defaultdict(list)
         for time_us, position, version, own_us, number, event_type, size in chosen:
-            found[number].append((event_type, Sample(time_us, position, version, own_us, data[position])))
+            samples_by_stream[number].append(
+                (event_type, Sample(time_us, position, version, own_us, data[position]))
+            )
             self.costs[self._streams[number].name] += size // 1024
             self._budget -= max(1, size / EVENT_BYTES)
         self._budget -= len(events) / SKIPPED
-        for number, samples in found.items():
+        for number, samples in samples_by_stream.items():
             self._streams[number].fields.add(samples)

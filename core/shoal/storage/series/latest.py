@@ -2,6 +2,17 @@
 
 Each SQL statement covers many streams and returns one JSON value. Returning many rows would acquire the GIL once per
 row.
+
+The *newest* events of a stream are those with the latest times, which after an import need not be its last versions. An
+event never counts as later than its arrival. `latest` takes these steps for all streams together:
+
+1. It finds the `RECENT_EVENTS` newest events, without their payloads. It begins with the tail in memory and a *window*
+   of the last stored versions. `_search` reads earlier windows while they may have newer events. A stream is *sampled*
+   if that search is given up.
+2. It reads the payloads of those events, and the times of some earlier ones, which show whether packets get lost.
+3. `latest_fields` describes the fields, from those events and the stream's *field index*. That index has the newest few
+   values of every field, and so supplies the fields that are rarely sent.
+4. It adds the fields that only roll-ups still have.
 """
 
 from __future__ import annotations
@@ -182,19 +193,19 @@ def latest(
     for row in view.tail:
         tails[row[STREAM_ID]].append(row)
     newest = {name: nlargest(RECENT_EVENTS, map(_of_row, tails[name])) for name in names}
-    stored = _windows(connection, view, dict.fromkeys(names, (MAX_VERSION, EARLIEST_US)), RECENT_EVENTS)
-    sampled = _search(connection, view, stored, newest)
+    windows = _windows(connection, view, dict.fromkeys(names, (MAX_VERSION, EARLIEST_US)), RECENT_EVENTS)
+    sampled = _search(connection, view, windows, newest)
     damaged = _with_altered(connection, view)
     found = {}
     # Each stream's entry has its version, the times of its newest and its first event, and the times of its recent
     # events other than device reports.
     heads: dict[str, tuple[int, int, int, list[int]]] = {}
-    decoded: dict[str, list[_Event]] = {}
+    to_decode: dict[str, list[_Event]] = {}
     payloads: dict[int, bytes] = {}
     for name in names:
         rows = tails[name]
         events = newest[name]
-        window = stored.get(name)
+        window = windows.get(name)
         if altered_ranges():
             events = [each for each in events if not is_altered(each.position)]
         if not events:
@@ -214,23 +225,25 @@ def latest(
         )
         # Decode the newest events that together fit into `RECENT_BYTES`, and pass over any that alone exceeds it.
         small = [each for each in events if each.size <= RECENT_BYTES]
-        decoded[name] = small[: sum(size <= RECENT_BYTES for size in accumulate(each.size for each in small))]
+        to_decode[name] = small[
+            : sum(size <= RECENT_BYTES for size in accumulate(each.size for each in small))
+        ]
         payloads |= {row[POSITION]: row[DATA] for row in rows}
-    payloads |= _payloads_at(connection, [each.position for events in decoded.values() for each in events])
+    payloads |= _payloads_at(connection, [each.position for events in to_decode.values() for each in events])
     rolled_up = roll_ups.with_roll_ups(
         connection, view.roll_ups, [n for n in heads if indexes[n].is_complete]
     )
-    longer = {
+    times_to_extend = {
         name: heads[name][-1] for name in heads if len(newest[name]) == RECENT_EVENTS and name not in damaged
     }
-    histories = _histories(connection, view, longer, tails)
+    histories = _histories(connection, view, times_to_extend, tails)
     for name, (version, last_us, first_us, heard_us) in heads.items():
         # Work on a copy, because a query may run twice.
         index = indexes[name].fields.copy() if tails[name] else indexes[name].fields
         for rows in (tails[name][at : at + _TAIL_STEP] for at in range(0, len(tails[name]), _TAIL_STEP)):
             index.add(_decoded(_of_row(row), row[DATA]) for row in rows)
         mean_us = (last_us - first_us) / max(1, version - index.first) if last_us - first_us > HOLD_US else 0
-        recent = (_decoded(each, payloads[each.position]) for each in decoded[name])
+        recent = (_decoded(each, payloads[each.position]) for each in to_decode[name])
         fields = latest_fields(recent, index, needed.get(name, ()), mean_us, histories.get(name, ()))
         heard_us.extend(each.epoch_us for each in fields)
         if name in rolled_up:
@@ -306,14 +319,14 @@ def _histories(
     stored = json.loads(
         scalar(connection, sql, limits=limits, base=view.base, reports=json.dumps([*DEVICE_REPORTS]))
     )
-    found = {}
+    histories = {}
     for name, count in counts.items():
         in_tail = (
             _of_row(row).clock_us for row in tails[name][-count:] if row[EVENT_TYPE] not in DEVICE_REPORTS
         )
         earlier = [each for each in (*stored.get(name, ()), *in_tail) if each < heard[name][-1]]
-        found[name] = (*heard[name], *sorted(earlier, reverse=True))[:count]
-    return found
+        histories[name] = (*heard[name], *sorted(earlier, reverse=True))[:count]
+    return histories
 
 
 def _search(
@@ -372,8 +385,8 @@ def _windows(
 
     `limits` maps each stream to a pair: the highest version to consider, and the earliest event time to include.
     """
-    own = happened_at(connection)
-    time = f"min({own}, {time_index.CLOCK_US})"
+    own_time = happened_at(connection)
+    time = f"min({own_time}, {time_index.CLOCK_US})"
     readable = (
         "FROM event e WHERE e.stream = s.id AND e.version BETWEEN s.first AND s.last AND e.position <= :base"
     )
@@ -386,7 +399,7 @@ def _windows(
     sql = f"""
         SELECT json_group_array(json_array(s.name, s.version, json(({first})), json(({earlier})), json((
             SELECT json_group_array(json_array(
-                {time}, e.position, e.version, {own}, t.name, e.content_type, length(e.data),
+                {time}, e.position, e.version, {own_time}, t.name, e.content_type, length(e.data),
                 e.metadata_type IS '{LOST_MARK}'
             )) FROM event e JOIN type t ON t.id = e.type WHERE e.position IN (
                 SELECT position FROM (SELECT e.position, {time} AS time {backwards} LIMIT :size)

@@ -1,4 +1,13 @@
-"""Reads the roll-ups of a series, in the same transaction as its events, so that each event counts once."""
+"""Reads the roll-ups of a series, in the same transaction as its events, so that each event counts once.
+
+A *row* of roll-ups covers consecutive intervals of one stream, and a *column* is what it has of one field. A long
+series is read in *steps*, each of which covers a part of its time. For one step, use a `RollUpReader` in this order:
+
+1. `ends` says how far the roll-ups reach, in case the query leaves its range open.
+2. `timeline` decides where the step ends, and returns the `Timeline` that collects the points.
+3. `parts` yields the rolled-up intervals for that timeline. Neighbours within one point are merged where possible.
+4. `completed` adds to the timeline's series what was counted on the way.
+"""
 
 from __future__ import annotations
 
@@ -78,13 +87,13 @@ class RollUpReader:
 
     def ends(self) -> list[int]:
         """Return times within the query's range, among which are those of its first and its last rolled-up value."""
-        found: list[int] = []
+        times_us: list[int] = []
         for name in self._names:
             if self._query.since_us is None:
-                found += self._end(name, backward=False)
+                times_us += self._end(name, backward=False)
             if self._query.until_us is None:
-                found += self._end(name, backward=True)
-        return found
+                times_us += self._end(name, backward=True)
+        return times_us
 
     def _end(self, name: str, *, backward: bool) -> list[int]:
         """Return the earliest and the latest time of the values in the rows at one end of the range, or []."""
@@ -161,11 +170,11 @@ class RollUpReader:
         if found is None:
             self._without_field = reader.row
         elif query.sieve is not None:
-            whole, found = found, found.sifted(query.sieve)
-            self._ignored += whole.count_in(self._span) - found.count_in(self._span)
+            unsifted, found = found, found.sifted(query.sieve)
+            self._ignored += unsifted.count_in(self._span) - found.count_in(self._span)
             if query.sieve.leaves_gaps:
                 # Each interval that the sieve has taken out leaves a blank.
-                blanks += ((each, 0) for each in {*whole.first_times_us} - {*found.first_times_us})
+                blanks += ((each, 0) for each in {*unsifted.first_times_us} - {*found.first_times_us})
         return found, [each for each in blanks if self._span.has(each[0])]
 
     def _openings(self, reader: Reader, timeline: Timeline) -> Iterator[RolledUp]:

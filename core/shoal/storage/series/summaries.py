@@ -3,6 +3,17 @@
 Summaries are built on demand, and appends never update them. Each request first deletes the outdated summaries, and
 then reads the events that no summary covers. All work runs in short steps on a dedicated thread. The field indexes
 of streams, which serve their latest values, are cached in the same way.
+
+A series is cached as *chunks*, each of which has the values and summaries of one range of positions. A *gap* is a range
+that the query needs and no chunk covers. One step (the function `_step`) does this:
+
+1. It drops the chunks whose events have been removed, replaced or given other times.
+2. It stores one chunk for the first gap. The series' *companions* get theirs from the same read. These are other fields
+   of its stream and, with `neighbours`, of the streams that share its pages.
+3. If no gap is left, it computes the series from the chunks, the newest events and the roll-ups.
+
+`StoreSummaries` schedules the steps from the event loop. A request waits for a few of them. If they are not enough, it
+gets None, and the rest are taken in the background.
 """
 
 from __future__ import annotations
@@ -149,26 +160,26 @@ class StoreSummaries:
         Returns None if the query is small enough to read the events directly, or if the summaries are still incomplete.
         """
         async with turn():
-            first = view()
-            if not first.base or not await self._readers.run(
-                is_large, first, query, min_timeout_ms=SERIES_STEP_MS
+            first_view = view()
+            if not first_view.base or not await self._readers.run(
+                is_large, first_view, query, min_timeout_ms=SERIES_STEP_MS
             ):
                 return None
-        steps = REQUEST_STEPS
+        steps_left = REQUEST_STEPS
         deadline = time.monotonic() + self._timeout_ms / 1_000
-        key = _key(self._history(), first.scope, query)
+        key = _key(self._history(), first_view.scope, query)
         # With complete summaries, no later request would be quicker, so the series would always stay a sample.
         min_timeout_ms = SERIES_STEP_MS if key in self._completed else 0
-        while steps:
+        while steps_left:
             async with turn():
                 # After the store's timeout, a request works for its own stream only.
                 neighbours = self._is_one_of_many(query) and time.monotonic() < deadline
                 # A step that includes neighbouring streams is limited by the deadline, and does not count.
-                steps -= not neighbours
+                steps_left -= not neighbours
                 try:
-                    found = await self._step(view(), query, min_timeout_ms, neighbours=neighbours)
-                    if found is not None:
-                        return found
+                    series = await self._step(view(), query, min_timeout_ms, neighbours=neighbours)
+                    if series is not None:
+                        return series
                 except _SummariesFullError:
                     return None
                 except SummariesLostError:
@@ -216,17 +227,17 @@ class StoreSummaries:
         # A request does not wait for the work that the background is already doing.
         steps = 1 if self._unindexed.keys() & names else field_index.REQUEST_STEPS
         try:
-            found = await self._index(view(), names, steps)
+            indexes = await self._index(view(), names, steps)
         except SummariesLostError:
             return {}
         except Timeout:  # The node is slow, or the thread is building a summary.
-            found = {name: Indexed(FieldIndex(), 0, is_complete=False) for name in names}
-        for name, each in found.items():
+            indexes = {name: Indexed(FieldIndex(), 0, is_complete=False) for name in names}
+        for name, each in indexes.items():
             if not each.is_complete and len(self._unindexed) < WAITING_STREAMS:
                 self._unindexed[name] = view
         if self._unindexed and not self._is_closed and (self._indexing is None or self._indexing.done()):
             self._indexing = asyncio.create_task(self._finish_indexes())
-        return found
+        return indexes
 
     async def _finish_indexes(self) -> None:
         together = INDEXED_TOGETHER
@@ -385,10 +396,10 @@ def _add_chunks(
         if other not in queries and (gaps := _gaps(chunks.values(), gap)) and gaps[0].start == gap.start:
             queries[other] = query
             gap = gaps[0]
-    found = read_chunks(connection, job.view, [*queries.values()], gap)
+    chunk_reads = read_chunks(connection, job.view, [*queries.values()], gap)
     new = [
         (each, read.chunk._replace(is_partial=read.chunk.stop == end), read.values, read.versions)
-        for each, read in zip(queries, found, strict=True)
+        for each, read in zip(queries, chunk_reads, strict=True)
     ]
     return db.add(new)[0], new[0][1]
 
@@ -398,22 +409,22 @@ def _current_chunks(
 ) -> tuple[int, dict[int, Chunk]]:
     """Delete the outdated chunks of a series. Return the id of the series, and its other chunks."""
     view = job.view
-    now, readable_from = changes(connection, view, query.stream_id)
-    if (found := db.series(job.key(query), now)) is None:
+    current_changes, readable_from = changes(connection, view, query.stream_id)
+    if (cached := db.series(job.key(query), current_changes)) is None:
         raise _SummariesFullError
-    series, known = found
+    series, cached_changes = cached
     chunks = db.chunks(series)
     # Drop cached summaries that cover events beyond the end of the store's database file. This happens when a power cut
     # loses the file's latest SQLite commits.
     obsolete = {number for number, chunk in chunks.items() if chunk.stop > view.base + 1}
-    if now.removed < known.removed or _is_other_timeline(connection, chunks):
+    if current_changes.removed < cached_changes.removed or _is_other_timeline(connection, chunks):
         obsolete.update(chunks)
     else:
-        if now.removed != known.removed and query.stream_id is not None:
+        if current_changes.removed != cached_changes.removed and query.stream_id is not None:
             _trim(connection, db, chunks, query.stream_id, readable_from)
-        obsolete |= _obsolete(db, chunks, known, now, readable_from)
-    if obsolete or known != now:
-        db.remove(series, obsolete, now)
+        obsolete |= _obsolete(db, chunks, cached_changes, current_changes, readable_from)
+    if obsolete or cached_changes != current_changes:
+        db.remove(series, obsolete, current_changes)
         chunks = db.chunks(series)
     return series, chunks
 
@@ -443,8 +454,8 @@ def _is_other_timeline(connection: apsw.Connection, chunks: dict[int, Chunk]) ->
     This can happen if someone replaces the database files with older copies.
     """
     for chunk in reversed(chunks.values()):
-        if (found := chain_at(connection, chunk.anchor)) is not None:
-            return found != chunk.chain
+        if (stored_hash := chain_at(connection, chunk.anchor)) is not None:
+            return stored_hash != chunk.chain
     return False
 
 
@@ -455,21 +466,25 @@ def _obsolete(
 
     A chunk is rebuilt if its events have changed, or if it should be merged with other chunks.
     """
-    found: set[int] = set()
+    obsolete: set[int] = set()
     # These are the corrections that were added or withdrawn since the chunks were built.
     for each in {*decode_corrections(known.corrections)} ^ {*decode_corrections(now.corrections)}:
-        found.update(n for n, chunk in chunks.items() if chunk.start <= each.last and each.first < chunk.stop)
+        obsolete.update(
+            n for n, chunk in chunks.items() if chunk.start <= each.last and each.first < chunk.stop
+        )
     if now.removed != known.removed:
         # `firsts` maps each stream to its oldest remaining version. Rebuild the chunks that cover an older version,
         # because they summarise events that have been removed.
         firsts = json.loads(readable_from)
-        found.update(n for n in chunks if any(firsts.get(name, 0) > v for name, v in db.versions(n).items()))
-    if found:
+        obsolete.update(
+            n for n in chunks if any(firsts.get(name, 0) > v for name, v in db.versions(n).items())
+        )
+    if obsolete:
         # Also rebuild the empty chunks that precede an obsolete chunk, so that they get merged.
-        end = max(chunks[n].start for n in found)
-        found.update(n for n, chunk in chunks.items() if chunk.first_us is None and chunk.start < end)
+        end = max(chunks[n].start for n in obsolete)
+        obsolete.update(n for n, chunk in chunks.items() if chunk.first_us is None and chunk.start < end)
     small = [n for n, chunk in chunks.items() if chunk.is_partial]
-    return found.union(small) if len(small) > PARTIAL_CHUNKS else found
+    return obsolete.union(small) if len(small) > PARTIAL_CHUNKS else obsolete
 
 
 def _gaps(chunks: Iterable[Chunk], wanted: range) -> list[range]:

@@ -3,6 +3,16 @@
 Every table and index is read in its own order, so that each page is read about once. The file is read in slices, each
 in its own transaction, so that a long verification does not pin the WAL. A problem is reported only if one transaction
 shows it, or if no removal could explain it. Events that are appended meanwhile are left to the next verification.
+
+`StoreVerifier.steps` lists the *parts* of a verification in their order: SQLite's own check, the meta table, the tables
+with digests, the events, the indexes, the counts, and the last position. Most parts are a `Scan`, which names a table
+or index and has a function that checks one row. A `Bookmark` holds the current part and the key that it has reached.
+
+Looking up each event in each index would read pages many times. The scans of the events and of their indexes therefore
+build checksums, and single entries are searched for only where these differ.
+
+Each problem has an `Effect`. What is *unreadable* only fails the reads that meet it. What is *altered* must be refused
+to readers. What is *misleading* could give wrong results without an error, so the store must not be used.
 """
 
 from __future__ import annotations
@@ -197,15 +207,15 @@ class StoreVerifier:
     def intact(self, positions: Iterable[int]) -> set[int]:
         """Return those of `positions` whose events match their hashes."""
         scan = self._events()
-        found = set()
+        intact = set()
         sql = f"SELECT {scan.columns} FROM json_each(?) j CROSS JOIN event e ON e.position = j.value {scan.joins}"  # noqa: S608 - constants
         for row in self._connection.execute(sql, (json.dumps(sorted(positions)),)):
             try:
                 if self._follows_chain(row):
-                    found.add(row[0])
+                    intact.add(row[0])
             except _DAMAGED_VALUE:
                 continue
-        return found
+        return intact
 
     def steps(self, *, structure: bool) -> Iterator[None]:
         """Do what `verify` does, from the bookmark on. Yields after each slice, when no transaction is open."""
@@ -491,27 +501,29 @@ class StoreVerifier:
     def _follows_chain(self, row: Sequence[Any]) -> bool:
         """Return False if the event's hash shows that it was altered."""
         position, stream, version, event_id, _, tags, metadata, metadata_type = row[:8]
-        name, kind, epoch_us, data, content_type, own_id, reading_us, chain = row[8:16]
-        tombstoned, deleted, base, occurred_us, _ = row[16:]
-        if tombstoned or (deleted is not None and version <= deleted):
+        name, event_type, epoch_us, data, content_type, own_id, reading_us, chain = row[8:16]
+        tombstoned, deleted_version, deleted_hash, occurred_us, _ = row[16:]
+        if tombstoned or (deleted_version is not None and version <= deleted_version):
             return True  # the event is deleted, but its row has not been removed yet
         self._found.events += 1
-        before = self._before(stream, version, (-1, GENESIS) if deleted is None else (deleted, base))
+        previous = self._before(
+            stream, version, (-1, GENESIS) if deleted_version is None else (deleted_version, deleted_hash)
+        )
         self._last_of_stream[stream] = version, chain
-        if before is None:
+        if previous is None:
             return True
-        if before[0] != version - 1:
+        if previous[0] != version - 1:
             # Unless the index has the event under this version, it is the version that was altered.
             sql = "SELECT position FROM event WHERE stream = ? AND version = ?"
             if self._look_up(sql, (stream, version)) == [(position,)]:
-                what = f"version {before[0] + 1} is missing before it"
+                what = f"version {previous[0] + 1} is missing before it"
                 self._report(f"stream {name!r}, version {version}", what)
         fields = (
             name,
             version,
             position,
             event_id,
-            kind,
+            event_type,
             epoch_us,
             data,
             content_type,
@@ -520,10 +532,10 @@ class StoreVerifier:
             tags,
         )
         hashed = fields, bool(own_id), epoch_us if reading_us is None else reading_us, occurred_us
-        if (recomputed := link(before[1], *hashed)) == chain:
+        if (recomputed := link(previous[1], *hashed)) == chain:
             return True
         # If only the hash of the preceding event was altered, this event still follows what that hash should have been.
-        if (repaired := self._recomputed.pop(before[1], None)) is not None and link(
+        if (repaired := self._recomputed.pop(previous[1], None)) is not None and link(
             repaired, *hashed
         ) == chain:
             return True
@@ -629,7 +641,11 @@ class StoreVerifier:
 
 
 def unproven(connection: apsw.Connection, rows: Sequence[Any], last: dict[int, Any]) -> list[int]:
-    """Hash whole event rows, and return the positions that need `altered_events`. `last` keeps each stream's hash."""
+    """Check whole event rows quickly, and return the positions that `altered_events` must check thoroughly.
+
+    `last` maps each stream's row id to the hash of its previous event, and is updated for the next call. An event is
+    returned if that hash is not known, if the event does not follow it, or if a search by position misses its row.
+    """
 
     def select(sql: str, values: Iterable[Any]) -> Any:
         return connection.execute(sql, (msgspec.json.encode(values).decode(),)).fetchall()
@@ -641,16 +657,16 @@ def unproven(connection: apsw.Connection, rows: Sequence[Any], last: dict[int, A
     type_of = dict(select(sql.format("type"), {row[3] for row in rows})).get
     # A scan passes by the keys in inner pages, so each row is also searched for.
     sql = "SELECT value FROM json_each(?) LEFT JOIN event ON position = value WHERE position IS NULL"
-    found = [at for (at,) in select(sql, [row[0] for row in rows])]
+    suspects = [at for (at,) in select(sql, [row[0] for row in rows])]
     for row in rows if has_times(connection) else [(*row, None) for row in rows]:
         at, stream, version, kind, key, own, us, read_us, data, form, meta, meta_form, tags, chain, when = row
-        before = last.get(stream)
+        previous_hash = last.get(stream)
         last[stream] = chain
         fields = (name_of(stream), version, at, key, type_of(kind), us, data, form, meta, meta_form, tags)
         read_us = us if read_us is None else read_us
-        if type(before) is not bytes or link(before, fields, bool(own), read_us, when) != chain:
-            found.append(at)
-    return found
+        if type(previous_hash) is not bytes or link(previous_hash, fields, bool(own), read_us, when) != chain:
+            suspects.append(at)
+    return suspects
 
 
 def altered_events(connection: apsw.Connection, positions: Sequence[int]) -> list[int]:

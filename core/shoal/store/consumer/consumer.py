@@ -1,4 +1,16 @@
-"""A consumer of a subscription, built on `pull` and `ack`. Embedded and remote stores share it."""
+"""A consumer of a subscription, built on `pull` and `ack`. Embedded and remote stores share it.
+
+The consumer pulls a batch of leased events into a buffer, and hands them out one by one, or all at once to the workers
+of `run`. Acks are collected and sent together, at the latest before the next pull. `BatchSizer` keeps a batch small
+enough to be finished long before its leases expire.
+
+A buffered event must not be handed out once its lease has ended. Two checks see to that:
+
+- A lease is *revoked* if it is known to have ended, as after the nack of an earlier event of its stream in an ordered
+  subscription. `_fill` drops such events.
+- The buffer is *overdue* if its leases may have ended: too much time has passed, the store has refused a lease, or the
+  subscription was reset. `_fill` then asks the store to extend them, and drops the events for which that fails.
+"""
 
 from __future__ import annotations
 
@@ -144,6 +156,7 @@ class PullingConsumer(Consumer):
         """Leases that a nack has ended. Only the iterating caller changes the buffer, since it may be a thread."""
         self._current: Delivered | None = None
         self._last_lease = ""
+        """The lease of the batch's last event, whose ack is sent at once."""
         self._pulling: asyncio.Task[tuple[list[Delivered], int]] | None = None
         self._resets = resets
         self._refusals = 0
@@ -361,7 +374,9 @@ class PullingConsumer(Consumer):
                 if self._on_attempt is not None:
                     await self._on_attempt(None)
                 return result
-            finally:  # A program that holds an event while it waits for the next one has chosen to do so.
+            finally:
+                # Time spent on calls and outages does not count as the program's work on the events that it holds.
+                # A pull does count, because the program has chosen to hold them while it waits for the next one.
                 self._lost.waited_ms += 0 if is_work else self._now_ms() - began_ms
 
     @property

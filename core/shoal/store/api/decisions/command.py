@@ -1,4 +1,13 @@
-"""Carries out one command: loads the state, decides, appends, and begins again after a conflict."""
+"""Carries out one command: loads the state, decides, appends, and begins again after a conflict.
+
+A `Fold` holds the state, and applies to it the events of a stream or a query. Each attempt brings the fold up to date,
+calls the decision with a copy of the state, and tries the new events on another copy. It then appends them, on the
+condition that the fold has missed no event. After a conflict, the command pauses and waits for its `Turn`, so that the
+retries of one store do not compete with each other.
+
+A command with an id is carried out only once. Its last event gets that id, and the others get ids derived from it. A
+repeated command finds those events, and returns their result as a duplicate.
+"""
 
 from __future__ import annotations
 
@@ -140,6 +149,7 @@ class Command(Generic[S]):
         return str(uuid5(NAMESPACE_OID, f"{index} {self._id}"))
 
     def _named(self, decided: Sequence[NewEventLike]) -> list[NewEvent]:
+        """Return the decided events, with the ids that follow from the command's id if it has one."""
         if not isinstance(decided, (list, tuple)):
             raise TypeError(
                 f"a decision must return a list of NewEvents, or [] to store nothing, not {type(decided).__name__}"
