@@ -1,4 +1,13 @@
-"""LZ4 frames in pure Python. They follow github.com/lz4/lz4, doc/lz4_Frame_format.md and doc/lz4_Block_format.md."""
+"""LZ4 frames in pure Python. They follow github.com/lz4/lz4, doc/lz4_Frame_format.md and doc/lz4_Block_format.md.
+
+A *frame* is a header, blocks that each begin with their size, a size of 0, and optionally a checksum. A compressed
+block is a series of *sequences*, each of which has three parts:
+
+1. The *token* is one byte. Its high four bits count the literals, and its low four are the match's length minus 4. The
+   value 15 means that the number continues in extra bytes.
+2. The *literals* are bytes that go to the output as they are.
+3. The *match* repeats earlier output, from a two-byte *offset* back. A block's last sequence has no match.
+"""
 
 from __future__ import annotations
 
@@ -10,6 +19,7 @@ _MAGIC = 0x184D2204
 _SKIPPABLE_MAGIC = 0x184D2A50  # the lowest four bits may have any value
 _WINDOW_BYTES = 1 << 16
 _UNCOMPRESSED = 1 << 31
+# These are the bits of the flags, which are the first byte after the magic number.
 _VERSION = 64
 _INDEPENDENT = 32
 _BLOCK_CHECKSUM = 16
@@ -99,6 +109,7 @@ class _Source:
 
 def _frame(source: _Source) -> Iterator[bytes]:
     flags, sizes = descriptor = source.read(2)
+    # The reserved bits must be 0. The high half of `sizes` is 4 to 7, for blocks of up to 64 KiB to 4 MiB.
     if flags & 0b11000010 != _VERSION or sizes & 0b11001111 != 4 << 4:
         raise Damaged("a frame has an invalid header")
     content_size = source.read(8 if flags & _CONTENT_SIZE else 0)
@@ -160,8 +171,8 @@ def _decompress_block(block: bytes, window: bytes, max_bytes: int) -> bytes:
 
 def _compress_block(raw: bytes) -> bytes:
     out = bytearray()
-    seen: dict[bytes, int] = {}
-    anchor = 0
+    last_seen_at: dict[bytes, int] = {}
+    literals_start = 0
     at = 0
     # LZ4 requires the last match to begin at least 12 bytes before the block's end, and to end at least 5 bytes before
     # the block's end.
@@ -169,10 +180,10 @@ def _compress_block(raw: bytes) -> bytes:
     last_end = len(raw) - 5
     while at <= last_start:
         key = raw[at : at + 4]
-        earlier = seen.get(key)
-        seen[key] = at
+        earlier = last_seen_at.get(key)
+        last_seen_at[key] = at
         if earlier is None:
-            at += 1 + (at - anchor >> 6)  # move faster through data that does not compress
+            at += 1 + (at - literals_start >> 6)  # move faster through data that does not compress
             continue
         offset = at - earlier
         end = at + 4
@@ -180,14 +191,19 @@ def _compress_block(raw: bytes) -> bytes:
             end += 16
         while end < last_end and raw[end] == raw[end - offset]:
             end += 1
-        literals = at - anchor
+        literals = at - literals_start
         length = end - at - 4
         out.append(min(literals, 15) << 4 | min(length, 15))
-        out += _long_length(literals) + raw[anchor:at] + offset.to_bytes(2, "little") + _long_length(length)
-        anchor = at = end
-    literals = len(raw) - anchor
+        out += (
+            _long_length(literals)
+            + raw[literals_start:at]
+            + offset.to_bytes(2, "little")
+            + _long_length(length)
+        )
+        literals_start = at = end
+    literals = len(raw) - literals_start
     out.append(min(literals, 15) << 4)
-    return bytes(out + _long_length(literals) + raw[anchor:])
+    return bytes(out + _long_length(literals) + raw[literals_start:])
 
 
 def _long_length(length: int) -> bytes:

@@ -1,4 +1,8 @@
-"""What a node tells its owner. Programs decide by `kind`, `level` and `data`, and never by the words."""
+"""What a node tells its owner. Programs decide by `kind`, `level` and `data`, and never by the words.
+
+Several findings can be symptoms of one *cause*. For example, `disk-low` and `disk-filling` are both marked with
+`due_to("disk-full")`, so `one_per_cause` merges them. Findings whose cause nobody has named in this way stay separate.
+"""
 
 from __future__ import annotations
 
@@ -51,15 +55,16 @@ class Finding(msgspec.Struct, frozen=True):
 
 def one_per_cause(findings: Sequence[Finding]) -> list[Finding]:
     """Merge the findings of each cause into the most severe one, and return the most severe first."""
-    shared = {each.data.get("cause") for each in findings}
+    named_causes = {each.data.get("cause") for each in findings}
     groups: dict[str | int, list[Finding]] = {}
     for number, each in enumerate(sorted(findings, key=lambda each: -get_args(Level).index(each.level))):
-        groups.setdefault(each.cause if each.cause in shared else number, []).append(each)
+        groups.setdefault(each.cause if each.cause in named_causes else number, []).append(each)
     return [*map(_merged, groups.values())]
 
 
 def _merged(group: list[Finding]) -> Finding:
-    # A cause has a better remedy than its symptoms, and the firmware knows the hardware best.
+    # The first finding after this sort supplies the kind and the remedy. Among the most severe, prefer one from the
+    # firmware (`board`), which knows the hardware best, and then the cause itself to its symptoms.
     group = sorted(
         group, key=lambda each: (each.level != group[0].level, each.kind != "board", "cause" in each.data)
     )

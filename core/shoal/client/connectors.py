@@ -1,4 +1,8 @@
-"""The inputs and outputs of a remote store."""
+"""The inputs and outputs of a remote store.
+
+If a node of an earlier release refuses a route or an option, the client calls `check_level` or `check_options` with the
+feature level 0. They then raise the error that tells the user to update the node.
+"""
 
 from __future__ import annotations
 

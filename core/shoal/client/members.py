@@ -1,4 +1,15 @@
-"""Finds out which addresses belong to the client's cluster, and discovers the other members while it is in use."""
+"""Finds out which addresses belong to the client's cluster, and discovers the other members while it is in use.
+
+An address may lead to a node of another cluster. So each address is asked for `GET /v1/cluster`, which gives its
+*identity*: its cluster's id, and whether it accepts the token. The responses serve two purposes:
+
+- `admit` runs before a request, if there are several addresses. It refuses one whose identity does not fit the *chosen*
+  cluster, which is the one in use.
+- `_refresh` runs in the background, and puts the chosen cluster's members into the pool of nodes.
+
+When an identity does not fit, `_choose` first asks the other addresses, and chooses again. It prefers the *known*
+cluster, which is the first choice that accepted the token, and then the cluster at most addresses.
+"""
 
 from __future__ import annotations
 
@@ -85,17 +96,17 @@ class MemberDiscovery:
         """Raise Unavailable if `node` is of another cluster or refuses the token, and another address is better."""
         if len(self._nodes) == 1:
             return
-        if (own := node.identity) is None or again:
+        if (identity := node.identity) is None or again:
             await self._wait([asking := self._ask(node)], timeout_ms / 1000)
             if not asking.done():
                 raise Timeout(f"{node.url} did not respond within {timeout_ms} ms", url=node.url)
-            if (own := identity_in(asking.result())) is None:
+            if (identity := identity_in(asking.result())) is None:
                 error = cast("ShoalError", asking.result())
                 raise copy(error) from error.__cause__  # each call sets the outcome of its own error
         chosen = self._chosen
-        if chosen is None or not own.accepts or own.objection(chosen):
-            chosen = await self._choose(node, own, min(SURVEY_S, timeout_ms / 2000))
-        if why := own.objection(chosen):
+        if chosen is None or not identity.accepts or identity.objection(chosen):
+            chosen = await self._choose(node, identity, min(SURVEY_S, timeout_ms / 2000))
+        if why := identity.objection(chosen):
             raise Unreachable(f"{node.url} {why}", url=node.url)
 
     async def _choose(self, node: Endpoint, own: Identity, limit_s: float) -> Identity:
@@ -106,9 +117,9 @@ class MemberDiscovery:
         while True:
             heard = {each: identity_in(task.result()) for each, task in asked.items() if task.done()}
             heard[node] = own
-            found = [it for each in self._nodes if (it := heard.get(each))] or [own]
-            best = choose_cluster(found, self.known_id)
-            has_majority = 2 * found.count(best) > len(self._nodes)
+            identities = [it for each in self._nodes if (it := heard.get(each))] or [own]
+            best = choose_cluster(identities, self.known_id)
+            has_majority = 2 * identities.count(best) > len(self._nodes)
             is_known = best.cluster_id == self.known_id
             # A majority for another cluster is not enough, because a silent address may still have the known one.
             is_sure = (best.accepts or has_majority) if is_known else (has_majority and not self.known_id)
@@ -119,7 +130,7 @@ class MemberDiscovery:
         # A client with only one address follows whichever cluster accepts it there. Others keep their first choice.
         if best.accepts and not (self.known_id and asked):
             self.known_id = best.cluster_id or None
-        if self.known_id not in {None, best.cluster_id} and len(found) < len(self._nodes):
+        if self.known_id not in {None, best.cluster_id} and len(identities) < len(self._nodes):
             self._due_ms = self._allowed_ms  # the known cluster may return at a silent address
         self._chosen = best
         return best
@@ -179,10 +190,10 @@ class MemberDiscovery:
         limit_s = SURVEY_S if len(self._nodes) > 1 else None
         for node in self._nodes.by_availability(self._now_ms()):
             await asyncio.wait([asking := self._ask(node)], timeout=limit_s)
-            if not asking.done() or (own := node.identity) is None:
+            if not asking.done() or (identity := node.identity) is None:
                 continue
-            differs = own.cluster_id != (self.known_id or "") or self.objection(node)
-            if differs and own.objection(await self._choose(node, own, SURVEY_S)):
+            differs = identity.cluster_id != (self.known_id or "") or self.objection(node)
+            if differs and identity.objection(await self._choose(node, identity, SURVEY_S)):
                 continue
             answer = asking.result()
             if isinstance(answer, NotFound) or (isinstance(answer, _Cluster) and self._take(node, answer)):

@@ -1,4 +1,9 @@
-"""Follows the events of a store with server-sent events, and resumes after a lost connection."""
+"""Follows the events of a store with server-sent events, and resumes after a lost connection.
+
+Each connection asks for the events after the last position received, in the same history of the store. The caller
+therefore sees each event once, whichever node sends it. The attempts at the first connection are limited (`_Start`).
+After that, the tail reconnects for as long as the errors are retryable.
+"""
 
 from __future__ import annotations
 
@@ -66,15 +71,15 @@ class RemoteTail:
         self._position = require_int(after, "after")
         options = self._transport.options
         nodes = self._transport.nodes
-        start: _Start | None = _Start(nodes, options)
+        first_attempts: _Start | None = _Start(nodes, options)
         failures = 0
         while True:
-            node = start.pick() if start else nodes.pick(options.clock.monotonic_ms())
+            node = first_attempts.pick() if first_attempts else nodes.pick(options.clock.monotonic_ms())
             try:
                 async with self._transport.listen(
                     node, self._path, self._params, str(self._position), self._span.history
                 ) as (self._span.history, chunks):
-                    start = None
+                    first_attempts = None
                     self._notify(None)
                     parser = Parser()
                     async for chunk in chunks:
@@ -96,8 +101,8 @@ class RemoteTail:
             now_ms = options.clock.monotonic_ms()
             nodes.failed(node, now_ms)
             has_untried = nodes.has_untried(now_ms, ())
-            if start:
-                pause_ms = start.pause_ms(broken, 0 if has_untried else failures)
+            if first_attempts:
+                pause_ms = first_attempts.pause_ms(broken, 0 if has_untried else failures)
             else:
                 self._notify(broken)
                 pause_ms = 0 if has_untried else options.retry.pause_ms(failures, options.random)
@@ -139,7 +144,7 @@ class RemoteTail:
 
 
 class _Start:
-    """The attempts at a tail's first connection, which end as those of a call do. Later ones never end."""
+    """Limits the attempts at a tail's first connection by time and number, as for an ordinary call."""
 
     def __init__(self, nodes: NodePool, options: Options) -> None:
         self._nodes = nodes
@@ -147,7 +152,7 @@ class _Start:
         self._deadline_ms = options.clock.monotonic_ms() + options.retry_ms
         self._attempts = 0
         self._waited_for: set[Endpoint] = set()
-        """The nodes that have had the long limit for connecting."""
+        """The nodes that were tried while there was no alternative, and so got the long timeout for connecting."""
 
     def pick(self) -> Endpoint:
         """Choose the node for the next attempt."""

@@ -1,4 +1,21 @@
-"""Sends calls to the nodes of a store, and tracks the leader and the highest event position seen so far."""
+"""Sends calls to the nodes of a store, and tracks the leader and the highest event position seen so far.
+
+A *call* is one `Request` with all its retries. An *attempt* sends it to one node, and a *round* is as many attempts as
+there are nodes. To *hedge* is to start another attempt while a slow one is still in flight. A call takes these steps:
+
+1. `_outgoing` builds the HTTP request. With several nodes, a read names `seen_position`, so that a lagging node catches
+   up before it responds.
+2. `resume` waits for one of the `MAX_CONCURRENT_CALLS` slots.
+3. `_Attempts` picks nodes, hedges and pauses, until an attempt succeeds or no further one is allowed.
+4. `_send` makes each attempt, and records the leader, the position and the history id of the response.
+
+An append may make its first attempt on a *channel*, which is a WebSocket, and enter at `resume` if that fails or is
+slow.
+
+A restore gives the store a new history id, and a node refuses a request that names another one with OtherHistory. That
+error reaches the caller if the request relies on earlier positions or leases, or belongs to a *span*: a series of
+calls, such as a paged read, that must all see one history. Any other request is repeated in the new history.
+"""
 
 from __future__ import annotations
 
@@ -136,7 +153,7 @@ class HttpTransport:
         self.options = options
         self.seen_position = 0
         self.history = ""
-        """The history id of the first response. It stays, since any number from the program may date from then."""
+        """The history id of the first response. It never changes, as the program may hold positions from then."""
         self.latest_history = ""
         self.appended = deque[int](maxlen=4_096)
         """The positions of this client's recent appends. Like `seen_position`, they belong to `latest_history`."""
@@ -189,7 +206,7 @@ class HttpTransport:
         self.history, self.latest_history = self.history or history, history or self.latest_history
 
     def unhurried(self, request: Request) -> Request:
-        """Return `request` with the call's whole timeout for an attempt, although it is sent only once."""
+        """Return `request` with the whole timeout for an attempt. `Effect.ONCE` otherwise divides it among nodes."""
         timeout_ms = self.options.timeout_ms
         if timeout_ms is None or request.effect is not Effect.ONCE:
             return request
@@ -461,14 +478,16 @@ class _Attempts:
         self._grace_ms = options.call_ms(request.default_ms) - options.retry_ms
         """The last part of the time limit, which is only for nodes that may be slow."""
         self._waited_for: set[Endpoint] = set()
-        """The nodes that have had the long limit for connecting."""
+        """The nodes that were tried while there was no alternative, and so got the long timeout for connecting."""
         self._has_connected = False
         self._began_ms = began_ms
+        """When the latest attempt began."""
         self._attempt_count = 0
         self._failures = 0
         self._tried: set[Endpoint] = set()
         self._open: dict[asyncio.Future[Response], _InFlight] = {}
         self._unknown = False
+        """Whether an attempt that has failed may have been applied all the same."""
         self._returned_error: ShoalError | None = None
 
     async def run(self, picked: Endpoint | None = None) -> Response:
@@ -554,7 +573,11 @@ class _Attempts:
         return pause_ms >= self._left_ms()
 
     def _left_ms(self) -> int:
-        """Return the time in which further attempts may begin."""
+        """Return the time in which further attempts may begin.
+
+        That includes `_grace_ms` only while a connected attempt awaits its response, or while no attempt has connected
+        and some node has not had the long timeout for connecting.
+        """
         may_be_slow = any(each.sending.connected for each in self._open.values()) or (
             not self._has_connected and len(self._waited_for) < len(self._nodes)
         )

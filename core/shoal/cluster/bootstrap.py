@@ -4,6 +4,9 @@ The node with the lowest id, the initiator, proposes a list of members. Each nod
 list, and the cluster starts when all have promised. Two clusters can therefore never share a node.
 
 Whenever `to_save` is set, the caller must persist it with `save_promise` and then call `saved`.
+
+The initiator sends `AskGrant`, each other node responds with `BootstrapGrant` (its promise) or `Refuse`, and the
+initiator ends with `Begin`. A node promises only if it knows exactly the proposed nodes, and all of them are empty.
 """
 
 from __future__ import annotations
@@ -145,8 +148,8 @@ class Bootstrap:
         expires, that node asks the other nodes for their promises to join.
         """
         if self._promise is None:
-            mine = not self._why_not_ready() and min(self._eligible()) == self._own.node_id
-            self.deadline_ms = now_ms + STABLE_MS if mine else None
+            should_initiate = not self._why_not_ready() and min(self._eligible()) == self._own.node_id
+            self.deadline_ms = now_ms + STABLE_MS if should_initiate else None
 
     def _ask(self, now_ms: int) -> None:
         """Resend the bootstrap messages that have not been answered yet.
@@ -159,12 +162,12 @@ class Bootstrap:
             self.deadline_ms = None
             return
         self.deadline_ms = now_ms + ASK_AGAIN_MS
-        mine = self._is_initiator(promise)
+        is_initiator = self._is_initiator(promise)
         message: Message = (
-            AskGrant(promise.members) if mine else BootstrapGrant(members_hash(promise.members))
+            AskGrant(promise.members) if is_initiator else BootstrapGrant(members_hash(promise.members))
         )
         for node_id in self._others(promise):
-            if not (mine and node_id in self._granted_by):
+            if not (is_initiator and node_id in self._granted_by):
                 self._send(node_id, message)
 
     def _on_grant(self, sender_id: str, granted_hash: bytes) -> None:
@@ -254,30 +257,32 @@ class Bootstrap:
         return [member.node_id for member in promise.members if member.node_id != self._own.node_id]
 
     def _eligible(self) -> dict[str, Candidate]:
-        """Return the candidates that have the same cluster id as this node, keyed by node id."""
-        mine = self._own.cluster_id
+        """Return the candidates with this node's cluster id, by node id. If it has none, add those that have data."""
+        cluster_id = self._own.cluster_id
         return {
             node_id: each
             for node_id, each in self._candidates.items()
-            if each.cluster_id == mine or (mine == "" and not each.empty)
+            if each.cluster_id == cluster_id or (cluster_id == "" and not each.empty)
         }
 
     def _why_not_ready(self) -> str:
         """Return why the known nodes cannot form a cluster, or "" if they can."""
         eligible = self._eligible()
-        full = sorted(node_id for node_id, each in eligible.items() if not each.empty)
-        if self._own.node_id in full:
+        filled = sorted(node_id for node_id, each in eligible.items() if not each.empty)
+        if self._own.node_id in filled:
             return "this node contains data, so it cannot form a new cluster with others"
-        if full:
-            return f"{', '.join(full)} already contain data: add this node to their cluster with `shoal cluster add`"
+        if filled:
+            return f"{', '.join(filled)} already contain data: add this node to their cluster with `shoal cluster add`"
         if len(eligible) > self._expect:
             return (
                 f"{self._known()}, more than bootstrap_expect, so no cluster is formed. Stop the extra nodes, or give "
                 "the nodes of each cluster the same cluster_id"
             )
         if len(eligible) < self._expect:
-            apart = sorted(set(self._candidates) - set(eligible))
-            others = f" (with another cluster_id: {', '.join(apart)})" if apart else ""
+            of_other_clusters = sorted(set(self._candidates) - set(eligible))
+            others = (
+                f" (with another cluster_id: {', '.join(of_other_clusters)})" if of_other_clusters else ""
+            )
             return f"{self._known()}; waiting for {self._expect - len(eligible)} more{others}"
         return ""
 

@@ -3,6 +3,14 @@
 The sender has at most `WINDOW_CHUNKS` chunks in flight, and sends at most `RATE_BYTES_S`. An interrupted transfer
 resumes where it stopped, even after a restart. When the copy is complete and verified, the receiver closes its storage,
 installs the copy (`shoal.storage.transfer.install`), and reopens.
+
+A transfer takes these steps, unless the sender aborts it with `CopyEnded`:
+
+1. The receiver sends `AskCopy`, with a random id for the transfer and a cursor that says what it already has.
+2. The sender sends the first *part*, the events, as `CopyChunk`s. The receiver acknowledges each with `CopyTaken`.
+3. The sender fixes the state of its databases at one log entry (`hold`), and sends the rest as the second part.
+
+A witness has no databases, and gets only the first chunk, which lists the members.
 """
 
 from __future__ import annotations
@@ -231,9 +239,9 @@ class CatchUp:
             progress.advance(self._node.dependencies.clock.monotonic_ms(), share)
 
     def _begin_sending(self, node_id: str, ask: AskCopy) -> None:
-        _, before = self._sending.pop(node_id, (None, None))
-        if before is not None:
-            before.cancel()
+        _, previous_task = self._sending.pop(node_id, (None, None))
+        if previous_task is not None:
+            previous_task.cancel()
         if len(self._sending) >= SENDING_MAX:
             self._send(node_id, CopyEnded(ask.transfer, "the sender is busy copying to other nodes"))
             return

@@ -1,6 +1,14 @@
 """Connects a node (`shoal.node.node`) to the other members of its cluster.
 
 An empty node either forms a new cluster with other nodes, or waits to be added to an existing cluster.
+
+`ClusterNode` creates the parts of `shoal.cluster`, and drives them in three ways:
+
+- A connection begins with a *hello*, in which a node describes itself. `_refusal` decides whether to accept the peer,
+  and `_on_seen` passes its hello on. Members are *dialled*, which keeps a connection open. Other addresses are
+  *probed*, which only exchanges hellos. A probe is also how this node gives a connected peer a new hello.
+- `_received` passes each message to its part: bootstrap, forwarded commands, copies of the databases, tokens or Raft.
+- `_tick` runs the periodic work of all parts once a second.
 """
 
 from __future__ import annotations
@@ -399,12 +407,12 @@ class ClusterNode(Others):
             if self._driver.core.rebuilding and leader is not None and leader != self._driver.own.node_id:
                 self._copies.fetch(leader)
             elif self.node.wants_copy():
-                full = (
+                voters_with_databases = (
                     each.node_id
                     for each in self.members.configuration.members
                     if each.voter and not each.witness
                 )
-                self._copies.repair_from([*filter(self.transport.connected, full)])
+                self._copies.repair_from([*filter(self.transport.connected, voters_with_databases)])
             self._probe_for_peers()
             self._announce_changes()
             if self._driver.serves:
@@ -413,7 +421,10 @@ class ClusterNode(Others):
                 self._tasks.start(self._forked.settle())
 
     def _apply_tail_if_outside(self) -> None:
-        """Outside a fork's quorum, let a local backup have an append whose commit this node may not have learnt of."""
+        """If a fork has left this node outside the quorum, apply the entries that it does not know to be committed.
+
+        They may have been committed without its knowledge, so a local backup must include them.
+        """
         log = self._driver.core.log
         if log.commit < log.last_index and self._forked.is_outside:
             self.node.sequencer.expire(math.inf)  # Nothing may be acknowledged for this.
@@ -427,8 +438,8 @@ class ClusterNode(Others):
 
     def _probe_for_peers(self) -> None:
         """Probe the addresses where disconnected members, or candidates for a new cluster, might be found."""
-        missing = [m for m in self.members.newest.members if m.node_id != self._driver.own.node_id]
-        if not missing or any(not self.transport.connected(m.node_id) for m in missing):
+        other_members = [m for m in self.members.newest.members if m.node_id != self._driver.own.node_id]
+        if not other_members or any(not self.transport.connected(m.node_id) for m in other_members):
             hints = dict.fromkeys((*self.hints(), *self.members.shared_addresses()))
             self.transport.probe([a for a in hints if a not in self.members.advertised.addresses])
 
@@ -438,8 +449,8 @@ class ClusterNode(Others):
         while True:
             await asyncio.sleep(INTERFACES_S)
             try:
-                place = await asyncio.to_thread(find_addresses)
-                before = self.members.advertised
+                current = await asyncio.to_thread(find_addresses)
+                previous = self.members.advertised
             except OSError as error:  # listing the interfaces needs a file descriptor, and none may be free
                 if not failing:
                     _log.warning(
@@ -449,24 +460,24 @@ class ClusterNode(Others):
                 failing = True
                 continue
             failing = False
-            if place != before and (before.is_local or not place.is_local):
+            if current != previous and (previous.is_local or not current.is_local):
                 _log.info(
                     "the addresses of this node have changed to %s (previously %s)",
-                    *map(" ".join, (place.addresses, before.addresses)),
+                    *map(" ".join, (current.addresses, previous.addresses)),
                 )
-                self.members.advertised = place
-                self.on_moved(place.addresses)
+                self.members.advertised = current
+                self.on_moved(current.addresses)
 
     def _announce_changes(self) -> None:
         """Reconnect to the leader if it must record this node's new key or addresses, or its proof of a fork."""
-        own = self.members.find(self._driver.own.node_id)
-        place = self.members.advertised
+        own_member = self.members.find(self._driver.own.node_id)
+        advertised = self.members.advertised
         leader = self._driver.leader
-        if own is None or leader is None:
+        if own_member is None or leader is None:
             return
         if (
-            not holds_key(own, self.transport.identity.key_hash)
-            or Advertised(own.addresses, own.url) != place
+            not holds_key(own_member, self.transport.identity.key_hash)
+            or Advertised(own_member.addresses, own_member.url) != advertised
             or self._forks.is_unsettled(self._forks.proofs)
         ):
             address = self.transport.address_of(leader)

@@ -33,6 +33,7 @@ class DuplicateIdentities:
         self._description = description
         self._now_ms = now_ms
         self._contacts: dict[bytes, tuple[str, int, Hello]] = {}
+        """Maps the random id of each duplicate's process to (its address, the time of its last hello, that hello)."""
 
     def receive(self, seen: PeerSeen) -> None:
         """Record that another node with the same identity has connected."""
@@ -69,6 +70,7 @@ class HardwareChanges:
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
         self._waiting: dict[str, tuple[PeerSeen, str, int]] = {}
+        """Maps each member's node id to (its last handshake, the message for the operator, the handshake's time)."""
 
     def refuse(self, seen: PeerSeen, before: Sequence[str]) -> Refusal:
         """Record that a member awaits approval of its new hardware, and return the refusal to send to it.
@@ -76,8 +78,8 @@ class HardwareChanges:
         `before` lists the member's previous addresses.
         """
         node_id = seen.hello.node_id
-        now = next(iter(seen.hello.addresses), seen.address)
-        text = hardware_change_message(node_id, now, before)
+        new_address = next(iter(seen.hello.addresses), seen.address)
+        text = hardware_change_message(node_id, new_address, before)
         self._waiting[node_id] = (seen, text, self._now_ms())
         return Refusal(MOVED, text)
 
@@ -87,8 +89,8 @@ class HardwareChanges:
 
     def find(self, node_id: str) -> PeerSeen | None:
         """Return the latest handshake of a member that awaits approval of its new hardware, or else None."""
-        found = self._recent().get(node_id)
-        return None if found is None else found[0]
+        waiting = self._recent().get(node_id)
+        return None if waiting is None else waiting[0]
 
     def conflict(self) -> str:
         """Return a message for the operator about the first member whose new hardware awaits approval, or ""."""

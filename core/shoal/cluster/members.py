@@ -2,6 +2,16 @@
 
 A member is identified by its node id and its incarnation, the id of its data directory. A node with a new data
 directory must therefore be added again.
+
+A node is *discovered* once its *hello* has arrived, the message with which it describes itself on a new connection. Two
+kinds of non-member are treated specially:
+
+- A *namesake* has a member's id but another incarnation, as after that member's data was wiped.
+- A *guest* runs an earlier release, whose hello lists no members. It is admitted because it may be the rightful leader.
+
+`configuration` has the members according to this node's log, and changes build on it. `newest` may be ahead of it, by
+what peers have announced. On the leader, `add` makes a node a learner. `reconcile` promotes it once it has caught up,
+and makes a voter a learner again if it has lost entries that it had acknowledged.
 """
 
 from __future__ import annotations
@@ -142,20 +152,24 @@ class Membership:
             self._namesakes[node_id] = (seen, self._now_ms())
             self._hello_received.set()
             return True
-        before = self.discovered.get(node_id)
-        if before is None and len(self.discovered) >= CANDIDATES_MAX:
+        previous = self.discovered.get(node_id)
+        if previous is None and len(self.discovered) >= CANDIDATES_MAX:
             return False
         # Keep the address that last worked, as long as the node announces the same addresses.
-        if before is not None and not seen.reached and before.hello.addresses == seen.hello.addresses:
-            seen = msgspec.structs.replace(seen, reached=before.reached)
+        if previous is not None and not seen.reached and previous.hello.addresses == seen.hello.addresses:
+            seen = msgspec.structs.replace(seen, reached=previous.reached)
         self.discovered[node_id] = seen
         self._discovered_ms[node_id] = self._now_ms()
         self._hello_received.set()
         return True
 
     def _is_namesake(self, seen: PeerSeen) -> bool:
-        named = {m.incarnation for m in self.admission.members() if m.node_id == seen.hello.node_id}
-        return bool(named) and seen.hello.incarnation not in named and not self.admission.is_guest(seen)
+        incarnations = {m.incarnation for m in self.admission.members() if m.node_id == seen.hello.node_id}
+        return (
+            bool(incarnations)
+            and seen.hello.incarnation not in incarnations
+            and not self.admission.is_guest(seen)
+        )
 
     def _has_valid_key(self, node_id: str) -> bool:
         """Return whether `node_id` is a member, or else is a discovered node whose key is not retired.
@@ -181,11 +195,11 @@ class Membership:
 
     def forget_gone(self) -> None:
         """Forget removed members, and non-members that have made no contact for `SILENT_MS`."""
-        known = {member.node_id for member in self.admission.members()}
-        gone = {node_id for node_id in self._former_members - known if not self._is_guest(node_id)}
+        member_ids = {member.node_id for member in self.admission.members()}
+        gone = {node_id for node_id in self._former_members - member_ids if not self._is_guest(node_id)}
         # While there are no members yet (during bootstrap), do not forget silent nodes. Each node then sends only one
         # hello message, so live nodes appear silent too.
-        if known:
+        if member_ids:
             now_ms = self._now_ms()
             others = (seen.hello.node_id for seen in self._not_members(self.discovered.values()))
             non_members = {node_id for node_id in others if not self.alive(node_id)}
@@ -197,7 +211,7 @@ class Membership:
         for node_id in gone:
             self.discovered.pop(node_id, None)
             self._discovered_ms.pop(node_id, None)
-        self._former_members = known
+        self._former_members = member_ids
         self._namesakes = {
             node_id: (seen, at_ms)
             for node_id, (seen, at_ms) in self._namesakes.items()
@@ -217,11 +231,13 @@ class Membership:
         if not known:
             return {node_id: seen.addresses_to_try for node_id, seen in self.discovered.items()}
         # `known` begins with the latest configuration, so reversing it lets those addresses win.
-        found = {m.node_id: self._addresses_of(m) for m in reversed(known) if m.node_id != self.own_id}
+        addresses = {m.node_id: self._addresses_of(m) for m in reversed(known) if m.node_id != self.own_id}
         for node_id, seen in self.discovered.items():
             if self.admission.is_guest(seen):
-                found[node_id] = tuple(dict.fromkeys((*found.get(node_id, ()), *seen.addresses_to_try)))
-        return found
+                addresses[node_id] = tuple(
+                    dict.fromkeys((*addresses.get(node_id, ()), *seen.addresses_to_try))
+                )
+        return addresses
 
     def latest_hello(self, member: Member) -> PeerSeen | None:
         """Return the latest handshake received from a member, or None if there was none.
@@ -237,8 +253,8 @@ class Membership:
         The address that last worked comes first, then those that the member announced, then those in the configuration.
         """
         seen = self.latest_hello(member)
-        now = () if seen is None else seen.addresses_to_try
-        return tuple(dict.fromkeys((*now, *member.addresses)))
+        announced = () if seen is None else seen.addresses_to_try
+        return tuple(dict.fromkeys((*announced, *member.addresses)))
 
     def known_addresses(self) -> tuple[str, ...]:
         """The addresses of the discovered nodes. They are sent to peers, so that all nodes find each other."""
@@ -516,15 +532,15 @@ class Membership:
         Events that only the other nodes had are lost, and those nodes must never run again with their old data. As a
         safeguard, `node_id` and `cluster_id` must name this node. Raises InvalidRequest, OSError, DiskFull.
         """
-        own = self.own_id
+        own_id = self.own_id
         cluster = self._transport.identity.cluster_id
-        if (node_id, cluster_id) != (own, cluster):
+        if (node_id, cluster_id) != (own_id, cluster):
             raise InvalidRequest(
                 "nothing was changed, because another name was typed. To confirm the recovery, "
-                f"give this node's id, {own!r}, and its cluster's id, {cluster!r}",
+                f"give this node's id, {own_id!r}, and its cluster's id, {cluster!r}",
                 pointer="node_id",
             )
-        member = self.find(own)
+        member = self.find(own_id)
         if member is None or member.incarnation != self._driver.own.incarnation:
             raise InvalidRequest(
                 "this node is not a member of a cluster, so it cannot be recovered", pointer="node_id"
@@ -562,10 +578,10 @@ class Membership:
             )
         _log.warning(
             "recovery: %s is the only voter now, as of entry %d of term %d; %s must never run again with their data",
-            own,
+            own_id,
             self._driver.core.log.last_index,
             self._driver.core.log.last_term,
-            ", ".join(m.node_id for m in self.configuration.members if m.node_id != own) or "nobody else",
+            ", ".join(m.node_id for m in self.configuration.members if m.node_id != own_id) or "nobody else",
         )
         await self._driver.become_sole_voter(self._random)
 

@@ -1,6 +1,10 @@
 """Monitors reachability, quorum, lag and this node's membership.
 
 Logs, telemetry and the HTTP API report the results.
+
+`tick` compares the state with that of a second ago, and logs or emits what has changed. `why_unavailable` returns the
+first reason that keeps this node from serving, in this order: it has not joined, a fork has left it outside the quorum,
+it was removed, its data or hardware is in doubt, it knows no leader, or it lags. `view` and `stats` feed the HTTP API.
 """
 
 from __future__ import annotations
@@ -140,10 +144,10 @@ class ClusterMonitor:
         return ", ".join(sorted(self._refused_by[reason]))
 
     def _log_bootstrap_status(self) -> None:
-        waits = "" if self._members.configuration.members else self._why_not_joined()
-        if waits != self._logged_waiting:
-            self._logged_waiting = waits
-            _log.info("%s", waits or "this node is a member of the cluster now")
+        status = "" if self._members.configuration.members else self._why_not_joined()
+        if status != self._logged_waiting:
+            self._logged_waiting = status
+            _log.info("%s", status or "this node is a member of the cluster now")
 
     def _log_conflict(self) -> None:
         conflict = self._conflict()
@@ -171,22 +175,22 @@ class ClusterMonitor:
         size = members.configuration.quorum
         if not voters(members.configuration) or members.admission.is_outdated:
             return
-        before, self._quorum = self._quorum, members.margin >= 0
-        if before is self._quorum or (before is None and self._quorum):
+        had_quorum, self._quorum = self._quorum, members.margin >= 0
+        if had_quorum is self._quorum or (had_quorum is None and self._quorum):
             return
         event = telemetry.CLUSTER_QUORUM_RESTORED if self._quorum else telemetry.CLUSTER_QUORUM_LOST
         _emit(event, alive=members.reachable_voters(), required=size)
 
     def _track_removals(self) -> None:
-        before = self._configuration
-        now = self._members.configuration
+        previous = self._configuration
+        current = self._members.configuration
         keys = self._removed_keys
         # Record removed members only if the history id is unchanged. A changed id means a forced recovery, which drops
         # members without a quorum's consent.
-        if history_id(before, "", 0) == history_id(now, "", 0):
-            keys = keys | {member.key_hash for member in before.members}
-        self._removed_keys = {key for key in keys if is_retired(now, key)}
-        self._configuration = now
+        if history_id(previous, "", 0) == history_id(current, "", 0):
+            keys = keys | {member.key_hash for member in previous.members}
+        self._removed_keys = {key for key in keys if is_retired(current, key)}
+        self._configuration = current
 
     def _report_split_brain(self) -> None:
         """Report a possible split brain if two or more non-members hold this cluster's data."""
@@ -194,8 +198,8 @@ class ClusterMonitor:
         shares_history = self._members.admission.shares_history
         found = {s.hello.node_id: s for s in others if not (s.hello.empty or shares_history(s))}
         outside = frozenset(found) - {self._members.own_id}
-        inside = self._driver.leader is not None and self._knows_members()
-        split = outside if inside and len(outside) >= _TWO else frozenset()
+        can_judge = self._driver.leader is not None and self._knows_members()
+        split = outside if can_judge and len(outside) >= _TWO else frozenset()
         if split - self._split:
             nodes = ",".join(sorted(split))
             _emit(telemetry.CLUSTER_SPLIT_BRAIN_DETECTED, nodes=nodes)
@@ -228,10 +232,10 @@ class ClusterMonitor:
         """On the leader, follow each learner and each receiver of a copy until it has caught up."""
         core = self._driver.core
         now_ms = self._clock.monotonic_ms()
-        before, self._copies.progress = self._copies.progress, {}
+        tracked, self._copies.progress = self._copies.progress, {}
         for node_id, (matched, _) in core.followers().items():
-            if node_id in before or node_id not in voters(core.configuration):
-                progress = before.get(node_id) or MemberProgress(now_ms)
+            if node_id in tracked or node_id not in voters(core.configuration):
+                progress = tracked.get(node_id) or MemberProgress(now_ms)
                 progress.replicated(matched, core.log.commit, now_ms)
                 if progress.step != "log" or core.log.commit - matched > CAUGHT_UP_ENTRIES:
                     self._copies.progress[node_id] = progress
@@ -309,9 +313,9 @@ class ClusterMonitor:
         return ". ".join([self._bootstrap.status or self._waits(), *advice])
 
     def _waits(self) -> str:
-        own = self._members.own_id
+        own_id = self._members.own_id
         return (
-            f"this node is empty and waits to be added to a cluster: run `shoal cluster add {own}` on a member. To "
+            f"this node is empty and waits to be added to a cluster: run `shoal cluster add {own_id}` on a member. To "
             "form a new cluster instead, start it with --bootstrap-expect 1, or 3 for three nodes"
         )
 

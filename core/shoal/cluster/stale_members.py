@@ -6,6 +6,19 @@ nor counts towards a quorum.
 
 A member on different hardware waits until an operator accepts the move, which the operator can do on any node. No
 leader is needed for that. The moved member tells each peer about the acceptance when it connects.
+
+A process describes itself in its *hello*, the first message of a connection: `run` is its random id, and `boot` counts
+the starts of its data directory. `objection` judges a peer's hello, and `refused` handles a peer's verdict on this
+node:
+
+- FORGOTTEN: the data is an old copy. This node saves the flag `forgot`, and announces it. The leader makes it a
+  learner, and it clears the flag once it has caught up.
+- COPIED: another process with the same identity is still running. This node sets `forgot` too.
+- MOVED: the hardware has changed. This node sets `hardware.waits`. The node on which the operator accepts the move
+  names that hardware in its own `hardware.accepts`, and on seeing that, this node sets `hardware.accepted`.
+
+`update_vote_eligibility` keeps this node from voting in these states, and also for a while after its start (`GRACE_S`)
+and after a crash (`RETURN_S`).
 """
 
 from __future__ import annotations
@@ -141,8 +154,10 @@ class StaleMemberDetector:
         """
         own = self._driver.own
         self._accepted = self._saved.accepted
-        found = digests(serials, own.incarnation)
-        self._update_hardware(digests=found, accepted=not set(found).isdisjoint(self._accepted))
+        hardware_digests = digests(serials, own.incarnation)
+        self._update_hardware(
+            digests=hardware_digests, accepted=not set(hardware_digests).isdisjoint(self._accepted)
+        )
         is_one_of_many = self._members.is_member(*_key(own)) and not self._driver.core.is_alone
         if is_one_of_many and self._processes.has_moved(*_key(own), self.instance.hardware):
             self._update_hardware(waits=True)
@@ -203,9 +218,9 @@ class StaleMemberDetector:
 
     def conflict(self) -> str:
         """Return a message for the operator about cloned members and members on different hardware, or ""."""
-        found = {node_id: copies for node_id, copies in self._copies.items() if copies.addresses()}
-        self._copies = found
-        copied = next((copies.conflict() for copies in found.values()), "")
+        still_cloned = {node_id: copies for node_id, copies in self._copies.items() if copies.addresses()}
+        self._copies = still_cloned
+        copied = next((copies.conflict() for copies in still_cloned.values()), "")
         return copied or self._superseded_message() or self._own_hardware_message() or self.waiting_member()
 
     def waiting_member(self) -> str:
@@ -214,9 +229,9 @@ class StaleMemberDetector:
 
     def on_hello(self, seen: PeerSeen) -> bool:
         """Handle a node's hello. Return False if the node must not be treated as the member that it claims to be."""
-        own = self.instance.hardware
+        own_hardware = self.instance.hardware
         accepts = seen.hello.process.hardware.accepts
-        was_accepted = not (own.accepted or set(accepts).isdisjoint(own.digests))
+        was_accepted = not (own_hardware.accepted or set(accepts).isdisjoint(own_hardware.digests))
         if was_accepted and self._is_known(seen.hello.node_id):
             self._start(self._accept_own)
         if self.objection(seen) is not None:
@@ -319,12 +334,18 @@ class StaleMemberDetector:
 
         Raises InvalidRequest if no such move is known for `node_id`.
         """
-        own = node_id == self._members.own_id
+        is_this_node = node_id == self._members.own_id
         seen = self._hardware_changes.find(node_id) or self._members.discovered.get(node_id)
         hardware = (
-            self.instance.hardware if own else Hardware() if seen is None else seen.hello.process.hardware
+            self.instance.hardware
+            if is_this_node
+            else Hardware()
+            if seen is None
+            else seen.hello.process.hardware
         )
-        if not (hardware.accepted or (hardware.waits if own else self._hardware_changes.find(node_id))):
+        if not (
+            hardware.accepted or (hardware.waits if is_this_node else self._hardware_changes.find(node_id))
+        ):
             raise InvalidRequest(
                 f"nothing was changed: {self._members.own_id} knows of no member {node_id!r} that waits to be "
                 "accepted. If it was started a moment ago, try again",
@@ -386,20 +407,22 @@ class StaleMemberDetector:
         """Return a message if this node runs from a copy that was made while it was the only voter, or else ""."""
         if not (other := self._members.admission.superseded_by):
             return ""
-        own = self._members.own_id
+        own_id = self._members.own_id
         return (
-            f"{own} runs from an old copy of its data, from when it was the only voter: {other} has a later list of "
-            f"members. Stop {own}, move its data directory aside and keep it, because it may hold events that the "
-            f"cluster lacks, then start the node with --bootstrap-expect 0 and run `shoal cluster add {own}`"
+            f"{own_id} runs from an old copy of its data, from when it was the only voter: {other} has a later list of "
+            f"members. Stop {own_id}, move its data directory aside and keep it, because it may hold events that the "
+            f"cluster lacks, then start the node with --bootstrap-expect 0 and run `shoal cluster add {own_id}`"
         )
 
     def _own_hardware_message(self) -> str:
         """Return a message saying that an operator must approve this node's new hardware, or "" if that is not so."""
         if not self.instance.hardware.waits:
             return ""
-        own = self._members.find(self._members.own_id)
-        now = next(iter(self._members.advertised.addresses), "an address that is not known yet")
-        return hardware_change_message(self._members.own_id, now, () if own is None else own.addresses)
+        own_member = self._members.find(self._members.own_id)
+        new_address = next(iter(self._members.advertised.addresses), "an address that is not known yet")
+        return hardware_change_message(
+            self._members.own_id, new_address, () if own_member is None else own_member.addresses
+        )
 
     # -- time ------------------------------------------------------------------------------------
 

@@ -1,4 +1,13 @@
-"""A node's connection to NATS: it logs in, reports trouble, and calls the JetStream API."""
+"""A node's connection to NATS: it logs in, reports trouble, and calls the JetStream API.
+
+A NATS server with `no_auth_user` also admits *guests*, which are clients without a key, and may give them another
+account with other streams. The log may be in either account, so on such a server `connect` looks in both. It stays a
+guest only if the guests have a separate log, and the key's log is missing or empty, or this node's data came from the
+guests' log.
+
+NATS reports trouble through `_on_error`, which keeps three kinds apart. A *refusal* is a rejected login or certificate,
+which a retry cannot cure. A *denial* is a missing permission for a subject. Any other *failure* may pass by itself.
+"""
 
 from __future__ import annotations
 
@@ -59,40 +68,48 @@ async def connect(
     With `guests`, connect without the key if the log is in their account, where releases up to 0.6.0 could put it.
     Raises ConfigError if the operator must act, and Unavailable if no server responds in time.
     """
-    own = Connection(config)
+    with_key = Connection(config)
     # A *guest* connects without its key, which a NATS server with `no_auth_user` allows.
     guest = Connection(config, is_guest=True)
     chosen = None
     refusal = None
     try:
         try:
-            await own.open(name, patience_s)
+            await with_key.open(name, patience_s)
         except ConfigError as error:
             refusal = error
-        stays = guests and own.client.key_is_optional and await _stays_guest(own, guest, name, patience_s)
-        if refusal and not stays:
+        stays_guest = (
+            guests
+            and with_key.client.key_is_optional
+            and await _stays_guest(with_key, guest, name, patience_s)
+        )
+        if refusal and not stays_guest:
             raise refusal
-        chosen = guest if stays else own
+        chosen = guest if stays_guest else with_key
         guest.is_probe = False
         return chosen
     finally:
-        for unused in {own, guest} - {chosen}:
+        for unused in {with_key, guest} - {chosen}:
             await unused.close()
 
 
 async def _stays_guest(own: Connection, guest: Connection, name: str, patience_s: float) -> bool:
-    """Whether to use the guests' log. Anybody can create one, so only a node's cache sets it above the key's log."""
-    ours = await own.find_log(patience_s) if own.was_opened else None
-    theirs = None
+    """Return whether to use the guests' log.
+
+    Anybody can create that log. So if the key's log has entries, the guests' wins only if this node's data came from
+    it.
+    """
+    key_log = await own.find_log(patience_s) if own.was_opened else None
+    guest_log = None
     # Guests who are turned away have no log. Their silence matters only if this node would begin a new one.
-    with suppress(ConfigError, *([Unavailable] if ours else [])):
-        await guest.open(name, 1 if ours else patience_s)
-        theirs = await guest.find_log(0 if ours else patience_s)
-    own.guests_have_log = theirs is not None
+    with suppress(ConfigError, *([Unavailable] if key_log else [])):
+        await guest.open(name, 1 if key_log else patience_s)
+        guest_log = await guest.find_log(0 if key_log else patience_s)
+    own.guests_have_log = guest_log is not None
     # Equal creation times mean that both connections see the same stream.
-    if ours is None or theirs is None or ours["created"] == theirs["created"]:
-        return ours is None and theirs is not None
-    return not ours["state"]["messages"] or await remembered(own.config.data_dir) == theirs["created"]
+    if key_log is None or guest_log is None or key_log["created"] == guest_log["created"]:
+        return key_log is None and guest_log is not None
+    return not key_log["state"]["messages"] or await remembered(own.config.data_dir) == guest_log["created"]
 
 
 async def remembered(data_dir: Path) -> str | None:
@@ -215,8 +232,12 @@ class Connection:
                     raise ConfigError("nats.credentials_file", denied) from None
                 # A server may pass requests on to one with JetStream, but a leaf node need not do so for guests.
                 # Their link may also be the last to return, so they get the whole time.
-                served = self.settings.domain or any(map(self.client.greeting.get, ("jetstream", "cluster")))
-                is_final = not served or (self.is_probe and time.monotonic() >= began_s + patience_s)
+                may_reach_jetstream = self.settings.domain or any(
+                    map(self.client.greeting.get, ("jetstream", "cluster"))
+                )
+                is_final = not may_reach_jetstream or (
+                    self.is_probe and time.monotonic() >= began_s + patience_s
+                )
                 if isinstance(error, errors.NoRespondersError) and is_final:
                     problem = f"{self.client.server} runs without JetStream. Start it with --jetstream"
                     raise ConfigError("nats.servers", problem) from None
@@ -260,8 +281,8 @@ class Connection:
             text = self._failure = str(refusal)
         else:
             text = self._failure = f"{server}: {text}"
-        is_told = (self.was_opened or server in self._refusals) and not self.is_probe
-        if is_told and text not in self._logged and len(self._logged) < 100:
+        should_log = (self.was_opened or server in self._refusals) and not self.is_probe
+        if should_log and text not in self._logged and len(self._logged) < 100:
             self._logged.add(text)
             _log.warning("%s", text)
 

@@ -8,6 +8,11 @@ safe, even if it is interrupted or two nodes copy at once:
 - The log keeps all entries after the second newest copy, so either of the two newest copies is usable. Only a log
   that is full or damaged is purged up to the newest copy.
 - A node never deletes a copy that is newer than the latest recorded copy that the node knows.
+
+`Copies.poll` begins with a *survey* of what NATS holds. A copy is *usable* if all its files are there, and the log
+still has the entries after it. The leader makes a new one if the log or the newest copy is damaged, if the log has
+grown enough, or if hard-deleted data must leave NATS. `make` writes it to a local folder, uploads it, records it, and
+purges.
 """
 
 from __future__ import annotations
@@ -87,10 +92,10 @@ async def recorded_copies(connection: Connection) -> list[Copy]:
     sequence = 0
     copies = []
     parts: list[bytes] = []
-    while found := await get_message(connection, names.stream, sequence + 1, f"{names.log}.copy"):
-        follows = found[0] == sequence + 1
-        sequence = found[0]
-        record = decode(found[1])
+    while message := await get_message(connection, names.stream, sequence + 1, f"{names.log}.copy"):
+        follows = message[0] == sequence + 1
+        sequence = message[0]
+        record = decode(message[1])
         # A long record comes in parts with consecutive sequence numbers. An interrupted one is ignored.
         if record is None or (record.part and not (follows and record.part == len(parts))):
             continue
@@ -270,12 +275,12 @@ class Copies:
         Returns whether a copy was stored or the log was purged. Raises the same errors as `make`.
         """
         try:
-            found = await self.survey()
+            survey = await self.survey()
         except Unavailable:
             return False  # the driver reports that NATS does not respond
         index = self._node.consensus.commit_index
-        log = found.log
-        latest = next(iter(found.usable), None)
+        log = survey.log
+        latest = next(iter(survey.usable), None)
         self._quiet_polls = self._quiet_polls + 1 if index == self._polled_index else 0
         self._polled_index = index
         # Purge a full log up to the latest copy, although that makes the previous copy useless.
@@ -284,30 +289,32 @@ class Copies:
             return True
         if self._now_s() < self._retry_at_s:
             return False
-        if self._node.leads and self._needs_copy(found, needs_room=needs_room):
+        if self._node.leads and self._needs_copy(survey, needs_room=needs_room):
             await self.make()
             await self.survey()
             return True
         self._failure = ""
-        if self._node.leads and found.usable[1:] and log.first_seq < found.usable[1].index:
-            await self._keep_only(found.usable, below=found.usable[1].index)  # a purge was interrupted
+        if self._node.leads and survey.usable[1:] and log.first_seq < survey.usable[1].index:
+            await self._keep_only(survey.usable, below=survey.usable[1].index)  # a purge was interrupted
         return False
 
     def _needs_copy(self, found: Survey, *, needs_room: bool) -> bool:
         # The two lists begin differently if the newest copy is not usable.
         if found.damage() or found.copies[:1] != found.usable[:1]:
             return True
-        grown = found.grown_bytes(self._node.sequencer.decider.applied_index)
+        grown_bytes = found.grown_bytes(self._node.sequencer.decider.applied_index)
         limit = found.log.max_bytes
         # The log holds what has grown since the previous copy, which is up to twice this share of its limit.
-        if (needs_room and grown) or (limit is not None and 4 * grown >= limit):
+        if (needs_room and grown_bytes) or (limit is not None and 4 * grown_bytes >= limit):
             return True
         if found.erased < self._node.jobs.erasure.erased_index and self._now_s() >= self._pause_until_s:
             return True
-        size = found.copies[0].size if found.copies else 0
-        after = self._node.config.nats.copy_after_bytes
+        copy_bytes = found.copies[0].size if found.copies else 0
+        after_bytes = self._node.config.nats.copy_after_bytes
         is_idle = self._quiet_polls >= IDLE_POLLS
-        return self._now_s() >= self._pause_until_s and is_due(grown, size, after, idle=is_idle)
+        return self._now_s() >= self._pause_until_s and is_due(
+            grown_bytes, copy_bytes, after_bytes, idle=is_idle
+        )
 
     async def survey(self) -> Survey:
         """Find out what NATS holds, and update `findings`. Raises Unavailable, and NotFound if the log is missing."""
@@ -355,8 +362,8 @@ class Copies:
             erased = node.jobs.erasure.erased_index
             try:
                 await self._write(files, worker)
-                found = await self.survey()
-                copy = await self._upload(files.state, found, Objects(self._connection, worker))
+                survey = await self.survey()
+                copy = await self._upload(files.state, survey, Objects(self._connection, worker))
             finally:
                 for damage in files.damage:
                     node.report_damage(damage)
@@ -366,10 +373,10 @@ class Copies:
             copy = msgspec.structs.replace(copy, erased=erased)
             await self._record(msgspec.json.encode(copy))
             _log.info("stored a copy of the databases as of entry %d (%d bytes)", copy.index, copy.size)
-            if found.log.deleted:  # no earlier copy leads past the deleted entries
+            if survey.log.deleted:  # no earlier copy leads past the deleted entries
                 await self._keep_only([copy], below=copy.index + 1)
             else:
-                previous = found.usable[:1]
+                previous = survey.usable[:1]
                 # The entry of a hard delete may also have appends to the deleted stream, so it must not stay.
                 below = max(previous[0].index, previous[0].erased + 1) if previous else 0
                 await self._keep_only([copy, *previous], below=min(below, copy.index))

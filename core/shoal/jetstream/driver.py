@@ -1,4 +1,15 @@
-"""Connects `shoal.jetstream.log` to NATS, the clock and the node."""
+"""Connects `shoal.jetstream.log` to NATS, the clock and the node.
+
+`JetStreamLog` makes the decisions, and does no I/O. Each proposal, read, tick and message from NATS reaches it through
+`_step`, which then performs the actions that it has queued. Stored messages arrive live, and missed ones are *fetched*.
+
+A node becomes the leader by storing a *claim* in the stream. Before a read, it proves that it still leads by storing
+any message, if need be an empty *barrier*. A follower asks the leader for the index that a read must wait for, and -1
+means that there is none.
+
+The driver stops for good in two cases that the node survives. It is `lost` if the stream lacks or contradicts entries
+that this node has. It calls `behind` if NATS has purged the next entry that this node needs.
+"""
 
 from __future__ import annotations
 
@@ -468,10 +479,10 @@ class JetStreamDriver:
     async def _check(self) -> int:
         """Check the stream as `StreamWatch.check` does, and note its free space."""
         stored_bytes = self._room.stored_bytes
-        first = await self._watch.check(self._log.replay)
+        first_sequence = await self._watch.check(self._log.replay)
         if not self._watch.is_missing:
             self._room.measured(self._watch.state, stored_bytes)
-        return first
+        return first_sequence
 
     # -- reads -----------------------------------------------------------------------------------
 
@@ -491,10 +502,10 @@ class JetStreamDriver:
         """
         names = self._names
         replay = self._log.replay
-        while found := await get_message(
+        while unread := await get_message(
             self._connection, names.stream, replay.sequence + 1, f"{names.log}.*"
         ):
-            self._log.known = max(self._log.known, found[0])
+            self._log.known = max(self._log.known, unread[0])
             await asyncio.sleep(TICK_S)
         is_behind = max(self._watch.state.last_seq, self._log.required) > replay.sequence
         if is_behind or self._watch.problem or not self._running:
@@ -673,10 +684,10 @@ def _tail(journal: Log) -> list[Entry]:
     tail: list[Entry] = []
     for count in _TAIL_ENTRIES:
         tail = []
-        for found in journal.read(max(journal.last_index - count, journal.first_index - 1)):
-            if found.kind != Kind.NO_OP:
+        for entry in journal.read(max(journal.last_index - count, journal.first_index - 1)):
+            if entry.kind != Kind.NO_OP:
                 tail.clear()
-            tail.append(Entry(found.index, found.term, found.kind, found.payload))
+            tail.append(Entry(entry.index, entry.term, entry.kind, entry.payload))
         if not tail or tail[0].kind != Kind.NO_OP:
             break
     return tail

@@ -5,6 +5,17 @@ This module does no I/O, and the caller passes in the time.
 A node publishes one message at a time. NATS stores the message only if the node has read every earlier message. To
 learn whether its message was stored, the node reads the stream at the expected sequence number. Until then it resends
 the same bytes, because an earlier attempt may have been stored despite a timeout or a refusal.
+
+That condition also elects the leader. Three kinds of record serve leadership:
+
+- A *claim* begins the next term. A node publishes one when the leader has been silent, and leads (`serves`) if it is
+  stored. The former leader cannot append without reading the claim, which makes it step down.
+- A *release* ends a term, so that another node can claim the next without waiting.
+- A *barrier* is empty. Like any stored message of the leader, it proves to the waiting reads that the node still leads.
+
+A proposal waits in `_queue`, and then becomes the `_write` in flight, one part at a time if it is large. `received`
+passes the stream's messages in order to `replay`, which turns them into entries and knows the last sequence number and
+term. The next message is either that write (`_stored`), or has taken its place (`_displaced`).
 """
 
 from __future__ import annotations
@@ -270,18 +281,18 @@ class JetStreamLog:
             # NATS refused an earlier write for lack of space. Try a barrier write to see whether there is space again.
             if write is None and self.refusal is not None:
                 self._begin(_BARRIER, now_ms)
-        silent = not self.serves and now_ms >= self._claim_ms
-        if silent and self.replay.sequence < self.required:
-            silent = False
+        may_claim = not self.serves and now_ms >= self._claim_ms
+        if may_claim and self.replay.sequence < self.required:
+            may_claim = False
             self._must_fetch = True
         if not self.serves and now_ms - self._leader_contact_ms > SILENCE_MS + SPREAD_MS:
             self._heartbeat = None
-        if write is None and silent:
+        if write is None and may_claim:
             self._begin(_Proposal(RecordKind.CLAIM, self.node_id.encode()), now_ms)
         elif write is not None and now_ms >= write.resend_ms:
             self._must_fetch = True
             # A claim is repeated only while no leader is heard.
-            if silent or write.record.kind != RecordKind.CLAIM:
+            if may_claim or write.record.kind != RecordKind.CLAIM:
                 self._publish(write, now_ms)
             else:
                 write.resend_ms = now_ms + SILENCE_MS
@@ -398,19 +409,19 @@ class JetStreamLog:
         self.is_full = False
         if self._fetch_ms > now_ms + RETRY_MS:  # extend the fetch's timeout while its messages keep arriving
             self._fetch_ms = max(self._fetch_ms, now_ms + FETCH_MS)
-        current = record if record is not None and record.term == replay.term else None
-        if current is not None:
-            self._note_activity(current, now_ms)
-            if current.kind == RecordKind.CLAIM:
+        of_this_term = record if record is not None and record.term == replay.term else None
+        if of_this_term is not None:
+            self._note_activity(of_this_term, now_ms)
+            if of_this_term.kind == RecordKind.CLAIM:
                 self.known = sequence  # an earlier leader may have announced messages that NATS has lost
-        if write is not None and current is not None and current.id == write.record.id:
+        if write is not None and of_this_term is not None and of_this_term.id == write.record.id:
             self._stored(write, now_ms)
-        elif write is not None and current is not None and self.serves and write.find(current.id):
+        elif write is not None and of_this_term is not None and self.serves and write.find(of_this_term.id):
             # The filler was stored, so the record never will be. Begin again, with smaller parts.
             self._reads[:0] = write.reads
             self._queue.appendleft(write.proposal)
         else:
-            self._displaced(write, current)
+            self._displaced(write, of_this_term)
         if entries:
             self.actions.append(Committed(entries))
         self._continue(now_ms)

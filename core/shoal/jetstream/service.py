@@ -1,6 +1,16 @@
 """Connects a node (`shoal.node.node`) to a log in JetStream, and to the other nodes that follow that log.
 
 There is no membership. The cluster consists of the nodes that are running, and any one of them can lead.
+
+The data directory is a *cache* of the log. But if NATS loses data, a node may hold the only copy of some entries, and
+no other node may write different ones in their place. So the nodes announce their `Status` to each other, and a
+starting node listens for a while, the *roll call*, before it tries to lead. Three cases are told apart:
+
+- Another node is *ahead*: it has applied more entries. This node does not try to lead until it has read as many.
+- A node is *stranded*: it has found that the stream lacks or contradicts its entries. No node leads while it is listed.
+- This node is *behind*: NATS has purged its next entry, so it needs a copy of the databases.
+
+A node that is stranded or behind keeps running, and sets `must_reopen` once NATS has what it needs.
 """
 
 from __future__ import annotations
@@ -87,6 +97,7 @@ class JetStreamNode(Others):
         self._tasks = BackgroundTasks(node.fail)
         self._messaging = BackgroundTasks(node.fail)
         self._moved = asyncio.Event()
+        """Set and replaced when the leader may have changed."""
         self._led = False
         self._had_leader_ms = node.clock.monotonic_ms()
         self._target = (0, node.clock.monotonic_ms())
@@ -238,11 +249,11 @@ class JetStreamNode(Others):
             logged = conflict
             self._expire_tokens()
             # The target also drops, when a node that was ahead of the log has left.
-            known = max(
+            highest_index = max(
                 [self._driver.known_index, *(each.applied_index for each in self.peers.listed().values())]
             )
-            if not self._applied < self._target[0] <= known:
-                self._target = (known, self.node.clock.monotonic_ms())
+            if not self._applied < self._target[0] <= highest_index:
+                self._target = (highest_index, self.node.clock.monotonic_ms())
             await asyncio.sleep(TICK_S)
 
     def _on_change(self) -> None:
@@ -261,7 +272,7 @@ class JetStreamNode(Others):
             self._tasks.start(self._end_first_roll_call())
 
     async def _end_first_roll_call(self) -> None:
-        # A leader has called the roll itself.
+        # If there is a leader, its own roll call has already looked for nodes that are ahead.
         await _until(lambda: self._driver.leader is not None or not self._is_calling_roll(), None)
         self._has_called_roll = True
         self._heed_others()
@@ -315,9 +326,9 @@ class JetStreamNode(Others):
             await asyncio.sleep(TICK_S / 4)
 
     async def _can_continue(self) -> bool:
-        found = await self._copies.survey()
-        has_next_entry = found.log.first_seq <= self._driver.commit_index + 1
-        return has_next_entry or any(copy not in self._unusable for copy in found.usable)
+        survey = await self._copies.survey()
+        has_next_entry = survey.log.first_seq <= self._driver.commit_index + 1
+        return has_next_entry or any(copy not in self._unusable for copy in survey.usable)
 
     # -- tokens ----------------------------------------------------------------------------------
 
@@ -537,13 +548,13 @@ class _Members:
     async def transfer(self, target: str | None) -> str:
         self._node.changes.require_leader()
         driver = self._driver
-        able = self._successors()
+        successors = self._successors()
         if target == driver.own.node_id:
             return driver.own.node_id
-        if not able or target not in {None, *able}:
-            known = ", ".join(able) or "none"
+        if not successors or target not in {None, *successors}:
+            known = ", ".join(successors) or "none"
             raise InvalidRequest(f"choose another node that is running and ready: {known}", pointer="node_id")
-        chosen = target or able[0]
+        chosen = target or successors[0]
         await driver.resign(TRANSFER_TIMEOUT_S, chosen)
         await _until(lambda: driver.leader == chosen, TRANSFER_TIMEOUT_S)
         if driver.leader != chosen:

@@ -1,4 +1,11 @@
-"""Implements the `eventsourcing` library's recorders, which store events, snapshots and tracking records."""
+"""Implements the `eventsourcing` library's recorders, which store events, snapshots and tracking records.
+
+Each aggregate has one stream, whose events have two numbers: shoal's `version`, and the library's `originator_version`
+in the metadata. They differ by a constant, the *offset*. If the library counts from 1 and the stream from 0, that is 1.
+
+In the library's terms, a *notification* is an event with its position in the store, and a *tracking record* says which
+notification of another application was processed last.
+"""
 
 from __future__ import annotations
 
@@ -79,18 +86,18 @@ class ShoalRecorder:
         If `assume_new` is set and the first event has version 0 or 1, the stream is assumed not to exist yet. This
         saves a read.
         """
-        first = events[0].originator_version
-        last = None if assume_new and first <= 1 else _last_event(store, stream)
+        first_version = events[0].originator_version
+        last = None if assume_new and first_version <= 1 else _last_event(store, stream)
         for expected, event in enumerate(
-            events, first if last is None else last.version + _offset(store, last) + 1
+            events, first_version if last is None else last.version + _offset(store, last) + 1
         ):
             if event.originator_version != expected:
                 raise IntegrityError(
                     f"the next version of {stream!r} is {expected}, not {event.originator_version}: "
                     "get the aggregate again, and repeat the command"
                 )
-        new = [self._layout.new_event(event) for event in events]
-        return StreamWrite(stream, NO_STREAM if last is None else last.version, new)
+        new_events = [self._layout.new_event(event) for event in events]
+        return StreamWrite(stream, NO_STREAM if last is None else last.version, new_events)
 
     def _tracking_write(self, store: Store, tracking: Tracking) -> StreamWrite:
         stream = self._tracking.stream(tracking.application_name)
@@ -255,11 +262,11 @@ def _last_event(store: Store, stream: str) -> Event | None:
 
 def _offset(store: Store, last: Event) -> int:
     """Return by how much the library's versions exceed those of the stream that ends with `last`. Raises DataError."""
-    known = last
-    while known.lost:
+    survivor = last
+    while survivor.lost:
         earlier = (
-            store.streams.read(last.stream_id, known.version - 1, _SEARCHED, "backward")
-            if known.version
+            store.streams.read(last.stream_id, survivor.version - 1, _SEARCHED, "backward")
+            if survivor.version
             else []
         )
         if not earlier:
@@ -267,8 +274,8 @@ def _offset(store: Store, last: Event) -> int:
                 f"all events of stream {last.stream_id!r} were lost to damage: salvage the store again with a backup "
                 "that has them, or delete the stream"
             )
-        known = next((event for event in earlier if not event.lost), earlier[-1])
-    return version_of(known) - known.version
+        survivor = next((event for event in earlier if not event.lost), earlier[-1])
+    return version_of(survivor) - survivor.version
 
 
 def _processed(record: Event) -> int:

@@ -1,6 +1,10 @@
 """Decides which sensors of a value alarm have a low battery. This module does no I/O.
 
 A weak battery recovers whenever it gets warm or can rest. So it stays low for longer than its tile warns.
+
+A *tile* is a stream as the web page shows it (`ShownStream`). A battery enters `Batteries.low` when a field has a
+warning, in the sensor's stream or in a battery stream of the same device. It leaves once the warning is gone, and
+either its level has risen by `REPLACED_PERCENT` or it has seemed fine for `RECOVERY_US`.
 """
 
 from __future__ import annotations
@@ -50,11 +54,11 @@ class Batteries:
             return False
         self._index = index
         self._titles = self._namesakes.titles
-        before, self._of_devices = self._of_devices, {}
+        previous, self._of_devices = self._of_devices, {}
         for name, title in self._titles.items():
             if "/" in name and (_BATTERY.search(name) or _BATTERY.search(title)):
                 self._of_devices.setdefault(self._device(name), []).append(name)
-        return self._of_devices != before
+        return self._of_devices != previous
 
     def streams_of(self, stream_id: str) -> list[str]:
         """Return the other streams in which a sensor's device may report its battery, as a Shelly does."""
@@ -73,21 +77,21 @@ class Batteries:
     def judge(self, sensor: ShownStream, streams: Mapping[str, ShownStream], now_us: int) -> None:
         """Note the latest values of a sensor. `streams` has those of `streams_of`."""
         name = sensor.stream_id
-        found = (streams[each] for each in self.streams_of(name) if each in streams)
-        others = [each for each in found if not each.hidden and _belongs_to(each, sensor)]
-        fields = [field for stream in (sensor, *others) for field in _newest(stream.fields)]
+        candidates = (streams[each] for each in self.streams_of(name) if each in streams)
+        battery_streams = [each for each in candidates if not each.hidden and _belongs_to(each, sensor)]
+        fields = [field for stream in (sensor, *battery_streams) for field in _newest(stream.fields)]
         percent = min(
             (each.battery_percent for each in fields if each.battery_percent is not UNSET), default=None
         )
-        known = self.low.pop(name, None)
+        previous = self.low.pop(name, None)
         if any(each.warning for each in fields):
-            source = others[0] if others else sensor
-            title = (others[0].device if others else None) or source.title
-            levels = (percent, known.percent if known else None)
+            source = battery_streams[0] if battery_streams else sensor
+            title = (battery_streams[0].device if battery_streams else None) or source.title
+            levels = (percent, previous.percent if previous else None)
             lowest = min((each for each in levels if each is not None), default=None)
             if len(self.low) < MAX_LOW:
                 self.low[name] = LowBattery(source.stream_id, title, lowest)
-        elif known and (lasting := _unless_recovered(known, percent, now_us)):
+        elif previous and (lasting := _unless_recovered(previous, percent, now_us)):
             self.low[name] = lasting
 
     def findings(self) -> Iterator[Finding]:
@@ -114,7 +118,11 @@ def is_battery(field: ShownField) -> bool:
 
 
 def _belongs_to(battery: ShownStream, sensor: ShownStream) -> bool:
-    """Where no device is known, a neighbouring topic may as well be another sensor, such as `battery_room`."""
+    """Return whether the stream `battery` reports the battery of `sensor`.
+
+    If its device is unknown, it may be another sensor with a neighbouring topic, such as `battery_room`. It then counts
+    only if all its fields are diagnostics, and `sensor` has no battery field itself.
+    """
     if not any(map(is_battery, battery.fields)):
         return False
     measures_more = not all(each.diagnostic for each in battery.fields)

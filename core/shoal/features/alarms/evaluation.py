@@ -1,4 +1,13 @@
-"""Decides when an alarm starts and stops firing. This module does no I/O, and uses only monotonic time."""
+"""Decides when an alarm starts and stops firing. This module does no I/O, and uses only monotonic time.
+
+A probe passes what it sees to `Evaluator.observe`, and the alarm regularly collects `Evaluator.changes`. Each subject,
+such as a stream, goes through these states:
+
+1. It is *waiting* while the condition holds, but has not held for `for_ms` yet.
+2. It is *firing* from then on, which is one *incident*. If `MAX_FIRING` others fire, it goes to `Overflow` instead.
+3. The incident ends when the condition has been false for one of `RESOLVE_DELAYS_MS`. A subject that fires again gets
+   the next longer delay, so it is remembered until the condition has been false for `FIRINGS_RESET_MS`.
+"""
 
 from __future__ import annotations
 
@@ -22,7 +31,7 @@ FIRINGS_RESET_MS: Final = 3_600_000
 """An alarm's count of firings is reset once its condition has been false for this long."""
 STATE_INCIDENTS: Final = 5
 STATE_WINDOW_MS: Final = 600_000
-"""A state does not hover. So its incidents end at once, unless more than `STATE_INCIDENTS` begin within this time."""
+"""The incidents of a state, such as an open door, end at once, unless over `STATE_INCIDENTS` begin within this time."""
 SETTLE_MS: Final = 2_000
 """After seeing an old event, how long an alarm waits for newer events before it trusts the old event's value.
 

@@ -1,6 +1,10 @@
 """Probes: each checks one alarm's condition, and reports the streams, nodes or subscriptions that meet it.
 
 The probes that read events are in `silence_probe` and `value_probe`.
+
+The leader calls `poll` every `interval_s`. A probe only observes whether the condition *holds* for each subject. Its
+`Evaluator` decides when a subject begins and ceases to fire, and the time in between is an *incident*. A probe
+*inherits* the open incidents and the waits from the alarm's saved state, so that they outlast a change of the leader.
 """
 
 from __future__ import annotations
@@ -85,10 +89,13 @@ class Sources(NamedTuple):
 
 
 def qualified(namesakes: Namesakes, stream_id: str, title: str) -> str:
-    """Return what a message calls a stream. A deleted one gets its whole id, so that it passes for no namesake."""
+    """Return a stream's name for a message: its title, and what tells it apart from other streams with that title.
+
+    For a deleted stream that is its whole id, so that it is not mistaken for one that still exists.
+    """
     is_gone = title != stream_id and stream_id not in namesakes.titles and title in namesakes.titles.values()
-    part = stream_id if is_gone else namesakes.qualifiers.get(stream_id)
-    return f"{short(title)} ({short(part)})" if part else short(title)
+    qualifier = stream_id if is_gone else namesakes.qualifiers.get(stream_id)
+    return f"{short(title)} ({short(qualifier)})" if qualifier else short(title)
 
 
 async def last_event(store: LocalStore, stream_id: str) -> Event | None:
@@ -129,6 +136,7 @@ class Probe(ABC, Generic[C]):
         self.warning: str | None = None
         """Set if the alarm's condition cannot be checked as intended, for example because no event has its field."""
         self._stored_since_us = dict(state.pending)
+        """The saved wall time since which each subject has met the condition without firing."""
         self._stored_since_ms = self._stored_waits()
         of_state = isinstance(condition, ValueCondition) and condition.equals is not None
         self.evaluator = Evaluator(
@@ -302,19 +310,21 @@ class ProblemProbe(Probe[ProblemCondition]):
     async def _ending(self, subject: str, lasting: Collection[str], members: Collection[str]) -> str:
         """Return the message that says how the problem `subject` has ended."""
         name = subject.partition(": ")[2]
-        place = next((f" on {each}" for each in members if name.endswith(f" on {each}")), "")
+        on_node = next((f" on {each}" for each in members if name.endswith(f" on {each}")), "")
         incident = self._firing.get(subject)
-        began = incident.message.removesuffix(incident.remedy) if incident else ""
+        firing_message = incident.message.removesuffix(incident.remedy) if incident else ""
         if f"warning: {name}" in lasting:
-            return f"this is no longer critical, but still a warning: {began}"
+            return f"this is no longer critical, but still a warning: {firing_message}"
         if (stream_id := name.removeprefix(f"alarm-sensor-lost {self._store.name}/")) != name:
             state = "reports again" if self._is_reporting(stream_id) else "is no longer watched"
             return f"{await self._title(stream_id)} {state}"
         if (stream_id := name.removeprefix(f"alarm-sensor-battery {self._store.name}/")) != name:
             return f"the battery warning of {await self._title(stream_id)} has ended"
-        news = all_clear(name.removesuffix(place))
+        news = all_clear(name.removesuffix(on_node))
         return (
-            f"this problem is solved: {began}" if news is None else news + (place if len(members) > 1 else "")
+            f"this problem is solved: {firing_message}"
+            if news is None
+            else news + (on_node if len(members) > 1 else "")
         )
 
 

@@ -1,4 +1,16 @@
-"""The probe of a `silent` alarm, which also knows retired streams and disconnected inputs."""
+"""The probe of a `silent` alarm, which also knows retired streams and disconnected inputs.
+
+Each poll lists the matching streams, and reads those whose version has changed (`_check`). A stream is *overdue* once
+it has had no event for `for_ms`, unless an outage of the node excuses that. The alarm can fire for three kinds of
+subject:
+
+- An overdue stream, unless it is *retired*, which means hidden by its owner or continued by another watched stream.
+- An input or a bridge that was disconnected. The overdue streams behind it share this one incident, until it has been
+  connected for `for_ms` again. That wait is measured in its *uptime*, the total time for which it has been connected.
+- The pattern itself, if it matches too many streams, or none for `for_ms`.
+
+A stream that the alarm names without a pattern is never retired, and never shares an input's incident.
+"""
 
 from __future__ import annotations
 
@@ -64,7 +76,7 @@ class SilenceProbe(EventProbe[SilentCondition]):
         # A stream's incident has a version. Any other incident is about an input, or about the pattern itself.
         shared = {name for name, version in self._fired_at.items() if version is None} - {condition.stream}
         self._inputs: dict[str, str | None] = dict.fromkeys(shared)
-        """The inputs whose overdue streams share an incident, each with one of them unless it was inherited."""
+        """Maps each input with an incident to one of its overdue streams, or to None if the incident was restored."""
         self._scanned_ms = 0
         self._index = DescriptionIndex((), {})
         self._retired: set[str] = set()
@@ -108,15 +120,19 @@ class SilenceProbe(EventProbe[SilentCondition]):
         if not self._started:
             self._scanned_ms = self._now_ms()
         await self._report_overdue(began_ms)
-        counted = any(each.timeline.latest for each in self._silences.values())
-        self.warning = None if counted else f"{short(pattern)} has had no {self._what} that this alarm counts"
+        has_counted_event = any(each.timeline.latest for each in self._silences.values())
+        self.warning = (
+            None if has_counted_event else f"{short(pattern)} has had no {self._what} that this alarm counts"
+        )
         if not versions:
             # No stream matches, so the pattern may be misspelt. Warn now, and fire the alarm if this lasts for
             # `_for_ms`.
             self.warning = f"no stream matches {short(pattern)}"
             if self._unmatched_since_ms is None:
                 self._unmatched_since_ms = began_ms
-        elif counted or self._unmatched_since_ms is None:  # a stream with only a crash does not end the wait
+        elif (
+            has_counted_event or self._unmatched_since_ms is None
+        ):  # a stream with only a crash does not end the wait
             self._unmatched_since_ms = None
             if pattern not in versions:
                 self._observe_now(pattern, "matches streams now", holds=False)
@@ -134,24 +150,24 @@ class SilenceProbe(EventProbe[SilentCondition]):
         self._started = True
 
     async def _report_overdue(self, now_ms: int) -> None:
-        behind: dict[str, list[str]] = {}
+        overdue_by_input: dict[str, list[str]] = {}
         self._retired.clear()
         for stream_id, silence in self._silences.items():
             if (silent_ms := silence.lasted_ms(now_ms)) < self._for_ms:
                 continue
-            is_single = stream_id == self._condition.stream
-            if not is_single and (why := await self._why_retired(stream_id)):
+            is_named_exactly = stream_id == self._condition.stream
+            if not is_named_exactly and (why := await self._why_retired(stream_id)):
                 self._retired.add(stream_id)
                 if self.evaluator.holds(stream_id):
                     self.evaluator.forget(stream_id, f"{await self._title(stream_id)} {why}")
             elif not self.evaluator.holds(stream_id):
                 is_overdue = self._is_overdue(silent_ms)
-                source = None if is_single else await self._input_to_blame(stream_id, silence)
+                source = None if is_named_exactly else await self._input_to_blame(stream_id, silence)
                 if source and (is_overdue or source in self._inputs):  # an outage's grace ends no incident
-                    behind.setdefault(source, []).append(stream_id)
+                    overdue_by_input.setdefault(source, []).append(stream_id)
                 elif is_overdue:
                     await self._report_silence(stream_id, silence.version)
-        await self._report_inputs(behind, now_ms)
+        await self._report_inputs(overdue_by_input, now_ms)
 
     async def _why_retired(self, stream_id: str) -> str | None:
         with suppress(ShoalError):  # silences must still be reported
@@ -186,10 +202,10 @@ class SilenceProbe(EventProbe[SilentCondition]):
         # A new leader does not know at once which streams are overdue, least of all without a clock.
         unsure_ms = SETTLE_MS + (self._for_ms if self._clock.wall().quality == "unknown" else 0)
         for source in self._inputs.keys() - behind.keys():
-            if (witness := self._inputs[source]) is None and now_ms - self._scanned_ms < unsure_ms:
+            if (sample_stream := self._inputs[source]) is None and now_ms - self._scanned_ms < unsure_ms:
                 continue
             del self._inputs[source]
-            uptime = await uptime_behind(self._store, self._members, witness) if witness else None
+            uptime = await uptime_behind(self._store, self._members, sample_stream) if sample_stream else None
             is_back = uptime is not None and not uptime.disconnected
             self._observe_now(
                 source, "is connected again" if is_back else "no longer keeps a stream silent", holds=False
@@ -272,15 +288,15 @@ class SilenceProbe(EventProbe[SilentCondition]):
 
     async def _list(self) -> dict[str, int] | None:
         """Map each matching stream to its version. Return None if more than `MAX_SUBJECTS` streams match."""
-        found: dict[str, int] = {}
+        versions: dict[str, int] = {}
         after = None
         while True:
             page = await self._list_page(after)
-            found |= {stream.stream_id: stream.version for stream in page.streams}
-            if len(found) > MAX_SUBJECTS:
+            versions |= {stream.stream_id: stream.version for stream in page.streams}
+            if len(versions) > MAX_SUBJECTS:
                 return None
             if (after := page.next) is None:
                 # Skip the `board-*-minutes` streams. They get only one summary per minute, and a board's outage is
                 # already reported for its main stream.
-                summaries = {f"{name}-minutes" for name in found if name.startswith("board-")}
-                return {name: version for name, version in found.items() if name not in summaries}
+                summaries = {f"{name}-minutes" for name in versions if name.startswith("board-")}
+                return {name: version for name, version in versions.items() if name not in summaries}

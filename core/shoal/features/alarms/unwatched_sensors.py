@@ -1,4 +1,10 @@
-"""Finds the detectors that an alarm for leaks, smoke or gas misses, because their fields have other names."""
+"""Finds the detectors that an alarm for leaks, smoke or gas misses, because their fields have other names.
+
+For example, an alarm on `water_leak` misses a leak detector that reports in `alarm`. What an alarm is for, its
+*hazard*, follows from its condition or from the fields that it watches (`learn`). `search` reads the latest values of a
+few streams at a time, and notes the other fields that stand for a hazard. `warning` names those of this alarm's hazards
+that no alarm of the store watches, with the commands that would add such alarms.
+"""
 
 from __future__ import annotations
 
@@ -111,6 +117,7 @@ class UnwatchedSensors:
             self._detectors[stream.stream_id] = [*fields.values()]
 
     async def _follow(self, index: DescriptionIndex) -> None:
+        """Forget the streams that are gone, and make those due that are new or have another description."""
         await self._namesakes.refresh(self._store)
         if (titles := self._namesakes.titles) is self._titles and index is self._index:
             return

@@ -1,4 +1,22 @@
-"""Knows the sensors of a value alarm: what they are called, and whether they still report."""
+"""Knows the sensors of a value alarm: what they are called, and whether they still report.
+
+A *sensor* is a stream that has had the alarm's field. The alarm's probe reports events through `add`, `heard` and
+`accept`, which read nothing from the store. The *survey* reads the latest values of the sensors whose `due_ms` has
+come. It checks their batteries, checks whether several devices share one stream, and finds out which of these terms
+apply:
+
+- *Overdue*: the stream has had no event for longer than its usual pace allows.
+- *Silent*: the field has had no usable reading for too long, and no outage of the node or of its input excuses that. An
+  input's excuse runs out by its *uptime*, the total time for which it has been connected.
+- *Replaced*: the stream has lost its description, or another stream, its *successor*, continues it. It has had no event
+  since.
+- *Lost*: the owner must be told (`Loss`), because the sensor is silent, is replaced without a successor that the alarm
+  matches, or has had its events removed. Hiding its tile on the web page ends this.
+- *Retired*: it has stopped for a known reason, its `fate`, and is either hidden or has a watched successor. The alarm
+  then stops firing for it, whatever its last reading was.
+
+A stream that the alarm names without a pattern is never retired, and hiding it does not end its loss.
+"""
 
 from __future__ import annotations
 
@@ -155,10 +173,12 @@ class WatchedSensors:
         if not isinstance(condition, ValueCondition) or (condition.field, condition.types) != watched:
             return {}
         matches = compile_wildcard(condition.stream or "*")
-        found = (
+        silences = (
             (name, each.silent_us) for name, each in self._sensors.items() if each.loss and matches(name)
         )
-        return dict(nsmallest(STORED_SILENCES, ((name, at_us) for name, at_us in found if at_us is not None)))
+        return dict(
+            nsmallest(STORED_SILENCES, ((name, at_us) for name, at_us in silences if at_us is not None))
+        )
 
     def view(self) -> Sensors:
         """Count and name the sensors."""
@@ -168,7 +188,9 @@ class WatchedSensors:
             for name in nsmallest(MAX_FIRING, known)
         }
         return Sensors(
-            len(known), titles, {name: part for name in titles if (part := self._qualifiers.get(name))}
+            len(known),
+            titles,
+            {name: part for name in titles if (part := self._qualifiers.get(name))},
         )
 
     def mixed_types(self) -> str | None:
@@ -259,9 +281,11 @@ class WatchedSensors:
     def _is_probe_failure(self, stream_id: str, field: ShownField, value: object) -> bool:
         if value != PROBE_FAILURE or self._index.field_override(stream_id, self._path).valid:
             return False
-        said = self._index.described(stream_id).fields.get(field.field)
+        description = self._index.described(stream_id).fields.get(field.field)
         name = stream_id if field.field == BARE and not (field.unit or field.diagnostic) else field.field
-        return bool(_TEMPERATURE.search(f"{name} {field.label} {field.unit} {said and said.quantity}"))
+        return bool(
+            _TEMPERATURE.search(f"{name} {field.label} {field.unit} {description and description.quantity}")
+        )
 
     def why_retired(self, stream_id: str) -> str | None:
         """Return why the incident of a stream ends although its last reading meets the condition."""
@@ -292,27 +316,27 @@ class WatchedSensors:
         sample = value if isinstance(value, bool | str) else ""
         number = None if isinstance(value, bool) else number_in(value)
         # Only 0 and 1 can be states by their name, so all other numbers share an entry.
-        alike = sample if number is None else float(number if number in {0, 1} else 2)
+        representative = sample if number is None else float(number if number in {0, 1} else 2)
         # The key includes the type, because True equals 1.0.
-        if (key := (stream_id, event_type, type(alike), alike)) not in self._wordings:
+        if (key := (stream_id, event_type, type(representative), representative)) not in self._wordings:
             if len(self._wordings) >= _CACHED_WORDINGS:
                 self._wordings.clear()
-            self._wordings[key] = self._wording(stream_id, event_type, alike)
+            self._wordings[key] = self._wording(stream_id, event_type, representative)
         return self._wordings[key]
 
     def _wording(self, stream_id: str, event_type: str, value: float | str) -> Wording:
         said, override = self._index.layers(stream_id)
         sensor = self._sensors.get(stream_id, _Sensor())
         said = said if said.fields else sensor.said or said
-        described = next(
+        described_name = next(
             (each for each in self._names if each in said.fields or each in override.fields), None
         )
-        field = shown_value(stream_id, (event_type, described or self._names[0], value), said, override)
+        field = shown_value(stream_id, (event_type, described_name or self._names[0], value), said, override)
         # The other fields of the stream can add a unit, and tell equal labels apart.
-        if (read := sensor.field) is not None:
-            field = replace(field, label=read.label, unit=read.unit)
+        if (surveyed_field := sensor.field) is not None:
+            field = replace(field, label=surveyed_field.label, unit=surveyed_field.unit)
         title = heading(stream_id, said, override).title
-        if title == stream_id and described is None:
+        if title == stream_id and described_name is None:
             return Wording(f"{short(self._condition.field)} in {short(stream_id)}", field, is_named=False)
         repeats = f" {title}".casefold().endswith(f" {field.label}".casefold())
         name = qualified(self._namesakes, stream_id, title)
@@ -321,8 +345,8 @@ class WatchedSensors:
     async def reworded(self) -> set[str]:
         """Return the streams whose descriptions have changed since the last call."""
         await self.follow_names()
-        found, self._reworded = self._reworded, set()
-        return found
+        stream_ids, self._reworded = self._reworded, set()
+        return stream_ids
 
     async def follow_names(self) -> None:
         """Bring the titles and qualifiers up to date."""
@@ -336,17 +360,17 @@ class WatchedSensors:
     async def _follow_descriptions(self) -> None:
         if (index := await self._store.descriptions.index()) is self._index:
             return
-        following = successors(index)
+        new_successors = successors(index)
         for name, sensor in self._sensors.items():
             if index.layers(name) != self._index.layers(name):
                 self._reworded.add(name)
                 sensor.field = None
                 sensor.due_ms = 0
-            if following.get(name) != self._successors.get(name):
+            if new_successors.get(name) != self._successors.get(name):
                 sensor.replaced_us = None
                 sensor.due_ms = 0
         self._index = index
-        self._successors = following
+        self._successors = new_successors
         self._wordings.clear()
 
     async def survey(self) -> None:
@@ -373,9 +397,9 @@ class WatchedSensors:
             sensor.read_ms = now_ms
             sensor.due_ms = now_ms + REREAD_MS
             sensor.pause_ms = min(2 * sensor.pause_ms, REREAD_MS)
-        following = (self._successors[name][0] for name in due if name in self._successors)
+        successor_ids = (self._successors[name][0] for name in due if name in self._successors)
         names = sorted(
-            {*due, *following, *(each for name in due for each in self.batteries.streams_of(name))}
+            {*due, *successor_ids, *(each for name in due for each in self.batteries.streams_of(name))}
         )
         try:
             read = await read_latest(self._store, names, Scope(system=True), watched=self._names)
@@ -428,18 +452,22 @@ class WatchedSensors:
             return await self._without_events(name, sensor)
         types = self._condition.types
         fields = [f for f in stream.fields if f.field in self._names and (not types or f.type in types)]
-        known = sensor.field
-        read = max(fields, key=lambda each: each.epoch_us, default=None)
-        if read and self._is_probe_failure(name, read, read.value):
-            sensor.usable_us = sensor.usable_us or sensor.silent_us or read.epoch_us
-            read = _unusable_since(read, sensor.usable_us)
-        if (known and (known.label, known.unit)) != (read and (read.label, read.unit)):
+        old_field = sensor.field
+        new_field = max(fields, key=lambda each: each.epoch_us, default=None)
+        if new_field and self._is_probe_failure(name, new_field, new_field.value):
+            sensor.usable_us = sensor.usable_us or sensor.silent_us or new_field.epoch_us
+            new_field = _unusable_since(new_field, sensor.usable_us)
+        if (old_field and (old_field.label, old_field.unit)) != (
+            new_field and (new_field.label, new_field.unit)
+        ):
             self._wordings.clear()
-        sensor.field = read
+        sensor.field = new_field
         sensor.title = stream.title
-        in_use = {each.type for each in fields if read and read.epoch_us - each.epoch_us < _FORMER_TYPE_US}
+        in_use = {
+            each.type for each in fields if new_field and new_field.epoch_us - each.epoch_us < _FORMER_TYPE_US
+        }
         sensor.types = tuple(nsmallest(_NAMED_TYPES, in_use))
-        sensor.has_field |= read is not None
+        sensor.has_field |= new_field is not None
         if stream.incomplete == "indexing":
             sensor.due_ms = min(sensor.due_ms, sensor.read_ms + sensor.pause_ms)
         elif not (sensor.has_field or is_chosen):
@@ -456,24 +484,24 @@ class WatchedSensors:
         is_chosen = stream.stream_id == self._condition.stream
         field = sensor.field
         remedy = "check the sensor" + ("" if is_chosen else ", or hide its tile if it is retired")
-        following = self._successors.get(stream.stream_id, [])
+        successor_ids = self._successors.get(stream.stream_id, [])
         loss = None
         fate = None
         pause_us = field.silent_after_us if field else None
         is_overdue = pause_us is not None and self._clock.wall().epoch_us >= stream.epoch_us + pause_us
         is_overdue |= stream.incomplete == "indexing"  # its pace is not known yet
-        if not self._is_replaced(stream, sensor, streams.get(following[0]) if following else None):
+        if not self._is_replaced(stream, sensor, streams.get(successor_ids[0]) if successor_ids else None):
             sensor.silent_us = await self._silent_since_us(stream, sensor)
             if sensor.silent_us is not None:
                 loss = Loss(stream.title, _silence(stream, field), remedy)
                 fate = "silent" if is_overdue else None
-        elif not following:
+        elif not successor_ids:
             fate = "was removed from the announced sensors"
             loss = Loss(stream.title, fate, remedy)
         else:
             fate = "was renamed or replaced"
-            if not any(map(self._matches, following)):
-                loss = Loss(stream.title, fate, f"set the alarm's stream to {short(following[-1])}")
+            if not any(map(self._matches, successor_ids)):
+                loss = Loss(stream.title, fate, f"set the alarm's stream to {short(successor_ids[-1])}")
         sensor.read_version = stream.version
         sensor.fate = None if is_chosen else fate
         sensor.is_overdue = is_overdue
@@ -572,6 +600,7 @@ class WatchedSensors:
 
 
 def _unusable_since(field: ShownField, usable_us: int) -> ShownField:
+    """Return `field` as if its last usable reading had been at `usable_us`, with the silence that follows from that."""
     field = replace(field, epoch_us=usable_us, unusable_since_us=usable_us)
     after_us, at_us = silence(field, usable_us, reports_daily=True)
     return replace(field, silent_after_us=after_us, silent_at_us=at_us)

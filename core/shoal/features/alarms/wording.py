@@ -1,4 +1,9 @@
-"""Compares and describes a reading in the words of its tile. This module does no I/O."""
+"""Compares and describes a reading in the words of its tile. This module does no I/O.
+
+A *tile* is a stream as the web page shows it. A *state* is a text that a sensor sends, and a *word* is what the tile
+shows for it. With `field.words` of {"ON": "open", "OFF": "closed"}, the reading "ON" meets both `equals="ON"` and
+`equals="open"`. `judge` makes that comparison. `unannounced` and `mismatch` warn that the condition may never be met.
+"""
 
 from __future__ import annotations
 
@@ -31,10 +36,12 @@ def judge(condition: ValueCondition, value: object, wording: Wording) -> tuple[b
     holds, text = compared
     if condition.equals is not None:
         state = text.removesuffix(".0")
-        meant = _states_called(condition.equals, field)
+        wanted_states = _states_called(condition.equals, field)
         # A sensor may send the word itself, although it has announced another text for that state.
-        holds = holds or bool(meant and field.words and _is_called(state, field.words, condition.equals))
-        if field.words and (is_named or meant):
+        holds = holds or bool(
+            wanted_states and field.words and _is_called(state, field.words, condition.equals)
+        )
+        if field.words and (is_named or wanted_states):
             text = field.words.get(state, text)
         elif is_named and field.unit and field.kind == "number":
             text = f"{text} {field.unit}"
@@ -62,16 +69,16 @@ def mismatch(condition: ValueCondition, value: object, wording: Wording) -> str 
     words = field.words or {}
     if wanted is not None and _states_called(wanted, field):
         return None
-    fits = condition.can_match_type_of(value)
+    type_can_match = condition.can_match_type_of(value)
     is_unknown = wanted is not None and wanted not in (field.states or ())
-    if field.states and is_unknown and (isinstance(value, str) or (words and not fits)):
+    if field.states and is_unknown and (isinstance(value, str) or (words and not type_can_match)):
         choices = (
             f"{words[each]} ({each})" if each in words else each for each in field.states[:_NAMED_STATES]
         )
         advice = f"is not known to take {_quoted(wanted)}: set `equals` to {' or '.join(choices)}"
     elif is_unknown and field.kind == "text" and state_in(value):
         advice = f"is not known to take {_quoted(wanted)}: check the spelling, unless that state is just rare"
-    elif fits:
+    elif type_can_match:
         return None
     elif isinstance(value, bool):
         advice = "no boolean meets the condition: set `equals` to true or false"

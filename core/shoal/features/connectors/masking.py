@@ -2,6 +2,11 @@
 
 The text is searched as it is, and again after each layer of escapes is undone, so any mixture of percent-encoding,
 backslash escapes and HTML entities is recognised. The search is in bytes, because some escapes stand for bytes.
+
+A *form* is a spelling of the secret that undoing escapes would not reveal, such as its Base64 or its hexadecimal
+digits, or the secret itself. A *layer* is the text after some rounds of undoing escapes. `Mask.apply` searches every
+layer for whole forms and for parts of them, since a server may have cut its text. It then masks the corresponding bytes
+of the original: with the secret `p@ssword`, `bad login p%40ssword` becomes `bad login ***`.
 """
 
 from __future__ import annotations
@@ -51,7 +56,9 @@ class Mask:
             return text
         raw = text.encode(errors="replace")
         spans = sorted(
-            (places[start], places[end]) for layer, places in _layers(raw) for start, end in self._find(layer)
+            (offsets[start], offsets[end])
+            for layer, offsets in _layers(raw)
+            for start, end in self._find(layer)
         )
         shown = bytearray()
         # `done` is the end of the last mask, and -1 before the first. Spans that overlap or touch share one mask.
@@ -75,10 +82,10 @@ class Mask:
         end = 0
         for start in range(len(text) - _CUT_BYTES + 1):
             if text[start : start + _CUT_BYTES] in self._parts:
-                known, end = end, max(end, start + _CUT_BYTES)
+                previous_end, end = end, max(end, start + _CUT_BYTES)
                 while end < len(text) and text[start : end + 1] in self._joined:
                     end += 1
-                if end > known and self._is_revealing(text, start, end):
+                if end > previous_end and self._is_revealing(text, start, end):
                     yield start, end
 
     def _is_revealing(self, text: bytes, start: int, end: int) -> bool:
@@ -111,22 +118,22 @@ def _forms_of(secret: str, user: str) -> set[bytes]:
 
 def _layers(text: bytes) -> Iterator[tuple[bytes, Sequence[int]]]:
     """Yield the text, and the text without each layer of escapes, with the original offset of each byte and the end."""
-    places: Sequence[int] = range(len(text) + 1)
-    yield text, places
+    offsets: Sequence[int] = range(len(text) + 1)
+    yield text, offsets
     for _ in range(_LAYERS):
         plain = bytearray()
-        moved: list[int] = []
+        plain_offsets: list[int] = []
         done = 0
         for escape in _ESCAPE.finditer(text):
-            meant = _unescaped(escape[0])
-            plain += text[done : escape.start()] + meant
-            moved += [*places[done : escape.start()], *[places[escape.start()]] * len(meant)]
+            unescaped = _unescaped(escape[0])
+            plain += text[done : escape.start()] + unescaped
+            plain_offsets += [*offsets[done : escape.start()], *[offsets[escape.start()]] * len(unescaped)]
             done = escape.end()
         if not done:
             return
         text = bytes(plain + text[done:])
-        places = [*moved, *places[done:]]
-        yield text, places
+        offsets = [*plain_offsets, *offsets[done:]]
+        yield text, offsets
 
 
 def _unescaped(escape: bytes) -> bytes:

@@ -1,4 +1,13 @@
-"""Authenticates and handles the requests of devices, and tracks in memory when each device was last seen."""
+"""Authenticates and handles the requests of devices, and tracks in memory when each device was last seen.
+
+A device numbers the records in its *log*, and signs each request with its key. There are three actions:
+
+- `hello` reports the device's state, and asks for the *mark*: the number and CRC of the last record that is stored.
+- `events` uploads records, and gets the new mark.
+- `file` downloads a part of an application release.
+
+Each successful response is signed too. Those to `hello` and `events` may also offer a release or ask for a new key.
+"""
 
 from __future__ import annotations
 
@@ -142,8 +151,8 @@ class Fleet:
         """
         contact = self._contacts[name]
         report = wire.decode_report(hello.rest)
-        before = contact.report
-        if (report.flash_error and not before.flash_error) or (report.error and not before.error):
+        previous = contact.report
+        if (report.flash_error and not previous.flash_error) or (report.error and not previous.error):
             _log.warning("microcontroller %s: %s", name, _problem_in(report))
         contact.report = report
         contact.clock = hello.clock
@@ -228,11 +237,11 @@ class Fleet:
         """Return a warning for each failing device, from the streams that pass `may_see`. Raises NotFound."""
         failures = await self.failures()
         now_us = self._now_us()
-        found = (
+        warnings = (
             warning(name, [kind for kind in failures.of(name) if may_see(kind[0].stream_id)], now_us)
             for name in sorted(failures.devices)
         )
-        return [*filter(None, found)]
+        return [*filter(None, warnings)]
 
     async def view(self, name: str, device: Device, failures: StoredFailures) -> RegisteredDevice:
         """Return the description of a device that is shown to administrators. Raises Unavailable."""
@@ -240,8 +249,12 @@ class Fleet:
         contact = self._contacts[name]
         registered = await self.registry.load()
         now_us = self._now_us()
-        stored = [f"{timestamp(last.time_us(now_us))[:19]}Z: {last.text}" for last, *_ in failures.of(name)]
-        error = "; ".join(filter(None, [contact.error or _problem_in(contact.report), *stored])) or None
+        failure_texts = [
+            f"{timestamp(last.time_us(now_us))[:19]}Z: {last.text}" for last, *_ in failures.of(name)
+        ]
+        error = (
+            "; ".join(filter(None, [contact.error or _problem_in(contact.report), *failure_texts])) or None
+        )
         return RegisteredDevice(
             name=name,
             target=device.target,

@@ -2,6 +2,12 @@
 
 Each request has a `Share`, which it enlarges before it needs the memory. Requests that do not fit wait in line. A
 request that needs more than the whole budget runs when all others have finished or are waiting.
+
+The memory is in two pools. A share of up to `MODEST_BYTES` comes from the *reserve* while that has room, and then skips
+the line. Any other share comes from the main budget, and is called *admitted*. Admitted shares that want to grow stand
+first in line, and otherwise the order is that of arrival.
+
+While requests wait, a timer cuts off the clients that hold memory and transfer too slowly (`Share.paced_by_client`).
 """
 
 from __future__ import annotations

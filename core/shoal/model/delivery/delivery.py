@@ -13,6 +13,16 @@ changes to replicate. The caller then calls `confirm` if the batch was applied, 
 An event that was read and is not durably settled is either an `Item` in the window, whose state `Transitions` changes,
 or part of a leased range, which is the fast path. Ranges exist only while the window is empty. The subscription's
 dispatcher makes all changes, on the event loop.
+
+An item enters through `offer` as READY. `lease` makes it LEASED, as part of a *grant*: the events of one pull or push
+connection. A nack with a delay makes it WAITING, and later READY again. Settling makes it SETTLING, and `confirm`
+removes it. These terms describe the special cases:
+
+- A *replay* is a parked event that is delivered again. It does not hold back the checkpoint.
+- An *early* ack is for a former leader's lease on an event that is not read yet. `offer` settles that event at once.
+- A possible *poison* event may have crashed the former leader. Its failure is recorded before it is sent. If it has
+  failed before, it is *isolated*, which means delivered while nothing else is in flight.
+- A *rescan* reads the events after the checkpoint again, as for a new selector.
 """
 
 from __future__ import annotations
@@ -128,10 +138,12 @@ class Delivery:
 
     def capacity(self) -> int:
         """Return how many more events this subscription can hold in memory for delivery."""
-        known = len(self._window) + self._ranges.size + len(self._changes.settled) + len(self._changes.early)
+        tracked = (
+            len(self._window) + self._ranges.size + len(self._changes.settled) + len(self._changes.early)
+        )
         # Events beyond `scanned` may fill the window, and make room only once the scan has reached them.
         is_stuck = self.scanned < self._rescan_through and not any(self._window.through(self.scanned))
-        return max(int(is_stuck), self.options.max_in_flight + AHEAD_ITEMS - known)
+        return max(int(is_stuck), self.options.max_in_flight + AHEAD_ITEMS - tracked)
 
     def ready(self, consumer: str, busy_streams: frozenset[str] = frozenset()) -> int:
         """Prepare to lease without `busy_streams`, and count the ready events, also those behind a delayed retry."""
@@ -262,8 +274,8 @@ class Delivery:
     def offer_parked(self, events: Iterable[tuple[int, str, int]]) -> None:
         """Add parked events that are to be delivered again, each as (position, stream id, number of failures)."""
         for position, stream_id, failures in events:
-            known = self._window.get(position)
-            if known is None:
+            in_window = self._window.get(position)
+            if in_window is None:
                 item = Item(position, stream_id, -1, failures)
                 item.replay = True
                 item.maybe_poison = position <= self._maybe_poison_replays_through
@@ -273,7 +285,7 @@ class Delivery:
                 self._split_ranges()
                 self._events.add(item)
                 self._honour_extension(item)
-            elif known.state == SETTLING:
+            elif in_window.state == SETTLING:
                 self._missed_replays = True
 
     def replay(self) -> None:
@@ -302,12 +314,12 @@ class Delivery:
         if self.options.strategy != "single" and self.consumers.count > 1:
             count = min(count, self._events.ready_queues.share(consumer, self.consumers.count))
         taken: list[Item] = []
-        rescanned = self._rescan_through
+        rescan_end = self._rescan_through
         ordered = self.options.ordered
         self._events.ready_queues.begin_call()
         while len(taken) < count:
             item = self._events.ready_queues.first(consumer)
-            if item is None or (self.scanned < item.position <= rescanned and (ordered or not item.queued)):
+            if item is None or (self.scanned < item.position <= rescan_end and (ordered or not item.queued)):
                 break  # The rescan may still find events that must be delivered before this one.
             if item.pending_failure and self._events.count_failure(item):
                 continue

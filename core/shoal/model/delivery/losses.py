@@ -10,7 +10,12 @@ NAMED_STREAMS: Final = 1_000
 
 
 class Loss(msgspec.Struct, omit_defaults=True):
-    """The data of such a record. `docs/reference/retention.md` explains the fields."""
+    """What one subscription has lost.
+
+    `first_version` to `last_version` spans the lost events of `stream_id` that were not parked, and is an empty range
+    if all were. `parked` counts the parked ones, and `events` is the total. Both include the `other_streams` of a
+    merged record. `estimated` says that the count is an upper bound, and `erased` that the cause was a hard delete.
+    """
 
     subscription: str
     stream_id: str

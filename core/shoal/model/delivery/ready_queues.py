@@ -3,6 +3,13 @@
 Events wait in *lanes*. With the option `by_stream` or `ordered`, each stream has its own lane. Otherwise all streams
 share one lane. While a consumer holds leases on a stream's events, only that consumer can take from the stream's lane.
 Any consumer can take from the other lanes.
+
+Lanes of streams in turn wait in *queues*, sorted by their first event. Each consumer has a queue of the lanes that it
+*holds*, and the lanes that nobody holds are in the queue `ANY_CONSUMER`. `first` takes the better of those two heads. A
+lane is in no queue while it has no ready event, while several consumers hold it, or, with `ordered`, while its next
+event must wait for an earlier one. After each change, `_reposition` puts the lane where it belongs.
+
+An item that ceases to be ready is not searched for. It stays in its lane, and is dropped when it reaches the front.
 """
 
 from __future__ import annotations
@@ -96,6 +103,7 @@ class ReadyQueues:
         self._ready: dict[str, int] = {}
         """The number of ready events in the lanes of each queue."""
         self._call = 0
+        """The number of the batch that is being leased, which `lease` notes in each item's `call`."""
         self.busy_streams: frozenset[str] = frozenset()
         self._passed_over: dict[str, list[Item]] = {}
         """The events that `first` has left out because their stream was busy, by stream id."""
@@ -108,13 +116,13 @@ class ReadyQueues:
         """
         queues = cls(options)
         for item in window:
-            again = item.queued or item.replay
+            is_redelivery = item.queued or item.replay
             item.queued = False
             # `call` numbers the batch in which the item was leased. Reset it, because the new queues restart the
             # numbering.
             item.call = 0
             queues.add(item)
-            if (item.state == READY and again) or item.is_passed_over:
+            if (item.state == READY and is_redelivery) or item.is_passed_over:
                 queues.add_redelivery(item)
             elif item.state == READY:
                 queues.add_new(item)
@@ -139,9 +147,9 @@ class ReadyQueues:
 
         These are the events assigned to it, plus an equal share of the events that any consumer may take.
         """
-        own, shared = self.ready(consumer)
+        reserved, shared = self.ready(consumer)
         # The double negation rounds the share up.
-        return own - (-shared // consumers)
+        return reserved - (-shared // consumers)
 
     def begin_call(self) -> None:
         """Start a new batch of event leases.

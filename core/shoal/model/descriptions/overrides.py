@@ -1,4 +1,9 @@
-"""Applies an admin's changes to the override of a stream."""
+"""Applies an admin's changes to the override of a stream.
+
+An *override* is what an admin has set for a stream and its fields, such as a title or a unit. In a change, UNSET keeps
+a value, and None removes it. An override with no values left is dropped. A field's `valid` and `ignore` make up its
+*sieve*, which takes readings out of series and latest values.
+"""
 
 from __future__ import annotations
 
@@ -18,7 +23,7 @@ from shoal.model.series.sieve import Sieve
 from shoal.model.time.timestamps import Span, parse_timestamp
 
 SHARDS: Final = 16
-"""The number of documents. It is part of the stored format."""
+"""The number of documents, or shards, over which a store's overrides are spread. It is part of the stored format."""
 MAX_OVERRIDES: Final = 2_000
 MAX_FIELDS: Final = 256
 MAX_PERIODS: Final = 100
@@ -73,11 +78,14 @@ def changed(override: Override, change: OverrideChange) -> Override:
     """Return `override` after `change`. Raises InvalidRequest."""
     # None removes the overrides of all fields. UNSET is false too, but keeps them.
     fields = {} if change.fields is None else dict(override.fields)
-    for written, each in (change.fields or {}).items():
+    for written, field_change in (change.fields or {}).items():
         name = field_name(field_path(written, "/fields"))
-        before = fields.pop(name, FieldOverride())
-        if each is not None and (after := changed_field(before, each, "/fields")) != FieldOverride():
-            fields[name] = after
+        old_field = fields.pop(name, FieldOverride())
+        if (
+            field_change is not None
+            and (new_field := changed_field(old_field, field_change, "/fields")) != FieldOverride()
+        ):
+            fields[name] = new_field
     if len(fields) > MAX_FIELDS:
         raise InvalidRequest(
             f"at most {MAX_FIELDS} fields of a stream can have an override: set some to null",

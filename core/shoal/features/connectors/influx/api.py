@@ -2,6 +2,11 @@
 
 These routes keep InfluxDB's conventions for parameters, credentials and errors. They are therefore not declared as
 `Route`s, and the module `openapi` beside this one describes them.
+
+A write is parsed and appended in *parts* of limited size, so it is not atomic. Each point becomes an event in the
+stream that its measurement and tags name. A point with a timestamp gets an id that follows from its content, so a
+repeated request adds no duplicates. Invalid lines are left out, and are reported in one error after the others are
+stored.
 """
 
 from __future__ import annotations
@@ -145,10 +150,10 @@ class InfluxApi:
         if (unit_ns := line_protocol.PRECISIONS.get(precision)) is None:
             raise InvalidRequest(f"precision must be ns, us, ms, s, m or h, not {precision!r:.20}")
         # In InfluxDB 1.8, a bucket has the form DATABASE/RETENTION_POLICY. Use only the database as the store name.
-        name = (query.get("bucket") or query.get("db") or DEFAULT_STORE).partition("/")[0]
-        if name not in context.node.stores:
-            await context.node.await_store(name if valid_store_name(name) else DEFAULT_STORE)
-        store = context.node.store(name if name in context.node.stores else DEFAULT_STORE)
+        database = (query.get("bucket") or query.get("db") or DEFAULT_STORE).partition("/")[0]
+        if database not in context.node.stores:
+            await context.node.await_store(database if valid_store_name(database) else DEFAULT_STORE)
+        store = context.node.store(database if database in context.node.stores else DEFAULT_STORE)
         estimate = partial(needed_bytes, limits=context.limits)
         raw = await bodies.read(request, share, inflate=True, needed_bytes=estimate)
         large = len(raw) > _INLINE_BYTES
@@ -161,7 +166,7 @@ class InfluxApi:
         async for part in self._each(points.parts(), in_thread=large):
             skipped = await self._append_part(store, part, points)
             await returns.compare(store.streams, part, skipped | points.repeating)
-            self._note_mistakes(request, name, store.name, part, points.dated_1970)
+            self._note_mistakes(request, database, store.name, part, points.dated_1970)
         if returns:
             async for part in self._each(returns.parts(), in_thread=large):
                 await self._append_part(store, part, points)
@@ -227,11 +232,11 @@ class InfluxApi:
         """Do one append of `_append_part`. If the store refuses some events, drop them and retry with the rest."""
         level = store.feature_level
         # These are the ids that a refused attempt has found to be stored already, by stream.
-        known: dict[str, set[bytes | str]] = {}
+        stored_ids: dict[str, set[bytes | str]] = {}
         while writes := [
             Write(stream_id, ANY_VERSION, events)
             for stream_id, lines in streams.items()
-            if (events := _events(lines, known.get(stream_id, ())))
+            if (events := _events(lines, stored_ids.get(stream_id, ())))
         ]:
             if level < OWN_TIMES and any(event.own_id for write in writes for event in write.events):
                 raise Unavailable(
@@ -248,20 +253,20 @@ class InfluxApi:
                 # and try again.
                 deleted = isinstance(error, EventDeleted)
                 candidates = [write for write in writes if not deleted or write.stream_id == error.stream_id]
-                if not (found := await store.streams.versions_of(candidates)):
+                if not (stored_events := await store.streams.versions_of(candidates)):
                     raise
-                for stream_id, event_id, version in found:
+                for stream_id, event_id, version in stored_events:
                     if deleted and version <= error.facts["reuse_ids"]:
                         offset, _, _ = streams[stream_id].pop(cast("bytes", event_id))
                         points.refuse(offset, f"this point was deleted with the stream {stream_id!r}")
                     else:
-                        known.setdefault(stream_id, set()).add(event_id)
+                        stored_ids.setdefault(stream_id, set()).add(event_id)
             else:
                 return {
-                    *known,
+                    *stored_ids,
                     *(each.stream_id for each in appended.results if each.skipped or each.duplicate),
                 }
-        return {*known}
+        return {*stored_ids}
 
 
 def _events(lines: Lines, known: Container[bytes | str]) -> list[ProposedEvent]:

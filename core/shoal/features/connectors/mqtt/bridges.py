@@ -1,4 +1,15 @@
-"""Follows what Zigbee2MQTT's bridges say about themselves, because no sensor behind a dead one can report."""
+"""Follows what Zigbee2MQTT's bridges say about themselves, because no sensor behind a dead one can report.
+
+A bridge publishes below its *base* topic, and says `online` or `offline` on `BASE/bridge/state`. It counts as offline
+once an `offline` has stood for a while, and until an `online`, an empty state or a new reading from behind it arrives.
+
+A new `offline` must stand for `OFFLINE_MS`. One that the broker *replays* from its retained messages may be out of
+date, so its wait depends on what was last known about the bridge, which `Bridges.waits` records:
+
+- `KNOWN_OFFLINE_MS`, if it had already said `offline`.
+- `STALE_OFFLINE_MS`, if it had come back without replacing the retained message.
+- `OFFLINE_MS` otherwise.
+"""
 
 from __future__ import annotations
 
@@ -75,13 +86,17 @@ class Bridges:
 
     def hear(self, message: Message) -> None:
         """Take in any message, in the order of arrival."""
-        if found := _TOPIC.fullmatch(message.topic):
-            base = found[1].decode(errors="replace")
+        if bridge_topic := _TOPIC.fullmatch(message.topic):
+            base = bridge_topic[1].decode(errors="replace")
             # Other programs have a `bridge/state` too.
-            if base == _USUAL_BASE or (found[2] == b"devices" and b'"friendly_name"' in message.payload):
+            if base == _USUAL_BASE or (
+                bridge_topic[2] == b"devices" and b'"friendly_name"' in message.payload
+            ):
                 self.add(base)
-            if found[2] == b"state" and ((said := _STATE.search(message.payload)) or not message.size):
-                self._said(base, message, offline=said is not None and said[1] == b"offline")
+            if bridge_topic[2] == b"state" and (
+                (state := _STATE.search(message.payload)) or not message.size
+            ):
+                self._said(base, message, offline=state is not None and state[1] == b"offline")
         elif self._bridges and message.size and not (message.replayed or message.dup):
             topic = message.topic.decode(errors="replace")
             base = self.base_of(topic)
@@ -101,12 +116,14 @@ class Bridges:
             self._went(base, self.waits[base] if message.replayed else OFFLINE_MS)
 
     def _went(self, base: str, wait_ms: int) -> None:
+        """Note an `offline`, which counts after `wait_ms`, unless an earlier one counts sooner."""
         bridge = self._bridges[base]
         due_ms = self._activity.uptime_ms() + wait_ms
         bridge.due_ms = min(bridge.due_ms or due_ms, due_ms)
         self.waits[base] = wait_ms if wait_ms == STALE_OFFLINE_MS else KNOWN_OFFLINE_MS
 
     def _came_back(self, base: str, wait_ms: int) -> None:
+        """Note that a bridge works. `wait_ms` is how long a replayed `offline` must stand from now on."""
         bridge = self._bridges[base]
         now_ms = self._activity.uptime_ms()
         if bridge.due_ms is not None and bridge.due_ms <= now_ms:

@@ -1,4 +1,16 @@
-"""Passes an input's messages through the catalogue of descriptions, and keeps in the store what it learns."""
+"""Passes an input's messages through the catalogue of descriptions, and keeps in the store what it learns.
+
+A *description* is a message in which a device announces its sensors and their topics, and its own topic is the
+*source*. A *state* is a reading on an announced topic. To *fetch* is to ask the broker for the messages that it
+retains.
+
+The input always subscribes to the `STANDING` filters. For each batch, `read` updates the catalogue, marks the messages
+that are to be stored, and adds newly announced topics to `filters`. Two cases need a fetch:
+
+- A retained state that comes before its description is passed over. `take_to_fetch` names it once it is described.
+- The empty message that removes a description can be missed while the input is away. So the sources that the broker
+  retains are saved, and `missing` names those that a fetch in the same session has not brought again.
+"""
 
 from __future__ import annotations
 
@@ -128,21 +140,28 @@ class Discoverer:
         self.is_due = self._settled = self._caught_up = False
         self.live: set[bytes] = set()
         self._named: list[str] = []
+        """The filters that the descriptions ask for, without those that the input excludes."""
         self._counts = (0, 0)
+        """The numbers of devices and of topics."""
         self._unsaved: dict[str, list[StreamDescription]] = {}
         self._refused: dict[str, str] = {}
         self._not_kept: dict[str, str] = {}
+        """Why the store has refused the descriptions of each source. `_refused` has the catalogue's refusals."""
         self._save_error: str | None = None
         self._changed = asyncio.Event()
         self._saving = asyncio.Lock()
         self._retained: set[str] = set()
+        """The sources that the broker is known to retain in the session that began at `_began_ms`."""
         self._began_ms = 0
         self._seen: set[str] = set()
+        """The sources that have had a message since `begin_fetch`."""
         self._asked: set[str] = set()
+        """The sources for which this connection has requested a fetch, to learn whether they are retained."""
         self._passed_over: set[str] = set()
         self._to_fetch: set[str] = set()
         self._has_zigbee_list = False
         self._unannounced: set[str] = set()
+        """The topics of Zigbee2MQTT that were skipped, because its list of devices has not come."""
 
     async def load(self) -> None:
         """Load what was discovered, which the messages in the broker's queue need. Raises Unavailable."""
@@ -211,18 +230,19 @@ class Discoverer:
         return marked
 
     def _note(self, message: Message, topic: str) -> None:
-        unknown = not message.retained and not message.shows_retain
+        """Record a message's topic as a source, as one with a new state, or as one that was passed over."""
+        may_be_retained = not message.retained and not message.shows_retain
         if description_limit(topic) is not None:
             _add(self._seen, topic)
             self._has_zigbee_list |= topic == _ZIGBEE_LIST and message.size > 0
-            if not message.size or not unknown:
+            if not message.size or not may_be_retained:
                 self._mark(topic, retained=message.retained and message.size > 0)
             elif topic not in self._retained and _add(self._asked, topic):
                 self._to_fetch.add(topic)  # With MQTT 3.1.1, only a fetch shows whether it is retained.
         elif message.discovered or self._mapping.is_own_topic(topic):
             if self._caught_up and not message.replayed:
                 _add(self.live, message.topic)
-        elif topic and (message.retained or unknown) and not self._mapping.excludes(topic):
+        elif topic and (message.retained or may_be_retained) and not self._mapping.excludes(topic):
             self.live.discard(message.topic)
             _add(self._passed_over, topic)  # Its description may follow.
 
@@ -263,18 +283,18 @@ class Discoverer:
 
     def _with_streams(self, descriptions: Iterable[StreamDescription]) -> list[StreamDescription]:
         """Give each description the stream id of its topic. Those of excluded topics still describe their history."""
-        found = []
+        with_ids = []
         for each in descriptions:
             if each.topic is None:
-                found.append(each)
+                with_ids.append(each)
             elif (stream := self._mapping.stream_of(each.topic)) is not None:
                 is_pattern = has_wildcard(each.topic) and "+" in stream
-                found.append(
+                with_ids.append(
                     replace(
                         each, stream=stream.replace("+", "*") if is_pattern else stream, is_pattern=is_pattern
                     )
                 )
-        return found
+        return with_ids
 
     def _refuse(self, refused: dict[str, str], topic: str, reason: str) -> None:
         """Remember why a description is not used, or forget it if `reason` is empty."""
@@ -330,8 +350,8 @@ class Discoverer:
 
     async def before_acknowledging(self, messages: Iterable[Message]) -> None:
         """Save the changes first if the broker would not send one of these descriptions again."""
-        passing = (each for each in messages if each.packet_id and not (each.retained and each.size))
-        if any(description_limit(_text(each.topic)) for each in passing):
+        sent_only_once = (each for each in messages if each.packet_id and not (each.retained and each.size))
+        if any(description_limit(_text(each.topic)) for each in sent_only_once):
             await self.save()
 
     async def save(self) -> None:

@@ -1,4 +1,17 @@
-"""An input that subscribes to an MQTT broker, and acknowledges each message when its event is durable."""
+"""An input that subscribes to an MQTT broker, and acknowledges each message when its event is durable.
+
+Each connection has two tasks, with an `Inbox` between them. `_store` takes batches out, stores them and acknowledges
+them. `_read` puts messages in throughout these steps:
+
+1. It subscribes, and receives what the broker has queued for the input's session (`_subscribe`).
+2. It *fetches* the broker's retained messages, since a value may have changed unnoticed. That uses a second connection
+   if the broker allows one, so that they do not crowd new messages out of the session's queue.
+3. With discovery, it drops the descriptions of sensors that the broker no longer retains (`_check_removals`).
+4. It receives until the connection fails. Meanwhile it subscribes to the topics that discovery finds (`_follow`), and
+   asks again for the subscriptions that the broker has denied.
+
+The session's state is saved in the store, so that the next leader resumes the same session.
+"""
 
 from __future__ import annotations
 
@@ -81,6 +94,7 @@ class MqttInput:
         """Maps each filter that the broker has denied to the reason."""
         self._short_connections = self._interrupted_fetches = self._uncounted = 0
         self._one_connection = self._crowded = False
+        """Whether fetches must use the input's own connection, and whether many retained messages came that way."""
 
     async def run(self) -> None:
         """Store messages until cancelled, and reconnect whenever the connection fails."""
@@ -217,9 +231,9 @@ class MqttInput:
             for message in messages:
                 self.bridges.hear(message)
             if discoverer is not None:
-                before = discoverer.filters
+                previous_filters = discoverer.filters
                 messages = await discoverer.read(messages)
-                if discoverer.filters is not before:
+                if discoverer.filters is not previous_filters:
                     receiver.add(discoverer.filters)  # at once, because a state often follows its description
             await inbox.put(messages, in_response=link.in_response)
 
@@ -261,9 +275,9 @@ class MqttInput:
         subscribed = {*(session.subscribed or ())}
         if discoverer is not None:
             discoverer.connected(session.began_ms or 0, resumed=link.client.session_present)
-        new = [each for each in self._filters if each not in subscribed]
+        new_filters = [each for each in self._filters if each not in subscribed]
         # A broker that crashed may have lost the latest subscriptions, but only MQTT 5 repeats them without a replay.
-        self._denied = await receiver.subscribe(self._filters if link.is_version_5 else new)
+        self._denied = await receiver.subscribe(self._filters if link.is_version_5 else new_filters)
         if self._is_failure(self._denied):
             self._context.activity.failed(_describe(self._denied))
         receiver.keep_only([*self._filters, *(discoverer.filters if discoverer else ())], session.filters)
@@ -272,7 +286,7 @@ class MqttInput:
         if discoverer is not None:
             self._recorder.unsubscribed(self._filters)
             discoverer.begin_fetch()
-        missed_nothing = session.fetched and not new and receiver.had_short_backlog
+        missed_nothing = session.fetched and not new_filters and receiver.had_short_backlog
         await self._fetch_retained(receiver, self._filters, missed_nothing=missed_nothing)
 
     async def _check_removals(self, receiver: Receiver, discoverer: Discoverer) -> None:
@@ -291,7 +305,7 @@ class MqttInput:
     async def _follow(self, receiver: Receiver, discoverer: Discoverer) -> None:
         """Bring the subscriptions up to date with the descriptions, and fetch the retained states that are new."""
         discoverer.is_due = False
-        former = {*self._filters}
+        former_filters = {*self._filters}
         self._filters = discoverer.filters
         receiver.add(self._filters)
         unsubscribed = receiver.keep_only(self._filters)
@@ -303,8 +317,8 @@ class MqttInput:
         if unsubscribed:
             await receiver.catch_up()
             self._recorder.unsubscribed(self._filters)
-        new = {*self._filters} - former - self._denied.keys()
-        if wanted := combined(sorted(new | discoverer.take_to_fetch())):
+        new_filters = {*self._filters} - former_filters - self._denied.keys()
+        if wanted := combined(sorted(new_filters | discoverer.take_to_fetch())):
             await receiver.catch_up()
             await self._fetch_retained(receiver, wanted, missed_nothing=False, newer=discoverer.live)
             discoverer.fetched(receiver.retained)

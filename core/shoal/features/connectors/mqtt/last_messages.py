@@ -2,6 +2,11 @@
 
 The streams alone cannot tell, because their events may have been removed. Changes are saved atomically with each batch
 of events, and are moved to a table once that is cheaper. The table is thus written rarely, and is never out of date.
+
+A broker *replays* a topic's retained message to a new subscription, and only such a message is ever left out here.
+Suppose that a sensor publishes A as retained, and then B without that flag. A replay of A differs from the last stored
+message, and yet is old. So `Last` has two digests for each topic: that of B as `stored`, and that of A as `retained`.
+The second is known only if the connection `shows_retain`, which means that new messages keep their publisher's flag.
 """
 
 from __future__ import annotations
@@ -105,7 +110,7 @@ async def without_known(
     changed = dict(changes.last)
     keys = [short_digest(message.topic) for message, _ in messages]
     # If nothing is remembered about a replayed message's topic, the message is compared with the stream instead.
-    searched = await _search(
+    in_streams = await _search(
         context,
         (
             mapped
@@ -118,26 +123,26 @@ async def without_known(
         last = changed.get(key) or table.get(key)
         if mapped is None:
             # The broker may now retain this message, so what was known about the topic no longer holds.
-            new = last and Last(last.stored if not message.size else "")
+            updated = last and Last(last.stored if not message.size else "")
         else:
             content = short_digest(mapped.event.data)
             if not message.replayed:
-                known = False
+                is_old = False
             elif last is None:
-                known = content == searched.get(mapped.event.metadata)
+                is_old = content == in_streams.get(mapped.event.metadata)
             else:
-                known = is_known(message, content, last, resumed=resumed)
-            if not known:
+                is_old = is_known(message, content, last, resumed=resumed)
+            if not is_old:
                 kept.append((message, mapped))
             retained = content if message.retained else last.retained_digest if last else ""
             if sparing and message.shows_retain and content != retained:
                 content = _NOT_RETAINED
-            stored = last.stored if known and last else content
-            new = Last(
+            stored = last.stored if is_old and last else content
+            updated = Last(
                 stored, "" if not message.shows_retain else _AS_STORED if retained == stored else retained
             )
-        if new and new != last:
-            changed[key] = new
+        if updated and updated != last:
+            changed[key] = updated
     repeated = sum(changed[key] == last for key, last in changes.last.items())
     return kept, Topics(changes.generation, changed, changes.repeated + repeated)
 
@@ -165,7 +170,7 @@ async def _search(context: ConnectorContext, events: Iterable[Mapped]) -> dict[b
     wanted: dict[str, set[bytes | None]] = {}
     for stream_id, event, _ in events:
         wanted.setdefault(stream_id, set()).add(event.metadata)
-    found = {}
+    digests = {}
     for stream_id, missing in wanted.items():
         start = None
         count = 1
@@ -176,10 +181,10 @@ async def _search(context: ConnectorContext, events: Iterable[Mapped]) -> dict[b
                 for each in page.events:
                     if each.metadata_raw in missing:
                         missing.remove(each.metadata_raw)
-                        found[each.metadata_raw] = short_digest(each.data_raw)
+                        digests[each.metadata_raw] = short_digest(each.data_raw)
                 if page.next is None:
                     break
                 start = page.next
                 count = _PAGE_EVENTS
                 searched = searched + count
-    return found
+    return digests

@@ -2,6 +2,13 @@
 
 Subscribing makes a broker put all retained messages into the session's queue, where they can crowd out new messages.
 They are therefore fetched on a second, temporary connection, at QoS 0.
+
+The input calls `subscribe`, then `catch_up` to empty the session's queue, then `fetch_retained`, and from then on
+`receive`. A fetch keeps receiving on the input's own connection. It drops a retained message whose topic has had a new
+one there, so that an old value never follows a newer one.
+
+A fetch falls back to a *replay*, which subscribes again on the input's own connection, in two cases. Either there is no
+second connection, or the retained messages are few and only their QoS, which a replay shows, can prove them old.
 """
 
 from __future__ import annotations
@@ -144,7 +151,11 @@ class Receiver:
             await self._put(marked)
 
     def _marked(self, message: Message) -> Message:
-        """Set the flags by which the recorder tells old messages from new ones. `Message` explains them."""
+        """Set the flags by which the recorder tells old messages from new ones.
+
+        `replayed` marks a retained message that a subscription has caused. `outdated` marks one that the session has
+        got before, or has got a newer one for.
+        """
         # A message of QoS 1 was queued for the session when it was published.
         old = (self._missed_nothing and bool(message.packet_id)) or message.topic in (self._newer or ())
         return message._replace(
@@ -195,17 +206,17 @@ class Receiver:
         MQTT does not mark their end. But while messages wait, a broker responds to acknowledgements with as many new
         messages as it may send. So they have ended when a round trip brings none, or fewer than the previous one.
         """
-        previous = 0
+        previous_count = 0
         while True:
             await (self._inbox.settled() if gathering else self._inbox.drained())
-            before = self._received
+            received_before = self._received
             self._link.ping()
             while self._link.awaits_pong:
                 await self.receive()
-            count = self._received - before
-            if count == 0 or count < previous:
+            count = self._received - received_before
+            if count == 0 or count < previous_count:
                 break
-            previous = count
+            previous_count = count
         self._replaying = False
 
     async def fetch_retained(
@@ -227,20 +238,20 @@ class Receiver:
         """
         self._missed_nothing = missed_nothing
         self._newer = {*(self._newer or ()), *(newer or ())}
-        shared = True
+        is_only_connection = True
         self.retained = set()
         try:
             if connect is not None:
-                with closing(await self._meanwhile(connect())) as other:
-                    filters = await self._fetch(other, filters, done, first=newer is None)
-                shared = False
+                with closing(await self._meanwhile(connect())) as temporary:
+                    filters = await self._fetch(temporary, filters, done, first=newer is None)
+                is_only_connection = False
         except _ReplayFailed:
             pass  # The broker may allow only one connection, so use that one.
         if filters:
-            before = self._received
+            received_before = self._received
             await self.subscribe(filters, replay=True)
             await self.catch_up()
-            self.crowded = shared and self._received - before > FEW_RETAINED
+            self.crowded = is_only_connection and self._received - received_before > FEW_RETAINED
         self._missed_nothing = False
         self._newer = None
         await done()
@@ -249,41 +260,43 @@ class Receiver:
         self, other: Link, filters: Sequence[str], done: Callable[[], Awaitable[None]], *, first: bool
     ) -> Sequence[str]:
         """Pass on the retained messages from `other`. Return the filters to subscribe to again on the own link."""
-        found: list[Message] = []
+        fetched: list[Message] = []
 
         async def receive() -> None:
-            found.extend(each for each in await other.receive(HINT) if each.retained)
-            if sum(len(each.payload) + len(each.topic) for each in found) > _HELD_BYTES:
+            fetched.extend(each for each in await other.receive(HINT) if each.retained)
+            if sum(len(each.payload) + len(each.topic) for each in fetched) > _HELD_BYTES:
                 raise ExchangeFailed("too many retained messages arrived at once")
 
         async def read(after_s: float = 0) -> None:
             await asyncio.sleep(after_s)
             if not other.awaits_pong:
                 other.ping()
-            while other.awaits_pong and len(found) <= FEW_RETAINED:
+            while other.awaits_pong and len(fetched) <= FEW_RETAINED:
                 await receive()
 
         await self._meanwhile(subscribe(other, filters, receive, SubscribeOptions(0)))
         await self._meanwhile(read())
-        if first and len(found) <= FEW_RETAINED and not self._shows_retain:
+        if first and len(fetched) <= FEW_RETAINED and not self._shows_retain:
             # The session's own connection shows the QoS of each message, which can prove that the message is old.
             return filters
         # With MQTT 3.1.1, repeat the subscriptions that cost nothing, in case the broker has lost them in a crash.
-        unused = {*filters} if first and not self._link.is_version_5 else set()
+        unmatched = {*filters} if first and not self._link.is_version_5 else set()
         for after_s in (0, LINGER_S):
             await self._meanwhile(read(after_s))
-            while found:
-                topics = {each.topic.decode(errors="replace") for each in found}
-                wide = [text for text in unused if has_wildcard(text)]
-                unused -= topics | {text for text in wide if any(map(pattern_of([text]).fullmatch, topics))}
-                self.retained.update(each.topic for each in found)
-                await self._pass_on(found)
-                found.clear()
+            while fetched:
+                topics = {each.topic.decode(errors="replace") for each in fetched}
+                wildcards = [text for text in unmatched if has_wildcard(text)]
+                unmatched -= topics | {
+                    text for text in wildcards if any(map(pattern_of([text]).fullmatch, topics))
+                }
+                self.retained.update(each.topic for each in fetched)
+                await self._pass_on(fetched)
+                fetched.clear()
                 await self._meanwhile(read())
             # This also shows whether the input's own connection has survived.
             await self.catch_up(gathering=True)
             await done()
-        return [text for text in filters if text in unused]
+        return [text for text in filters if text in unmatched]
 
     async def _pass_on(self, retained: list[Message]) -> None:
         # A message that has arrived on the input's own connection meanwhile is the same one, or a newer one.

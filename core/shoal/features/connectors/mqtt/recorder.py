@@ -1,4 +1,15 @@
-"""Stores the messages of an MQTT input as events, with the state that a new leader needs to resume."""
+"""Stores the messages of an MQTT input as events, with the state that a new leader needs to resume.
+
+The input calls `prepare` before it connects, `connected` afterwards, and `record` for each batch. That leaves out:
+
+- *repeats*, which the broker sends again because it has missed their acknowledgement;
+- *copies*, which it sends because a message matches several subscriptions;
+- messages that this store has published itself, or that the input does not want;
+- retained messages that are stored already.
+
+The other messages are appended in one atomic write with `_LastBatch`, so what is remembered about them always agrees
+with the stored events.
+"""
 
 from __future__ import annotations
 
@@ -126,26 +137,26 @@ class Recorder:
         Raises Unavailable.
         """
         await self._store.read_barrier(None)
-        base = await self.session()
-        old = (
-            base.value
-            if base.value.input_id == self._context.id
+        revision = await self.session()
+        saved = (
+            revision.value
+            if revision.value.input_id == self._context.id
             else SavedSession(self._context.id, began_ms=None)
         )
         current = {*filters}
         # An earlier release put its current filters at the end of the list.
-        subscribed = old.filters[-len(filters) :] if old.subscribed is None else old.subscribed
-        client_id = old.client_id or new_client_id()
-        self._has_new_id |= not old.client_id
+        subscribed = saved.filters[-len(filters) :] if saved.subscribed is None else saved.subscribed
+        client_id = saved.client_id or new_client_id()
+        self._has_new_id |= not saved.client_id
         session = replace(
-            old,
-            filters=_known(old.filters, filters),
+            saved,
+            filters=_known(saved.filters, filters),
             client_id=client_id,
             carried_id=client_id,
             subscribed=[each for each in subscribed if each in current],
-            fetched=old.fetched and current <= {*subscribed},
+            fetched=saved.fetched and current <= {*subscribed},
         )
-        await self._save_session(base, session)
+        await self._save_session(revision, session)
         return session
 
     async def _save_session(self, base: Revision[SavedSession], session: SavedSession) -> None:

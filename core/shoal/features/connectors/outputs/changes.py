@@ -1,4 +1,10 @@
-"""The saved state of an output, and what a change of the output's definition does to it."""
+"""The saved state of an output, and what a change of the output's definition does to it.
+
+An output sends its events again if its stream pattern changes, if `start` changes to "beginning", or if it gets another
+destination while `start` is "beginning". Otherwise it continues where it was. If the new destination is a shoal store
+with a *receipt*, its record of how far this output has come, the output can continue from there. The `ledger` lists the
+receipts to ask for.
+"""
 
 from __future__ import annotations
 
@@ -48,7 +54,7 @@ async def carry_over(
     No waiting event is ever skipped. Raises Unavailable.
     """
     saved = msgspec.json.decode(state, type=Saved | None)
-    moved = destination(former, "output") != destination(new, "output")
+    has_moved = destination(former, "output") != destination(new, "output")
     if saved is None:
         return state, f"It had not started yet, and starts from {new.start}."
     # The ledger is kept only if the target is a shoal store, and nothing but the URL has changed.
@@ -56,10 +62,10 @@ async def carry_over(
         saved = replace(saved, ledger=Ledger())
     elif former.url != new.url:  # A fence keeps copies out only at one target, and under one token.
         saved = replace(saved, ledger=replace(saved.ledger, runs={}))
-    if moved and new.start == "beginning":
+    if has_moved and new.start == "beginning":
         if saved.ledger.entries:
-            said = f"Its destination changed. {_BY_RECEIPT} Otherwise it sends all events again, from the beginning."
-            return msgspec.json.encode(replace(saved, target_id="")), said
+            message = f"Its destination changed. {_BY_RECEIPT} Otherwise it sends all events again, from the beginning."
+            return msgspec.json.encode(replace(saved, target_id="")), message
         # Without a saved state, the output starts like a new one.
         return b"null", "Its destination changed, so it sends all events again, from the beginning."
     reached = saved.after
@@ -68,27 +74,29 @@ async def carry_over(
         reached = store.output_progress.reached(name)
         first_parked = await store.output_progress.first_parked(name)
     changed = saved
-    if new.start == "now" and (moved or former.start != "now"):
+    if new.start == "now" and (has_moved or former.start != "now"):
         # `since` stays before the parked events, so that a later rewind does not skip them.
         since = reached if first_parked is None else min(reached, first_parked - 1)
-        changed = replace(saved, since=since, target_id=None if moved else saved.target_id)
+        changed = replace(saved, since=since, target_id=None if has_moved else saved.target_id)
     elif new.start != former.start:
         changed = replace(saved, after=0, since=0, restart=True)
     if new.stream_pattern != former.stream_pattern:
         changed = changed.rewound()
         origin = f"after position {changed.after}" if changed.after else "from the beginning"
-        said = f"Its streams changed, so it sends all matching events {origin}, even those that it has sent."
+        message = (
+            f"Its streams changed, so it sends all matching events {origin}, even those that it has sent."
+        )
     elif changed.restart:
-        said = "It now starts from the beginning, so it sends all events again."
+        message = "It now starts from the beginning, so it sends all events again."
     else:
-        said = f"It continues after position {reached}, and skips no waiting event."
-        if moved and reached:
-            said += (
+        message = f"It continues after position {reached}, and skips no waiting event."
+        if has_moved and reached:
+            message += (
                 " The new destination gets no earlier events, unless it starts from the beginning "
                 "(--from beginning)."
             )
-        if moved and saved.ledger.entries:
-            said += f" {_BY_RECEIPT}"
+        if has_moved and saved.ledger.entries:
+            message += f" {_BY_RECEIPT}"
         if first_parked is not None:
-            said += f" Its parked events stay parked: send them again (`shoal output replay {name}`)."
-    return msgspec.json.encode(changed), said
+            message += f" Its parked events stay parked: send them again (`shoal output replay {name}`)."
+    return msgspec.json.encode(changed), message

@@ -1,6 +1,15 @@
 """Runs one output connector, which sends the store's events to another system in batches.
 
 It retries during outages, and parks the events that the other system refuses.
+
+`Output.run` connects to the *target*, lets `Place` decide where to continue, and sends batches from the *feed*, which
+reads the output's subscription. Progress is saved after the target has responded, so an event may be sent twice.
+
+A refusal comes with a *doubt* if its cause, such as a missing permission, might apply to every event. If a whole batch
+is refused in that way, nothing is parked until `_look_ahead` has found a later event that the target accepts.
+
+A *keeper* is a target that is another shoal store. While `keeper.ledger` is set, it saves a *receipt* with each batch,
+which says how far the output has come. If that store is restored, the output continues from its receipt.
 """
 
 from __future__ import annotations
@@ -190,8 +199,8 @@ class Output:
                 await place.next_round(min(accepted))
                 is_confirmed = False
             # Replayed events are parked already. Others are parked only if the target has shown that it works.
-            works = len(refused) < len(rows) or rows[0][POSITION] < max(self._sent_ahead, default=0)
-            if doubt is not None and not works and not feed.is_replay(rows):
+            target_works = len(refused) < len(rows) or rows[0][POSITION] < max(self._sent_ahead, default=0)
+            if doubt is not None and not target_works and not feed.is_replay(rows):
                 await feed.saved()
                 activity.failed(f"{doubt}. If the target accepts a later event, the refused ones are parked")
                 if keeper:
@@ -205,6 +214,7 @@ class Output:
         await feed.saved()
 
     async def _confirm(self, keeper: KeepsReceipts) -> None:
+        """Have the target save a receipt for the position reached, and bring those under former names up to date."""
         place = self._place
         ledger = self._place.saved.ledger
         async with asyncio.timeout(SEND_S):
@@ -220,8 +230,8 @@ class Output:
 
         No progress is saved. The `first` waiting event always goes first, so that a repaired target gets it in order.
         """
-        idle = 0
-        while idle < IDLE_RETRIES:
+        idle_retries = 0
+        while idle_retries < IDLE_RETRIES:
             later = await feed.look_ahead(BATCH_EVENTS)
             for rows in ([first], later):
                 refused, _ = await self._deliver(target, rows)
@@ -230,8 +240,8 @@ class Output:
                     return
             await asyncio.sleep(FIRST_RETRY_S)
             if not later:
-                idle += 1
-                await _woken_within(feed, backoff(idle, FIRST_RETRY_S, SETUP_RETRY_S))
+                idle_retries += 1
+                await _woken_within(feed, backoff(idle_retries, FIRST_RETRY_S, SETUP_RETRY_S))
 
     async def _deliver(self, target: Target, rows: Sequence[Row]) -> Outcome:
         """Send the events, except those that `_look_ahead` has delivered."""

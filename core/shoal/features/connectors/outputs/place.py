@@ -3,6 +3,15 @@
 An output's subscription says what was sent, the target's receipts say what the target still has, and the saved `Ledger`
 says how far each receipt can be trusted. The output's task calls `prepare` before each connection, and then `follow`
 and, for another shoal, `fence_off`. It saves a new round before it goes back or unparks events.
+
+- A *receipt* is another shoal's record of the position through which it has got the events. It is kept under a random
+  *name* of the output.
+- A *round* lasts while the output only moves forward. When it ends, its receipts get a *limit*, the position beyond
+  which they prove nothing.
+- A *run* lasts until the output or its node restarts. Its *fencing token* shuts earlier runs out of the target.
+
+For example, the output has reached 900, and a restored target has a receipt for 700. `follow` ends the round, moves the
+subscription back to 700, and warns if events after 700 have been removed here.
 """
 
 from __future__ import annotations
@@ -103,23 +112,27 @@ class Place:
         await self._save(replace(self.saved, ledger=ledger))
         if target_id in (None, self.saved.target_id) and not is_behind(receipts, self._given):
             return False
-        held = self.saved.ledger.held(receipts, self.reached)
+        held_through = self.saved.ledger.held(receipts, self.reached)
         # No target was recorded, so this one replaces none.
-        if held is None and self.saved.target_id is None:
+        if held_through is None and self.saved.target_id is None:
             await self._save(replace(self.saved, target_id=target_id))
             return False
-        await self.next_round(await self._progress.first_parked(self._name, held or 0))
+        await self.next_round(await self._progress.first_parked(self._name, held_through or 0))
         entries = self.saved.ledger.entries if target_id != self.saved.target_id else ()
-        self.owed = {each.receipt_id: each for each in entries if (each.limit or 0) > (held or 0)}
-        what = "sends all events again" if held is None else f"continues after position {held}"
+        self.owed = {each.receipt_id: each for each in entries if (each.limit or 0) > (held_through or 0)}
+        what = (
+            "sends all events again" if held_through is None else f"continues after position {held_through}"
+        )
         _log.warning("output %r %s: its target was restored, moved or replaced", self._name, what)
-        if held is None:
+        if held_through is None:
             await self._save(replace(self.saved.rewound(), target_id=target_id, restart=True))
             await self.prepare()
         else:
-            await self._progress.move(self._name, held)
-            await self._note_gap(held)
-            await self._save(replace(self.saved, target_id=target_id, since=min(self.saved.since, held)))
+            await self._progress.move(self._name, held_through)
+            await self._note_gap(held_through)
+            await self._save(
+                replace(self.saved, target_id=target_id, since=min(self.saved.since, held_through))
+            )
         self._given = {}
         return True
 
@@ -141,11 +154,11 @@ class Place:
 
     async def _note_gap(self, after: int) -> None:
         """Warn if events after this position were removed."""
-        if found := await self._progress.cut_streams(
+        if cut_streams := await self._progress.cut_streams(
             self._definition.stream_pattern, after, STREAMS_NAMED + 1
         ):
-            streams = ", ".join(map(repr, found[:STREAMS_NAMED])) + " and others" * (
-                len(found) > STREAMS_NAMED
+            streams = ", ".join(map(repr, cut_streams[:STREAMS_NAMED])) + " and others" * (
+                len(cut_streams) > STREAMS_NAMED
             )
             self.warnings.add(
                 f"{_MAY_LACK}{f' after position {after}' if after else ''}, in {streams}. The rest is sent, but no "

@@ -92,29 +92,35 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
         search = await asyncio.to_thread(with_candidates, search, index, query.search)
     # These two conditions drop streams after the listing, so more than `limit` may be needed to fill the page. One
     # further name shows whether there is a next page.
-    searched = SEARCHED_STREAMS if query.with_values or query.search else limit
-    names = await call.store.scans.stream_ids(search, scope, searched + 1)
-    found: list[ShownStream] = []
-    done = 0
-    while len(found) < limit and done < min(searched, len(names)):
-        some = names[done : min(done + LATEST_BATCH, searched)]
-        done += len(some)
-        wanted = [name for name in some if not query.search or matches(index, name, query.search)]
-        found += (
+    max_examined = SEARCHED_STREAMS if query.with_values or query.search else limit
+    names = await call.store.scans.stream_ids(search, scope, max_examined + 1)
+    streams: list[ShownStream] = []
+    examined = 0
+    while len(streams) < limit and examined < min(max_examined, len(names)):
+        batch = names[examined : min(examined + LATEST_BATCH, max_examined)]
+        examined += len(batch)
+        wanted = [name for name in batch if not query.search or matches(index, name, query.search)]
+        streams += (
             shortened(each) if query.stream is None else each
             for each in await read_latest(call.store, wanted, scope)
             if each.fields or each.incomplete or not query.with_values
         )
     # The next page begins after the last stream returned if the page overflows, and else after the last examined.
-    following = (
-        found[limit - 1].stream_id if len(found) > limit else names[done - 1] if done < len(names) else None
+    next_after = (
+        streams[limit - 1].stream_id
+        if len(streams) > limit
+        else names[examined - 1]
+        if examined < len(names)
+        else None
     )
-    headers = {} if following is None else {"Link": next_link(call, following)}
+    headers = {} if next_after is None else {"Link": next_link(call, next_after)}
     namesakes = namesakes_of(call.store)
     with suppress(DatabaseCorrupt):  # damage to other streams is reported by health, and must not hide these
-        await namesakes.refresh(call.store, found)
+        await namesakes.refresh(call.store, streams)
     # For a limited token, equal titles are told apart only among the streams that it may see.
-    if (parts := namesakes.qualifiers) and call.access.patterns:
-        parts = await asyncio.to_thread(qualifiers_of, namesakes.titles, call.access.allows)
-    found = [msgspec.structs.replace(each, qualifier=parts.get(each.stream_id, UNSET)) for each in found]
-    return call.respond_with_data(LatestStreams(found[:limit], following), headers=headers)
+    if (qualifiers := namesakes.qualifiers) and call.access.patterns:
+        qualifiers = await asyncio.to_thread(qualifiers_of, namesakes.titles, call.access.allows)
+    streams = [
+        msgspec.structs.replace(each, qualifier=qualifiers.get(each.stream_id, UNSET)) for each in streams
+    ]
+    return call.respond_with_data(LatestStreams(streams[:limit], next_after), headers=headers)

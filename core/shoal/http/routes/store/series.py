@@ -1,4 +1,9 @@
-"""The route that reads a field as a time series."""
+"""The route that reads a field as a time series.
+
+`series` validates the request, and `_series` has the store compute one series. For a `stream_pattern`,
+`_series_of_streams` does that for a page of streams. Unless the intervals follow the calendar, it first finds one time
+range for all of them (`_shared_span`), so that their intervals line up. `_csv` turns either result into a table.
+"""
 
 from __future__ import annotations
 
@@ -225,31 +230,35 @@ def _with_lost(found: SeriesPoints, lost: int) -> SeriesPoints:
 
 
 async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: bool) -> SeriesPoints:
-    found = await call.store.scans.series(query, scope)
-    before = await call.store.scans.preceding(query, scope) if previous else Series({}, 1, sampled=False)
-    last = max((each.last for each in before.points.values()), default=None)
+    in_range = await call.store.scans.series(query, scope)
+    preceding = await call.store.scans.preceding(query, scope) if previous else Series({}, 1, sampled=False)
+    last = max((each.last for each in preceding.points.values()), default=None)
     points = []
-    for start_us, each in found.points.items():
-        points.append(_point(start_us, each, found.increases.get(start_us), found.time_means.get(start_us)))
+    for start_us, each in in_range.points.items():
+        points.append(
+            _point(start_us, each, in_range.increases.get(start_us), in_range.time_means.get(start_us))
+        )
         if len(points) % _TURN_POINTS == 0:
             await asyncio.sleep(0)
-    coarse = found if found.roll_up_us else before
+    coarse = in_range if in_range.roll_up_us else preceding
     return SeriesPoints(
         points=points,
         rolled_up_until=UNSET if coarse.rolled_up_until_us is None else timestamp(coarse.rolled_up_until_us),
         roll_up_us=coarse.roll_up_us or UNSET,
-        lost=found.lost or UNSET,
-        ignored=found.ignored or UNSET,
-        increase_from_us=found.covered.since_us if found.covered else UNSET,
-        increase_until_us=found.covered.until_us if found.covered else UNSET,
-        gaps_from_us=found.gaps_from_us or UNSET,
-        interval_us=found.interval_us,
-        sampled=found.sampled or before.sampled,
+        lost=in_range.lost or UNSET,
+        ignored=in_range.ignored or UNSET,
+        increase_from_us=in_range.covered.since_us if in_range.covered else UNSET,
+        increase_until_us=in_range.covered.until_us if in_range.covered else UNSET,
+        gaps_from_us=in_range.gaps_from_us or UNSET,
+        interval_us=in_range.interval_us,
+        sampled=in_range.sampled or preceding.sampled,
         previous=UNSET
         if last is None
         else PreviousValue(timestamp(last.clock_us), last.clock_us, last.number),
-        events_without_value=found.events_without_value or UNSET,
-        numeric_fields=found.numeric_fields if found.events_without_value or found.numeric_fields else UNSET,
+        events_without_value=in_range.events_without_value or UNSET,
+        numeric_fields=in_range.numeric_fields
+        if in_range.events_without_value or in_range.numeric_fields
+        else UNSET,
     )
 
 
@@ -281,7 +290,7 @@ async def _series_of_streams(
     """
     search = StreamSearch(pattern=requested.stream_pattern, after=requested.after)
     names = await call.store.scans.stream_ids(search, scope, SEARCHED_STREAMS + 1)
-    following = names[SEARCHED_STREAMS - 1] if len(names) > SEARCHED_STREAMS else None
+    next_after = names[SEARCHED_STREAMS - 1] if len(names) > SEARCHED_STREAMS else None
     queries = [query._replace(stream_id=name) for name in names[:SEARCHED_STREAMS]]
     limit = min(requested.limit or SEARCHED_STREAMS, RESPONSE_POINTS // query.points)
     damaged: dict[str, DatabaseCorrupt] = {}
@@ -289,31 +298,34 @@ async def _series_of_streams(
     # stream has points in that range.
     span = None if query.every else await _shared_span(call, query, queries, scope, limit + 1, damaged)
     previous = requested.previous and query.since_us is not None
-    found: list[SeriesPoints] = []
+    page_series: list[SeriesPoints] = []
     # This has (`rolled_up_until`, `roll_up_us`) of each stream whose roll-ups do not fit into the intervals.
     coarse: list[tuple[str, int]] = []
     sampled = False
     without_value = 0
-    points = 0
+    point_count = 0
     lost = 0
     ignored = 0
     suggested: tuple[str, ...] = ()
-    for name, each in zip(names, queries, strict=False):
+    for name, stream_query in zip(names, queries, strict=False):
         if name in damaged:
             continue
         try:
             one = await _series(
-                call, each._replace(**span._asdict()) if span else each, scope, previous=previous
+                call,
+                stream_query._replace(**span._asdict()) if span else stream_query,
+                scope,
+                previous=previous,
             )
         except DatabaseCorrupt as error:
             damaged[name] = error
             continue
         if one.points or one.previous:
-            points += len(one.points or ())
-            if len(found) == limit or (found and points > RESPONSE_POINTS):
-                following = found[-1].stream_id or None
+            point_count += len(one.points or ())
+            if len(page_series) == limit or (page_series and point_count > RESPONSE_POINTS):
+                next_after = page_series[-1].stream_id or None
                 break
-            found.append(msgspec.structs.replace(one, stream_id=each.stream_id, lost=UNSET))
+            page_series.append(msgspec.structs.replace(one, stream_id=stream_query.stream_id, lost=UNSET))
         if one.rolled_up_until and one.roll_up_us:
             coarse.append((one.rolled_up_until, one.roll_up_us))
         sampled |= one.sampled
@@ -321,14 +333,14 @@ async def _series_of_streams(
         ignored += one.ignored or 0
         without_value += one.events_without_value or 0
         suggested = suggested or one.numeric_fields or ()
-    if damaged and (whole or not found):
+    if damaged and (whole or not page_series):
         raise next(iter(damaged.values()))
     interval_us = Intervals(span or Span(0, 0), query.points, query.every).length_us
     page = SeriesPoints(
-        series=found,
+        series=page_series,
         interval_us=interval_us,
         sampled=sampled,
-        next=following,
+        next=next_after,
         lost=lost or UNSET,
         ignored=ignored or UNSET,
         damaged=[*damaged] or UNSET,
@@ -336,7 +348,7 @@ async def _series_of_streams(
     if coarse:
         times, lengths = zip(*coarse, strict=True)
         page = msgspec.structs.replace(page, rolled_up_until=max(times), roll_up_us=max(lengths))
-    if found or not (without_value or suggested):
+    if page_series or not (without_value or suggested):
         return page
     return msgspec.structs.replace(
         page, events_without_value=without_value or UNSET, numeric_fields=suggested
@@ -360,14 +372,14 @@ async def _shared_span(
     times = [time for time in (query.since_us, query.until_us) if time is not None]
     for each in queries if len(times) < 2 else ():
         try:
-            found = await call.store.scans.series(each.outline(), scope)
+            outline = await call.store.scans.series(each.outline(), scope)
         except DatabaseCorrupt as error:
             damaged[each.stream_id or ""] = error
         else:
-            if found.ignored and found.span:
-                times += found.span
+            if outline.ignored and outline.span:
+                times += outline.span
             # An outline has at most one point, so `limit` counts streams.
-            for start_us, summary in found.points.items():
+            for start_us, summary in outline.points.items():
                 times += (start_us, summary.last.clock_us)
                 limit -= 1
         if not limit:
@@ -406,7 +418,7 @@ async def _csv(
         "lost": lost,
         "local_time": query.zone,
     }
-    added = [name for name in wanted if wanted[name]]
+    extra_columns = [name for name in wanted if wanted[name]]
     rows: dict[int, list[tuple[object, ...]]] = defaultdict(list)
     for one in found:
         name = one.stream_id or query.stream
@@ -420,15 +432,15 @@ async def _csv(
                 "local_time": query.zone and wall_clock(local_time(point.epoch_us, checked)),
             }
             rows[point.epoch_us].append(
-                (name, point.time, *values, point.count, one.sampled, *map(extra.get, added))
+                (name, point.time, *values, point.count, one.sampled, *map(extra.get, extra_columns))
             )
             if index % _TURN_POINTS == 0:
                 await asyncio.sleep(0)  # a large table must not block other requests
-    columns = ("stream_id", "time", "min", "max", "mean", "last", "count", "sampled", *added)
+    columns = ("stream_id", "time", "min", "max", "mean", "last", "count", "sampled", *extra_columns)
     table = CsvWriter(columns, bom=query.bom)
     # Without a row, the table could not show that events were lost.
     if lost and not rows:
-        table.add((query.stream, *[None] * 5, 0, False, *map({"lost": lost}.get, added)))
+        table.add((query.stream, *[None] * 5, 0, False, *map({"lost": lost}.get, extra_columns)))
     # Grafana splits a table into one line for each stream only if the rows are sorted by time.
     for start_us in sorted(rows):
         for row in rows.pop(start_us):

@@ -1,4 +1,14 @@
-"""Keeps what the messages on a broker have said about its sensors, and decides which messages are stored."""
+"""Keeps what the messages on a broker have said about its sensors, and decides which messages are stored.
+
+The catalogue learns in two ways:
+
+- A discovery message of Home Assistant, Tasmota or Zigbee2MQTT *names* other topics. It replaces all that its own topic
+  has said before. `description_limit` is None for every topic that carries no such messages.
+- A *measurement* of a Tasmota or a Shelly is recognised by its topic and its fields, and so describes itself. Its
+  fields are added to those that are already known.
+
+The messages on named topics and the measurements are stored as events.
+"""
 
 from __future__ import annotations
 
@@ -166,13 +176,13 @@ class Catalogue:
             return
         if self._named.wildcards and not is_noise(topic):
             self._named.admit(topic)
-        if (found := self._measurements(topic, payload)) is None:
+        if (learnt := self._measurements(topic, payload)) is None:
             return
         check_topic(topic)
         # A message may have only the fields that have changed.
-        known = self._sources[topic][0].fields if topic in self._sources else {}
+        known_fields = self._sources[topic][0].fields if topic in self._sources else {}
         self._replace(
-            topic, [self._unless_named(replace(found, fields=most_important(known | found.fields)))]
+            topic, [self._unless_named(replace(learnt, fields=most_important(known_fields | learnt.fields)))]
         )
 
     def _measurements(self, topic: str, payload: bytes) -> StreamDescription | None:
@@ -182,7 +192,7 @@ class Catalogue:
         return tasmota.measurements(topic, payload, is_named=is_named) or shelly.measurements(topic, payload)
 
     def _unless_named(self, learnt: StreamDescription) -> StreamDescription:
-        """A name from a description is better than one from a topic."""
+        """Drop the device that was guessed from a measurement's topic, if a discovery message names that topic."""
         return replace(learnt, device=None, device_name=None) if learnt.stream in self._named else learnt
 
     def _replace(self, source: str, new: list[StreamDescription]) -> None:

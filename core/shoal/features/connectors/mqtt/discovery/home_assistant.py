@@ -1,4 +1,12 @@
-"""Reads the messages of Home Assistant's MQTT discovery, which ESPHome and many bridges publish."""
+"""Reads the messages of Home Assistant's MQTT discovery, which ESPHome and many bridges publish.
+
+A message describes an *entity*, which is one function of a device, or several of them. The second level of its topic is
+the *platform*, the kind of entity. For example, `homeassistant/sensor/hall/config` may have the `state_topic`
+`hall/state`, the `value_template` `{{ value_json.temp }}` and a unit. That describes the field `temp` of `hall/state`.
+
+Templates are never run. `reading_of` only tells which field a template reads, and whether it is *plain*, which means
+that it calculates no other value from it. Without a template, the whole payload is the field `value`.
+"""
 
 from __future__ import annotations
 
@@ -131,11 +139,11 @@ def parse(source: str, payload: bytes) -> Parsed | None:
     if kept != by_topic:
         refusals.append("it has too many fields for one topic, or too long a name, so some have no label")
     group = as_text(device.get("suggested_area"))
-    found = [replace(describe(*each, identifier, device_name), group=group) for each in kept.items()]
-    if not found and identifier and (device_name or group):
+    descriptions = [replace(describe(*each, identifier, device_name), group=group) for each in kept.items()]
+    if not descriptions and identifier and (device_name or group):
         # The device's other entities may repeat only its identifiers.
-        found = [StreamDescription(source, group=group, device=identifier, device_name=device_name)]
-    return Parsed(found, refusals)
+        descriptions = [StreamDescription(source, group=group, device=identifier, device_name=device_name)]
+    return Parsed(descriptions, refusals)
 
 
 def _expanded(value: Any) -> dict[str, Any]:
@@ -172,7 +180,11 @@ def _values(
     )
     usual = entity.get("value_template") if _EXTRAS.get(platform) is _THERMOSTAT else None
     values = [
-        (f"{each.prefix}_topic", entity.get(f"{each.prefix}_template", usual), _extra(each, entity))
+        (
+            f"{each.prefix}_topic",
+            entity.get(f"{each.prefix}_template", usual),
+            _extra(each, entity),
+        )
         for each in _EXTRAS.get(platform, ())
     ]
     if platform in _WITH_STATE:
@@ -277,9 +289,12 @@ def _is_availability(topic: str, name: str | None, field: FieldDescription, enti
     ):
         return True
     listed = [_expanded(each) for each in as_list(entity.get("availability"))[:10]]
-    own = {"topic": entity.get("availability_topic"), "value_template": entity.get("availability_template")}
+    single = {
+        "topic": entity.get("availability_topic"),
+        "value_template": entity.get("availability_template"),
+    }
     # Some devices give the topic of their measurements, with a template that tests whether a value is there.
     return name == "value" and any(
         _topic(each.get("topic"), entity) == topic and not each.get("value_template")
-        for each in (*listed, own)
+        for each in (*listed, single)
     )
