@@ -2,6 +2,11 @@
 
 msgspec or pydantic reads whatever it can. What they refuse is read part by part, which also accepts 500.0 as an `int`,
 and any union in which the data tells the members apart. Data is JSON in a `msgspec.Raw`, or a decoded payload.
+
+Throughout, `kind` is the wanted type. `read` first tries `_reader(kind)` on the whole value. After a refusal,
+`_read_parts` takes one level apart, as a union, a container or a *record* (a class with fields), and calls `read` for
+each part. For example, msgspec refuses `[1, 2.0]` as a `list[int]`, so the list is split, 1 is read as it is, and 2.0
+is converted first. On the way back, `_read_at` adds each part's place to an error's message.
 """
 
 from __future__ import annotations
@@ -123,20 +128,20 @@ def _read_record(kind: Any, data: Any) -> Any:
         members = _split(data, dict)
     if config and config.forbid_unknown_fields and (unknown := [key for key in members if key not in fields]):
         raise ValidationError(f"Object contains unknown field `{unknown[0]}`")
-    given: dict[str, Any] = {}
-    later: dict[str, Any] = {}
+    init_fields: dict[str, Any] = {}
+    other_fields: dict[str, Any] = {}
     for key, field in fields.items():
         if key in members:
             value = _read_at(f".{key}", field.kind, members[key])
             if field.name:
-                (given if field.init else later)[field.name] = value
+                (init_fields if field.init else other_fields)[field.name] = value
         elif field.required:
             raise ValidationError(f"Object missing required field `{key}`")
     try:
-        record = cls(**given)
+        record = cls(**init_fields)
     except ValueError as error:  # as msgspec does for `__post_init__`
         raise ValidationError(str(error)) from error
-    for name, value in later.items():
+    for name, value in other_fields.items():
         object.__setattr__(record, name, value)
     return record
 
@@ -184,11 +189,11 @@ def _fields_of(kind: Any) -> dict[str, _Field] | None:
 def _hints_of(kind: Any) -> dict[str, Any]:
     """Return the annotations of a class, in which its type arguments and those of its bases replace the variables."""
     cls = get_origin(kind) or kind
-    given = dict(zip(getattr(cls, "__parameters__", ()), get_args(kind), strict=False))
+    type_arguments = dict(zip(getattr(cls, "__parameters__", ()), get_args(kind), strict=False))
 
     def filled(hint: Any) -> Any:
         if isinstance(hint, TypeVar):
-            return given.get(hint, hint)
+            return type_arguments.get(hint, hint)
         variables = getattr(hint, "__parameters__", ()) if get_origin(hint) else ()
         return hint[*map(filled, variables)] if variables else hint
 
@@ -200,15 +205,18 @@ def _hints_of(kind: Any) -> dict[str, Any]:
 
 
 def _read_union(kinds: Sequence[Any], data: Any, plain: Any, refusal: Exception) -> Any:
-    """Return the one member that would be stored most like `data`. Never guess between two."""
+    """Return the one member that would be stored most like `data`. Never guess between two.
+
+    `plain` is `data` in decoded form. `refusal` is the error from reading the union as a whole.
+    """
     if isinstance(plain, dict) and sum(_fields_of(each) is not None for each in kinds) > 1:
         # Classes ignore unknown fields. So one with few fields would accept the invalid data of any other.
-        known = {
+        keys_known = {
             each: len(plain.keys() & fields) for each in kinds if (fields := _fields_of(each)) is not None
         }
         # Keep the classes that know the most keys. They must know at least one, unless the object is empty.
-        most = max(bool(plain), *known.values())
-        kinds = [each for each in kinds if known.get(each, most) == most]
+        most = max(bool(plain), *keys_known.values())
+        kinds = [each for each in kinds if keys_known.get(each, most) == most]
     fits = []
     errors = []
     for kind in kinds:
@@ -218,9 +226,9 @@ def _read_union(kinds: Sequence[Any], data: Any, plain: Any, refusal: Exception)
             errors.append(error)
     if not fits:
         # Prefer an error from inside a member, because it names the place that is wrong.
-        deeper = [error for error in errors if _AT in str(error) or "required field" in str(error)]
+        inner_errors = [error for error in errors if _AT in str(error) or "required field" in str(error)]
         raise [
-            *deeper,
+            *inner_errors,
             refusal
             if isinstance(refusal, ValidationError)
             else ValidationError("No member of the union fits"),

@@ -44,16 +44,17 @@ def read_log(paths: BoardPaths, service: str, cursor: str | None) -> LogText:
     for path in reversed(paths.logs(service)):
         with suppress(FileNotFoundError), path.open("rb") as file:
             files[str(os.fstat(file.fileno()).st_ino)] = file.read()
-    inode, _, offset = (cursor or "").partition(":")
+    cursor_inode, _, offset = (cursor or "").partition(":")
     content = b""
     end = None
+    # Join the files, oldest first, and start over at the cursor. If no file has the cursor, output has been skipped.
     skipped = cursor is not None
-    for number, data in reversed(files.items()):
+    for inode, data in reversed(files.items()):
         content += data
-        if number == inode and offset.isdecimal() and len(offset) < 10 and int(offset) <= len(data):
+        if inode == cursor_inode and offset.isdecimal() and len(offset) < 10 and int(offset) <= len(data):
             content = data[int(offset) :]
             skipped = False
-        end = number, len(data)
+        end = inode, len(data)
     # Leave an incomplete UTF-8 sequence at the end for the next request.
     text, used = codecs.utf_8_decode(content, "replace")
     return LogText(text, None if end is None else f"{end[0]}:{max(0, end[1] - len(content) + used)}", skipped)

@@ -1,4 +1,17 @@
-"""Removes old events automatically. Every few seconds, the leader evaluates the policies and proposes removals."""
+"""Removes old events automatically. Every few seconds, the leader evaluates the policies and proposes removals.
+
+A stream's *surplus* is the range of its oldest events, from version `first` to `end - 1`, that exceed a policy's
+limits. It is used in two ways:
+
+- `enforce` removes it, once the stream is *due*, which means that the surplus is worth a write (`_least_of`). A stream
+  is *held* if a subscription still needs those events, and is then skipped for a while.
+- `_plan` changes nothing. A *plan* adds up the surplus of a policy's streams, and has *notes* on what keeps old events
+  and on what roll-ups would leave out. The latter come from *trials*, which roll up a few events without storing the
+  result. An `Effort` limits the work.
+
+The timer calls `_poll`, which on the leader starts `enforce`. From time to time a *review* follows, which plans every
+policy, so that `findings` has recent notes to return. The timer is set again only when both have ended.
+"""
 
 from __future__ import annotations
 
@@ -301,15 +314,15 @@ class LocalRetention(Retention):
     def _note(self, planned: _Planned) -> builtins.list[Finding]:
         """Keep and return a plan's findings. A partial plan leaves the holds that the last review has found."""
         name = planned.plan.name
-        found = planned.findings
+        findings = planned.findings
         if planned.plan.at_least:
-            held = {each.subject: each for each in self._noted.get(name, ()) if each.kind == _HELD}
-            found = [
-                *held.values(),
-                *(each for each in found if each.kind != _HELD or each.subject not in held),
+            known_holds = {each.subject: each for each in self._noted.get(name, ()) if each.kind == _HELD}
+            findings = [
+                *known_holds.values(),
+                *(each for each in findings if each.kind != _HELD or each.subject not in known_holds),
             ]
-        self._noted[name] = found
-        return found
+        self._noted[name] = findings
+        return findings
 
     def findings(self) -> builtins.list[Finding]:
         """Return what the latest plans have found, without reading anything. The node reports the archives."""
@@ -339,10 +352,10 @@ class LocalRetention(Retention):
         clock = self._context.clock_state()
         before_us = _expired_before_us(policy, now_us)
         streams = events = size = 0
-        held: dict[str, Finding] = {}
+        first_by_reason: dict[str, Finding] = {}
         counts = Counter[str]()
-        reason = None if policy.max_age_ms is None else waiting_reason(clock)
-        notes = [] if reason is None else [reason]
+        clock_problem = None if policy.max_age_ms is None else waiting_reason(clock)
+        notes = [] if clock_problem is None else [clock_problem]
         policies = [
             policy,
             *(each for each in self._context.memory.state.policies if each.name != policy.name),
@@ -356,15 +369,15 @@ class LocalRetention(Retention):
             events += found.surplus.end - found.surplus.first
             size += found.surplus.bytes
             with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
-                for kept in await self._why_kept(found, before_us):
-                    held.setdefault(kept.subject, kept)
-                    counts[kept.subject] += 1
+                for finding in await self._why_kept(found, before_us):
+                    first_by_reason.setdefault(finding.subject, finding)
+                    counts[finding.subject] += 1
             if self._loop.time() > deadline_s and found.stream_id != chosen[-1].stream_id:
                 at_least = True
                 break
-        for subject, kept in held.items():
+        for subject, finding in first_by_reason.items():
             more = f" (likewise in {'at least ' if at_least else ''}{counted(counts[subject] - 1, 'more stream')})"
-            notes.append(replace(kept, what=kept.what + more) if counts[subject] > 1 else kept)
+            notes.append(replace(finding, what=finding.what + more) if counts[subject] > 1 else finding)
         if effort.thorough:
             notes += await self._archive_problems(policies)
         roll_ups = _RollUpNotes(self._context, self._streams.roll_up_reports, policies, tried)
@@ -397,9 +410,9 @@ class LocalRetention(Retention):
                 matching.append(stream)
             return matching, False
         chosen = {each.stream_id: each for each in misdated}
-        held = may_hold(self._context)
+        may_be_held = may_hold(self._context)
         for stream, _, has_snapshot in beyond:
-            if amounts or has_snapshot or held(stream.stream_id):
+            if amounts or has_snapshot or may_be_held(stream.stream_id):
                 chosen[stream.stream_id] = stream
         return [chosen[name] for name in sorted(chosen)[:most]], max(len(beyond), len(chosen)) > most
 
@@ -494,13 +507,13 @@ class LocalRetention(Retention):
         end = recent = 0
         if before_us is not None:
             head = await live_head(context, stream_id)
-            since = await first_retained(context, stream_id, head, before_us)
-            end = recent = last if since is None else min(last, since)
+            first_recent = await first_retained(context, stream_id, head, before_us)
+            end = recent = last if first_recent is None else min(last, first_recent)
         if policy.max_count is not None:
             end = max(end, last + 1 - policy.max_count)
         if end > 0 and end > (first := (await live_head(context, stream_id)).visible_from):
-            latest = await context.read_applied(context.queries.covering_snapshot, stream_id, last)
-            end = end_limited_by_snapshot(latest, first, end, last)
+            snapshot = await context.read_applied(context.queries.covering_snapshot, stream_id, last)
+            end = end_limited_by_snapshot(snapshot, first, end, last)
         surplus = await context.read_applied(
             context.queries.surplus, stream_id, None, None, policy.max_bytes, end
         )
@@ -589,17 +602,17 @@ class LocalRetention(Retention):
                 if due is not None and all(each.stream_id in self._held for each in due):
                     continue
             chosen = await self._due(policy, before_us, 2)
-            async for stream_id, found, _ in self._surpluses(policy, before_us, chosen, skip_damaged=True):
+            async for stream_id, surplus, _ in self._surpluses(policy, before_us, chosen, skip_damaged=True):
                 if (
                     policy not in self._context.memory.state.policies
                 ):  # A round over many streams takes minutes.
                     break
-                events = found.end - found.first
-                least = _least_of(found.version + 1 - found.first)
+                events = surplus.end - surplus.first
+                least = _least_of(surplus.version + 1 - surplus.first)
                 if events >= least:
-                    removed += await self._remove(policy, stream_id, found.end, failed, force=force)
+                    removed += await self._remove(policy, stream_id, surplus.end, failed, force=force)
                 elif 2 * events >= least and len(nearly_due) < NEARLY_DUE_MAX:
-                    nearly_due.append((policy, stream_id, found.end))
+                    nearly_due.append((policy, stream_id, surplus.end))
         # Streams that are written in turn share the pages of the file, so it writes less to shorten them together.
         if removed >= MIN_EVENTS:
             for policy, stream_id, end in nearly_due:

@@ -6,6 +6,9 @@ single log whose positions give that order, so no search is needed:
 - An event's linearization point is its position.
 - A read or a version conflict reports the latest event that it saw, and is ordered directly after that event.
 - If operation A completed before operation B began, A's point must not be later than B's.
+
+A `History` has the clients' `operations`, and the events that the store held at the end (`final`), which `by_id`,
+`by_position` and `streams` index. `sent` maps each event id to the appends that tried to store it.
 """
 
 from __future__ import annotations
@@ -71,9 +74,9 @@ def check_unique(history: History) -> list[str]:
         elif not any(_same(event, other) for operation in sent.operations for other in operation.events):
             found.append(f"event {event.event_id} is stored with other content than {sent.first} sent")
     for operation in history.appends:
-        there = [event for event in operation.events if event.event_id in history.by_id]
-        if 0 < len(there) < len(operation.events) and not history.may_be_deleted(operation.events[0]):
-            found.append(f"only {len(there)} of {len(operation.events)} events of {operation} are stored")
+        stored = [event for event in operation.events if event.event_id in history.by_id]
+        if 0 < len(stored) < len(operation.events) and not history.may_be_deleted(operation.events[0]):
+            found.append(f"only {len(stored)} of {len(operation.events)} events of {operation} are stored")
     return found
 
 
@@ -278,18 +281,23 @@ def _contradictions(points: Iterable[_Point]) -> Iterator[tuple[_Point, _Point]]
     # A heap of the operations in progress, ordered by completion time. Each entry is (completion time, sequence number,
     # assigned linearization point, the operation that forced that point).
     running: list[tuple[float, int, int, _Point]] = []
-    reached = 0
-    by = None
+    # The highest point of any completed operation, and the operation that forced it. No later one may precede it.
+    latest_place = 0
+    latest_cause = None
     for number, point in enumerate(sorted(points, key=lambda point: point.invoked_us)):
         while running and running[0][0] < point.invoked_us:
-            _, _, place, done = heapq.heappop(running)
-            if place > reached:
-                reached = place
-                by = done
-        if by is not None and reached > point.high:
-            yield by, point
+            _, _, place, cause = heapq.heappop(running)
+            if place > latest_place:
+                latest_place = place
+                latest_cause = cause
+        if latest_cause is not None and latest_place > point.high:
+            yield latest_cause, point
             continue
-        place, forced = (reached, by) if by is not None and reached > point.low else (point.low, point)
+        place, forced = (
+            (latest_place, latest_cause)
+            if latest_cause is not None and latest_place > point.low
+            else (point.low, point)
+        )
         heapq.heappush(running, (point.completed_us, number, place, forced))
 
 

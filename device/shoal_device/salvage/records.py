@@ -16,7 +16,11 @@ Request_co = TypeVar("Request_co", bound=StartSalvage | StartRestore, covariant=
 
 
 class Order(msgspec.Struct, Generic[Request_co], frozen=True):
-    """An accepted request. `inode` identifies the former directory, whichever name it has at the moment."""
+    """A request for a salvage or a restore, which the agent has accepted and the job carries out.
+
+    `inode` identifies the data directory that is to be replaced, even after it was renamed. `starts` counts the job's
+    attempts.
+    """
 
     request: Request_co
     inode: int

@@ -1,4 +1,15 @@
-"""Executes update requests one at a time, and keeps or rolls back the firmware that is on trial."""
+"""Executes update requests one at a time, and keeps or rolls back the firmware that is on trial.
+
+1. `install` verifies a bundle and queues it, and the next `advance` writes it to the other slot.
+2. `_restart` records what works now, which is the network and the user's program, and asks init to reboot.
+3. The new firmware runs *on trial*, which means that another restart returns to the previous one. Each `advance` runs
+   the health checks, and a failed check is an *objection*.
+4. After `STEADY_S` without an objection, `_confirm` makes the firmware permanent. If there is one at `GIVE_UP_S`,
+   `_fall_back` restarts the board. But once the previous firmware can no longer read the data, the new one is kept.
+
+`UpdateSteps` keeps the record that survives restarts, `UpdateEngine` verifies and writes bundles, and `Gate` checks the
+store and the network.
+"""
 
 from __future__ import annotations
 
@@ -175,8 +186,8 @@ class Updater:
     async def _evaluate_trial(self, system: SystemStatus, uptime_s: float) -> None:
         pending = self._steps.record.pending
         store = system.services.get("store")
-        before = Connectivity() if pending is None else pending.contacts
-        objection = await self._gate.examine(system, before) or await self._examine_engine()
+        old_connectivity = Connectivity() if pending is None else pending.contacts
+        objection = await self._gate.examine(system, old_connectivity) or await self._examine_engine()
         culprit = "store"
         if objection is None:
             objection = await self._examine_app(system)

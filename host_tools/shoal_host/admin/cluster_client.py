@@ -1,4 +1,12 @@
-"""The HTTP client behind `shoal cluster` and `shoal doctor`. It queries every node, and sends changes to the leader."""
+"""The HTTP client behind `shoal cluster` and `shoal doctor`. It queries every node, and sends changes to the leader.
+
+A *view* is the cluster's status as one node reports it. `query_members` collects the views of the given URLs, and then
+those of the members that they name. A node of another cluster is *foreign*, and normally counts as unreachable.
+`send_to_leader` need not find the leader: it tries the given nodes in turn, and relies on them to forward the request.
+
+There are two sets of time limits. With several URLs, a node first gets the *short* ones, so that a dead board delays
+the command little. A node that misses them is *late*, and may get another attempt with `timeouts.LONG`.
+"""
 
 from __future__ import annotations
 
@@ -133,14 +141,14 @@ class ClusterClient:
 
     def _foreign(self, responses: Sequence[NodeResponse]) -> dict[str, NodeResponse]:
         """Choose the cluster, and return an error in place of each response from outside it, by URL."""
-        if not (found := {each.url: each.identity for each in responses if each.identity}):
+        if not (identities := {each.url: each.identity for each in responses if each.identity}):
             return {}
-        chosen = choose_cluster([*found.values()], self._known_id)
+        chosen = choose_cluster([*identities.values()], self._known_id)
         if chosen.accepts:
             self._known_id = self._known_id or chosen.cluster_id or None
         return {
             url: NodeResponse(url, error=Unreachable(f"{url} {why}", url=url, cluster_id=identity.cluster_id))
-            for url, identity in found.items()
+            for url, identity in identities.items()
             if (why := identity.objection(chosen))
         }
 
@@ -159,15 +167,15 @@ class ClusterClient:
             return [foreign.get(each.url, each) if each.view else each for each in responses]
 
         given = await query(self.urls, self._first_limits())
-        found: list[NodeResponse] = []
+        discovered: list[NodeResponse] = []
         for _ in range(QUERY_ROUNDS):
-            earlier = [*given, *found]
-            found += await query(self._unqueried(earlier), self._exchange.short, *earlier)
-        leaders = [view for view in reported_views([*given, *found]) if view["role"] == "leader"]
+            earlier = [*given, *discovered]
+            discovered += await query(self._unqueried(earlier), self._exchange.short, *earlier)
+        leaders = [view for view in reported_views([*given, *discovered]) if view["role"] == "leader"]
         current = {member["url"].rstrip("/") for view in leaders for member in view["members"]}
         # A former member is not expected to respond.
-        found = [each for each in found if each.view or not leaders or each.url in current]
-        return given + [replace(each, is_discovered=True) for each in found]
+        discovered = [each for each in discovered if each.view or not leaders or each.url in current]
+        return given + [replace(each, is_discovered=True) for each in discovered]
 
     def _unqueried(self, responses: Sequence[NodeResponse]) -> list[str]:
         """Return the URLs of the members that `responses` list and that have not been queried yet."""
@@ -187,24 +195,24 @@ class ClusterClient:
     async def _query_all(
         self, urls: Sequence[str], limits: timeouts.Limits, earlier: Sequence[NodeResponse]
     ) -> list[NodeResponse]:
-        """Query nodes at once. Those that are late get the long limits, unless another node has lost them too."""
+        """Query nodes concurrently. Retry the late ones with the long limits, until another node reports them down."""
         first = await asyncio.gather(*(self._query(url, limits) for url in urls))
         # The informant is any node that has responded. It is asked whether the late ones are still alive.
         informant = next((each.url for each in (*earlier, *first) if each.view), None)
-        again = {
+        retries = {
             each.url: asyncio.create_task(self._query(each.url, timeouts.LONG))
             for each in first
             if timeouts.is_late(each.error) and limits != timeouts.LONG
         }
         try:
-            while waiting := {url: task for url, task in again.items() if not task.done()}:
+            while waiting := {url: task for url, task in retries.items() if not task.done()}:
                 if informant and not await self._is_any_alive(waiting, informant):
                     break
                 await asyncio.wait(waiting.values(), timeout=RETRY_DELAY_S)
-            later = {url: task.result() for url, task in again.items() if task.done()}
+            retried = {url: task.result() for url, task in retries.items() if task.done()}
         finally:
-            await cancel_and_wait(*again.values())
-        return [later.get(each.url, each) for each in first]
+            await cancel_and_wait(*retries.values())
+        return [retried.get(each.url, each) for each in first]
 
     async def _is_any_alive(self, urls: Collection[str], informant: str) -> bool:
         view = (await self._query(informant, timeouts.LONG)).view
@@ -235,10 +243,10 @@ class ClusterClient:
                 raise
             for _ in range(MAX_ATTEMPTS):
                 responses = await self.query_members()
-                found = reported_views(responses)
-                if not found and any(timeouts.is_late(each.error) for each in responses):
+                current_views = reported_views(responses)
+                if not current_views and any(timeouts.is_late(each.error) for each in responses):
                     break
-                leading = [view for view in found if view["role"] == "leader" and done(view)]
+                leading = [view for view in current_views if view["role"] == "leader" and done(view)]
                 if leading:
                     return leading[0]
                 await asyncio.sleep(RETRY_DELAY_S)
@@ -246,13 +254,15 @@ class ClusterClient:
 
     async def transfer(self, target: str | None) -> View:
         """Make `target` the leader, or without one any other member. Raises ShoalError."""
-        found = reported_views(await self.query_members())
-        before = (
-            max(found, key=lambda view: (bool(view["leader"]), view["term"]))["leader"] if found else None
+        current_views = reported_views(await self.query_members())
+        old_leader = (
+            max(current_views, key=lambda view: (bool(view["leader"]), view["term"]))["leader"]
+            if current_views
+            else None
         )
 
         def done(view: View) -> bool:
-            return bool(view["leader"] == target if target else view["leader"] != before)
+            return bool(view["leader"] == target if target else view["leader"] != old_leader)
 
         return await self.change("transfer-leader", {"node_id": target}, done)
 
@@ -280,7 +290,7 @@ class ClusterClient:
         for example, would undo the first.
         """
         urls = await self.own_urls()
-        last: ShoalError | None = None
+        last_error: ShoalError | None = None
         unknown = False
         unreached = 0  # how many attempts in a row got no connection
         for _ in range(MAX_ATTEMPTS):
@@ -293,14 +303,14 @@ class ClusterClient:
                     error.outcome = "unknown"  # An earlier attempt may have been applied.
                 if not retryable or (unknown and not repeatable):
                     raise
-                last = error
-            unreached = unreached + 1 if isinstance(last, Unreachable) else 0
+                last_error = error
+            unreached = unreached + 1 if isinstance(last_error, Unreachable) else 0
             # A node that has missed even the long limits is not tried again. Any other moves to the end of the list.
-            is_dead = timeouts.is_late(last) and limits == timeouts.LONG
+            is_dead = timeouts.is_late(last_error) and limits == timeouts.LONG
             urls = urls[1:] if is_dead else [*urls[1:], urls[0]]
             await asyncio.sleep(RETRY_DELAY_S)
-        assert last is not None  # noqa: S101 - all tries have failed
-        raise last
+        assert last_error is not None  # noqa: S101 - all tries have failed
+        raise last_error
 
     async def time(self, url: str) -> View:
         """The current time of each node, as reported by the node at `url`. Raises ShoalError."""

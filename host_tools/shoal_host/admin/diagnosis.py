@@ -1,4 +1,9 @@
-"""Finds problems in the cluster status that each node reports, for `shoal cluster status` and `shoal doctor`."""
+"""Finds problems in the cluster status that each node reports, for `shoal cluster status` and `shoal doctor`.
+
+A *view* is one node's status, and a parameter `found` has the views of all nodes that responded. `diagnose` compares
+them to detect several clusters or leaders. It takes the quorum and the members' state from `best_view`, and each node's
+own problems from that node's view. It then keeps one finding for each cause.
+"""
 
 from __future__ import annotations
 
@@ -93,14 +98,14 @@ def plain_http(responses: Sequence[NodeResponse]) -> list[Finding]:
 
 async def https_advice(client: ClusterClient, responses: Sequence[NodeResponse]) -> list[Finding]:
     """Return `plain_http`, with what HTTPS means for microcontrollers unless the leader says that there are none."""
-    found = plain_http(responses)
+    warnings = plain_http(responses)
     leader = next((each.url for each in responses if each.view and each.view["role"] == "leader"), None)
-    if found and leader:
+    if warnings and leader:
         with suppress(ShoalError):  # only an admin's token may list them
             listed = await client.get(leader, "/v1/mp/devices", timeouts.SHORT)
             if not decode_response(listed.body, "devices")["devices"]:
-                return found
-    return [msgspec.structs.replace(each, remedy=f"{each.remedy}. {CABLE_ADVICE}") for each in found]
+                return warnings
+    return [msgspec.structs.replace(each, remedy=f"{each.remedy}. {CABLE_ADVICE}") for each in warnings]
 
 
 def _serves_plain_http(view: View) -> bool:
@@ -179,6 +184,7 @@ def _nats(view: View) -> Iterator[Finding]:
 
 
 def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
+    """Yield a finding for each member that `view` cannot reach, and for each other URL whose query failed."""
     responding = {each["node_id"]: each for each in reported_views(responses)}
     clusters = {each.url: each.error.facts.get("cluster_id") for each in responses if each.error}
     for member in cluster_findings.unreachable(view):
@@ -188,15 +194,15 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
             continue  # It runs, and another finding says how to add it again.
         if name not in responding:
             verb = "invite NEW --replace" if view.get("invites") else "remove"
-            gone = f"; if it is permanently lost: shoal cluster {verb} {name}" if view["leader"] else ""
+            if_lost = f"; if it is permanently lost: shoal cluster {verb} {name}" if view["leader"] else ""
             if on_jetstream(view):
-                gone = "; a node that was thrown away leaves the list by itself"
+                if_lost = "; a node that was thrown away leaves the list by itself"
             why = f"neither {view['node_id']} nor this machine can reach it"
             check = "that the board has power and that shoald is running"
             if clusters.get(url) not in {None, view["cluster_id"]}:
                 why = f"a node that is not of this cluster responds at its address {url}"
                 check = "whether the board has a new card, or another board has its address"
-            yield Finding("member-down", "warning", f"{name} is down: {why}", f"check {check}{gone}", name)
+            yield Finding("member-down", "warning", f"{name} is down: {why}", f"check {check}{if_lost}", name)
         else:
             status = responding[name]["status"]
             where = " ".join(member["addresses"]) or "its peer address"
@@ -294,14 +300,14 @@ def member_rows(view: View, found: Sequence[View]) -> list[tuple[Any, ...]]:
 
     If `view` lacks a member's lag, the lag is computed from that member's own status in `found`.
     """
-    own = {each["node_id"]: each for each in found}
+    views_by_node = {each["node_id"]: each for each in found}
     rows = []
     for member in view["members"]:
-        responses = own.get(member["id"])
+        member_view = views_by_node.get(member["id"])
         alive = "yes" if member["alive"] else "no"
         lag = member["lag"]
-        if lag is None and responses is not None:
-            lag = max(0, view["commit_index"] - responses["applied_index"])
-        release = _reported_release(member) if responses is None else release_of(responses)
+        if lag is None and member_view is not None:
+            lag = max(0, view["commit_index"] - member_view["applied_index"])
+        release = _reported_release(member) if member_view is None else release_of(member_view)
         rows.append((member["id"], member["role"], member["url"], alive, lag, *release))
     return rows

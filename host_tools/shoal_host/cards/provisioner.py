@@ -1,4 +1,18 @@
-"""Decides which settings, keys and tokens each card gets. docs/design/firmware.md gives the reasons."""
+"""Decides which settings, keys and tokens each card gets. docs/design/firmware.md gives the reasons.
+
+A card gets two records: `Provisioning` with its settings, and `Credentials` with the keys and tokens that the board
+imports at its next boot. The *inventory*, in the directory of keys, lists the cards made so far and the *founders*,
+which are the boards that form the cluster at their first start.
+
+A command calls `select`, and then one of these methods:
+
+- `new_cards` gives blank cards their identities.
+- `same_card` changes a card's settings, and keeps its identity.
+- `new_credentials` replaces all keys and tokens of a single board.
+
+Each validates the settings (`_checked`) before it creates any key. The command itself writes the records to the card,
+and then calls `written` to update the inventory.
+"""
 
 from __future__ import annotations
 
@@ -112,29 +126,32 @@ class Provisioner:
 
         `pending` contains the credentials that are on the card, but that the board has not imported yet.
         """
-        made = self._made.get(board.node_id)
-        before = previous.shoald if previous else {}
-        if made is None or before.get("cluster_id", self.keys.cluster_id) != self.keys.cluster_id:
+        inventory_entry = self._made.get(board.node_id)
+        old_settings = previous.shoald if previous else {}
+        if (
+            inventory_entry is None
+            or old_settings.get("cluster_id", self.keys.cluster_id) != self.keys.cluster_id
+        ):
             raise ConfigError(
                 "--ca-dir",
                 f"{board.node_id} was not made with {self.keys.directory}: "
                 "pass the directory of keys that this board was provisioned with, "
                 "or --new-credentials if that is lost",
             )
-        if made.https and not self._file.https and "key.pem" not in pending.files:
+        if inventory_entry.https and not self._file.https and "key.pem" not in pending.files:
             raise ConfigError(
                 "https",
                 "the board has stored its certificate, and will keep using it: remove the https setting",
             )
-        records = self._checked(board, before.get("bootstrap_expect", 0))
+        records = self._checked(board, old_settings.get("bootstrap_expect", 0))
         if previous is not None:
             records = records._replace(
                 provisioning=replace(records.provisioning, new_owner=previous.new_owner)
             )
-        given = records.credentials.files
+        given_keys = records.credentials.files
         files = {name: text for name, text in pending.files.items() if name not in HTTPS_FILES}
-        if "join-token" in given and _join_token_hash(records) != made.join_token_sha256:
-            files["join-token"] = given["join-token"]
+        if "join-token" in given_keys and _join_token_hash(records) != inventory_entry.join_token_sha256:
+            files["join-token"] = given_keys["join-token"]
         with locked(self.keys.directory), as_config_error(board.node_id):
             records = records._replace(
                 credentials=Credentials(
@@ -152,8 +169,8 @@ class Provisioner:
 
         With `keeps_settings`, the card's settings stay, since the provisioning file may have been lost with the keys.
         """
-        before = previous.shoald if previous else {}
-        if before.get("bootstrap_expect", 1) != 1 or board.join_token_file:
+        old_settings = previous.shoald if previous else {}
+        if old_settings.get("bootstrap_expect", 1) != 1 or board.join_token_file:
             raise ConfigError(
                 "--new-credentials",
                 f"{board.node_id} is one of several boards, and new keys would cut it off from the others: "
@@ -168,23 +185,23 @@ class Provisioner:
                 "--ca-dir",
                 f"{self.keys.directory} already has keys, of which others may have a copy: name a new directory",
             )
-        self.keys.cluster_id = str(before.get("cluster_id", self.keys.cluster_id))
+        self.keys.cluster_id = str(old_settings.get("cluster_id", self.keys.cluster_id))
         self._founders = (board.node_id,)
         if previous and keeps_settings:
-            self._file = replace(self._file, https="advertise" in before)
+            self._file = replace(self._file, https="advertise" in old_settings)
             records = self._with_settings(self._checked(board, 1), previous)
         else:
             records = self._checked(board, 1)
         records = self._with_keys(board, records)
         # Drop the SSH keys that the card had. They are compared without their comments, by the Base64 part, which
         # begins with AAAA.
-        former = {
+        old_ssh_keys = {
             word
             for key in (previous.ssh_keys if previous else ())
             for word in key.split()
             if word.startswith("AAAA")
         }
-        ssh_keys = tuple(key for key in records.provisioning.ssh_keys if former.isdisjoint(key.split()))
+        ssh_keys = tuple(key for key in records.provisioning.ssh_keys if old_ssh_keys.isdisjoint(key.split()))
         return records._replace(
             provisioning=replace(
                 records.provisioning, ssh_keys=ssh_keys, new_owner=records.credentials.tokens[0].id

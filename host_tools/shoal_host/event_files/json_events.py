@@ -1,4 +1,13 @@
-"""Reads events from JSON: one value per line, or the elements of one array."""
+"""Reads events from JSON: one value per line, or the elements of one array.
+
+`read_json_events` splits the input into values, and a `MakeEvent` function turns each into an event. With `event_of`,
+the value is only the data, as in `{"celsius": 4.5}`. With `whole_event`, it is a *whole event*, as in `{"event_type":
+"measured", "data": {"celsius": 4.5}}`. `read_whole_events` also accepts a *printed page*, which is the output of `shoal
+read --json`.
+
+The data is validated but not encoded again, so its numbers keep their digits. An array may be larger than memory, so
+`_Array` finds its elements by counting brackets as the input arrives.
+"""
 
 from __future__ import annotations
 

@@ -1,4 +1,11 @@
-"""Exports events as Parquet, with the columns of the CSV export. Importing this module needs the extra `parquet`."""
+"""Exports events as Parquet, with the columns of the CSV export. Importing this module needs the extra `parquet`.
+
+The table is read twice. The first pass collects the *kinds* of values in each column (`_kind`), from which `_type`
+chooses the column's type. The second pass writes the rows.
+
+A *misfit* is a value that a double cannot hold, in a column that the user has declared as double. For example, "off" in
+the column `celsius` becomes null there, and is kept in an added column `celsius.text`.
+"""
 
 from __future__ import annotations
 
@@ -55,14 +62,14 @@ def write_parquet(
     )
     sources: dict[str, str] = {}
     for name, count in sorted(misfits.items()):
-        beside = f"{name}.text"
-        while beside in types:
-            beside += ".text"
-        types[beside] = pa.string()
-        sources[beside] = name
+        text_column = f"{name}.text"
+        while text_column in types:
+            text_column += ".text"
+        types[text_column] = pa.string()
+        sources[text_column] = name
         notes.append(
             f"a double cannot hold {count:,} of the values in the column {_shown(name)}: they are rounded or empty "
-            f"there, and unchanged in the column {_shown(beside)}"
+            f"there, and unchanged in the column {_shown(text_column)}"
         )
     schema = pa.schema(types.items())
     with pq.ParquetWriter(file, schema, compression="zstd") as writer:
@@ -159,14 +166,14 @@ def _misfit(value: object) -> object:
 
 def _row_groups(table: EventTable) -> Iterator[list[dict[str, Any]]]:
     rows = []
-    held = 0
+    group_bytes = 0
     for row, size in table.rows():
         rows.append(row)
-        held += size
-        if held >= _GROUP_BYTES or len(rows) * len(table.columns) >= _GROUP_CELLS:
+        group_bytes += size
+        if group_bytes >= _GROUP_BYTES or len(rows) * len(table.columns) >= _GROUP_CELLS:
             yield rows
             rows = []
-            held = 0
+            group_bytes = 0
     if rows:
         yield rows
 

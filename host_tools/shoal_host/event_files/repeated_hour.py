@@ -1,4 +1,12 @@
-"""Uses the order of rows to resolve local times in the hour that repeats when daylight saving time ends."""
+"""Uses the order of rows to resolve local times in the hour that repeats when daylight saving time ends.
+
+For example, in 01:30, 02:00, 02:30, 02:00, 02:30, 03:00, the step back shows that the second 02:00 and 02:30 come after
+the clock change.
+
+Every ambiguous time arrives as its first occurrence. `resolved` collects such rows in `held` until a row outside that
+hour arrives. `_disambiguated` then moves some of them to the second occurrence, with the help of the times just
+`before` and `after` the hour. The rows always keep their order.
+"""
 
 from __future__ import annotations
 

@@ -1,6 +1,15 @@
 """Recognises rows that a stream seems to have already, although their event ids differ.
 
 An id depends on the options of an import, so rows are compared by what no option changes: the values in their cells.
+
+A row resembles a stored event in either of two cases:
+
+- Both have the same values and the same time.
+- Both end a *run* of consecutive rows with the same values, and other options, such as another time zone, could explain
+  the difference between their times.
+
+Pass each row of the file to `Repeats.follow`, and to `compare` if that returns true. At the end, `found` returns the
+rows that would be stored twice. It leaves out the matches with events that the import recognises by their ids.
 """
 
 from __future__ import annotations
@@ -127,12 +136,16 @@ def _may_be_same(one: _Reading, other: _Reading) -> bool:
 
 
 def _stored_reading(event: Event, *, are_timed: bool) -> _Reading:
-    """An event does not say whether its time is its own or the node's, unless it came from a time column."""
+    """Return a stored event as a reading, with the event's time only if that seems to come from a file.
+
+    The metadata shows this for a time column. Otherwise it is assumed if the new rows have times (`are_timed`) and no
+    cell of the event looks like a time.
+    """
     untimed = _reading(event.data_raw, None)
-    is_own = f'"{OCCURRED_AT}"'.encode() in (event.metadata_raw or b"") or (
+    has_own_time = f'"{OCCURRED_AT}"'.encode() in (event.metadata_raw or b"") or (
         are_timed and not untimed.time_text
     )
-    return _Reading(untimed.values, event.clock_us, "") if is_own else untimed
+    return _Reading(untimed.values, event.clock_us, "") if has_own_time else untimed
 
 
 def _reading(data: bytes, time_us: int | None) -> _Reading:

@@ -2,6 +2,18 @@
 
 Cells are stored as stripped text, because digits may be an article code or a telephone number. Only the columns that
 the caller names are parsed as numbers, times or event types.
+
+`_open` finds the header, skips the titles above it and the units below it, and connects these generators:
+
+1. `_rows` splits the lines into cells.
+2. `_without_totals` drops the rows of totals at the end.
+3. `_complete` drops repeated headings and truncated rows.
+4. `_events` converts each row with `_Table`, which knows what each column is for.
+
+`_records` then gives the events their times. Every row that is dropped causes a warning, unless it is blank.
+
+The generators recognise damage from the state of `lines`, which describes the line that was read last: `follows_zeros`
+is true after the NUL bytes of a power cut, and `has_end` is false for an unfinished last line.
 """
 
 from __future__ import annotations
@@ -120,7 +132,7 @@ def _open(
         lines.warn(f"times are read from the columns {table.named(table.times)} together")
     headings = [header.cells]
     # These rows are not stored, but the ids of the later rows depend on them (see `Record.is_units`).
-    once_stored = []
+    unit_records = []
     for at, units in enumerate(islice(rows, len(layout.unit_rows) + layout.has_dashes)):
         lines.warn(f"left out line {units.line}, a row of units: {shown(layout.separator.join(units.cells))}")
         is_dashes = at == len(layout.unit_rows)
@@ -129,10 +141,10 @@ def _open(
         if not (form.time_columns or form.stream_column or units.undecodable) and (
             is_dashes or not form.number_columns
         ):
-            once_stored.append(Record(units.line, table.event(units)[0], is_units=True))
+            unit_records.append(Record(units.line, table.event(units)[0], is_units=True))
     no_readings.clear()  # A dash among the units is not a missing reading.
     rows = _without_totals(rows, lines, layout, table.times)
-    return once_stored, _events(_complete(rows, lines, table, headings), lines, table)
+    return unit_records, _events(_complete(rows, lines, table, headings), lines, table)
 
 
 def _without_totals(rows: Iterator[_Row], lines: Lines, layout: Layout, times: list[int]) -> Iterator[_Row]:
@@ -289,18 +301,22 @@ class _Table:
         self._numbers = {
             at for pattern in form.number_columns for at in self._find_columns(pattern, wildcards=True)
         }
-        own = {self._stream, self._type, *self.times} - {None}
-        self._data = [at for at in range(len(self.names)) if at not in own]
-        is_history = self._stream is not None and self.names[: len(_HISTORY)] == _HISTORY and own <= {0, 1, 2}
+        not_data = {self._stream, self._type, *self.times} - {None}
+        self._data = [at for at in range(len(self.names)) if at not in not_data]
+        is_history = (
+            self._stream is not None and self.names[: len(_HISTORY)] == _HISTORY and not_data <= {0, 1, 2}
+        )
         self.fewest_cells = len(_HISTORY if is_history else self.names)
         # Name each field as the caller spelled its column, even if the file's header uses a different letter case.
         spelled = {self._find_columns(name)[0]: name for name in form.literal_names}
         self._fields = [spelled.get(at, name) for at, name in enumerate(self.names)]
         self._keys = [_encode(name) + b":" for name in self._fields]
-        twice = next((name for name, count in Counter(self.names).items() if name and count > 1), None)
-        if twice is not None:
+        repeated_name = next(
+            (name for name, count in Counter(self.names).items() if name and count > 1), None
+        )
+        if repeated_name is not None:
             raise InvalidRequest(
-                f"line {self._line} has the column name {shown(twice)} twice: rename one of the columns"
+                f"line {self._line} has the column name {shown(repeated_name)} twice: rename one of the columns"
             )
 
     def event(self, row: _Row) -> tuple[NewEvent, datetime]:

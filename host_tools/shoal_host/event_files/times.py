@@ -1,4 +1,15 @@
-"""Parses the times in a table's cells. Ambiguous times are refused, since a stored time cannot be changed."""
+"""Parses the times in a table's cells. Ambiguous times are refused, since a stored time cannot be changed.
+
+`checked_format` validates the user's format, and `time_reader` returns the function that parses each cell. A Unix time
+needs no zone. Any other time gets its zone from the first of these that has one:
+
+1. The cell itself, as in `2026-03-01 08:15 CET`.
+2. The *heading*, which is the column's name and unit, as in `Time (UTC+1)`.
+3. The option --time-zone, which is the parameter `zone` throughout.
+
+An abbreviation can stand for several offsets, its *meanings*, and `zone` then chooses among them. A heading or a local
+abbreviation that contradicts `zone` is an error. A parameter `named` is the regex match of a zone in a cell or heading.
+"""
 
 from __future__ import annotations
 
@@ -65,27 +76,29 @@ def checked_format(form: str) -> str:
         raise ValueError(f"is neither a format such as '%d.%m.%Y %H:%M' nor one of {', '.join(UNIX_UNITS)}")
     form = re.sub(r"%-?(.)", lambda found: _SHORTHANDS.get(f"%{found[1]}", f"%{found[1]}"), form)
     # Remove the zone from the format, because strptime ignores zone names. Each cell's zone is parsed separately.
-    whole, form = form, _ZONE_IN_FORMAT.sub(lambda found: found[1] or "", form)
+    with_zone, form = form, _ZONE_IN_FORMAT.sub(lambda found: found[1] or "", form)
     # Write a time whose parts all differ, and read it back, to see which parts the format loses.
     evening = datetime(2026, 11, 23, 20, 15, 45, tzinfo=UTC)
     # Python 3.15 refuses a day without a year in its own words, so such a format is tried with a wrong year.
     year, directive = ("", "") if re.search("%[YyGcx]", form) else (" 1900", " %Y")
     try:
-        read = datetime.strptime(evening.strftime(form) + year, form + directive).replace(tzinfo=UTC)
+        read_back = datetime.strptime(evening.strftime(form) + year, form + directive).replace(tzinfo=UTC)
     except (ValueError, re.error) as error:
         raise ValueError(f"cannot be read back as a time: {error}") from error
-    if read.date() != evening.date():
-        lost = "the year" if (read.month, read.day) == (evening.month, evening.day) else "the date"
+    if read_back.date() != evening.date():
+        lost = "the year" if (read_back.month, read_back.day) == (evening.month, evening.day) else "the date"
         raise ValueError(
             f"leaves out {lost}: it needs year, month and day (%Y, %m, %d). "
             "If the date has a column of its own, pass both columns, as in --time-column Date "
             "--time-column Time, and give one format that covers both"
         )
-    if read.hour == evening.hour - 12 or ("%I" not in form and re.search(r"%p|(?<!%)[AaPp][Mm]\b", form)):
+    if read_back.hour == evening.hour - 12 or (
+        "%I" not in form and re.search(r"%p|(?<!%)[AaPp][Mm]\b", form)
+    ):
         raise ValueError("loses PM: write %I with %p for a 12-hour clock, or %H alone for a 24-hour clock")
-    if (read.minute and not read.hour) or (read.second and not read.minute):
+    if (read_back.minute and not read_back.hour) or (read_back.second and not read_back.minute):
         raise ValueError("leaves out the hour or the minute: write them as %H and %M")
-    return form if form == whole else form + "%z"
+    return form if form == with_zone else form + "%z"
 
 
 def zones_in(heading: str) -> list[re.Match[str]]:

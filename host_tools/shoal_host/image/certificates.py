@@ -3,6 +3,10 @@
 To revoke a key, the certificate authority (CA) that issued it gets a new X.509 name. New images trust only the new
 name, so they reject certificates issued under the old name. The old CA cross-signs the renamed CA, so that older images
 accept the new keys. See docs/design/firmware.md.
+
+There are three keys. The *release* key signs bundles, and is certified by the *intermediate* key, which in turn is
+certified by the *root* key. An image's *keyring* has the root and the intermediate. So `rotate_release` renames the
+intermediate, and needs no root key, whereas `rotate_authorities` renames the root too.
 """
 
 from __future__ import annotations

@@ -1,6 +1,16 @@
 """Serves one invitation: enrols the named node, supplies its settings, and admits it with the owner's rights.
 
 The invitation is known only to this process, so it ends with it, and no clock has to be right.
+
+`_access` obtains an admin's access to the cluster, and `_Inviter.run` takes these steps:
+
+1. It checks that the cluster can take the node, and prepares the `Welcome`, which has the node's settings.
+2. It starts an enrolment server, and shows the invitation.
+3. `shoal cluster join` on the new board calls that server repeatedly, each time with its *stage*. The server passes
+   these requests to `check` and `welcome`.
+4. From the stage "starting" on, `_admit` polls the cluster. It adds the node, waits until that votes, and only then
+   removes the member that it replaces (`old`).
+5. It waits for the stage "joined", which shows that the new board has learnt the result.
 """
 
 from __future__ import annotations
@@ -109,11 +119,13 @@ def invite(request: Request, target: Target, show: Callable[[str], None]) -> Non
 async def _revoke_elsewhere(admin: Target, view: View, exchange: HttpExchange) -> None:
     """Revoke the temporary token of a board that has replaced itself, whose own file no longer reaches the others."""
     others = ClusterClient(replace(admin, urls=tuple(member["url"] for member in view["members"])), exchange)
-    own = token_id(admin.token or "")
+    temporary_id = token_id(admin.token or "")
     try:
-        await others.send_to_leader(HttpRequest("DELETE", f"/v1/tokens/{own}"), repeatable=False)
+        await others.send_to_leader(HttpRequest("DELETE", f"/v1/tokens/{temporary_id}"), repeatable=False)
     except ShoalError as error:
-        note(f"this command's token may be left over ({error}). On a member, run: shoal tokens revoke {own}")
+        note(
+            f"this command's token may be left over ({error}). On a member, run: shoal tokens revoke {temporary_id}"
+        )
 
 
 @contextmanager
@@ -237,7 +249,10 @@ class _Inviter:
         self._welcome = Welcome(settings, secret)
 
     def _trusted(self) -> str:
-        """Add what verifies the first board, which keeps the certificate that it had as a single node. Blocks."""
+        """Return the certificates that clients must trust. This call blocks.
+
+        They also verify the first board, which keeps the certificate that it had as a single node.
+        """
         board = self._request.board
         others = [self._admin.ca_file] if self._admin.ca_file else []
         if board and (served := board.served_certificate()):
@@ -272,20 +287,20 @@ class _Inviter:
         """Wait until the board's node runs as a member and has a leader. Raises ShoalError."""
         if self._request.board is None:
             return await self._look()
-        # `started` is the last time at which the node did not yet run as a member. `ELECTION_S` counts from there.
-        started = began = time.monotonic()
-        while started - began < START_S:
+        # `ELECTION_S` counts from the last time at which the node did not yet run as a member.
+        last_absent_s = began_s = time.monotonic()
+        while last_absent_s - began_s < START_S:
             try:
                 view = await _with_new_token(self._look)
             except Unavailable as error:
                 self._report(f"waiting for the node; if it has another address, pass --url ({error})")
-                started = time.monotonic()
+                last_absent_s = time.monotonic()
             else:
                 is_ready = view["leader"] and all(member["addresses"] for member in view["members"])
                 if view.get("mode") == "single":
                     self._report("waiting for the node to be restarted")
-                    started = time.monotonic()
-                elif is_ready or time.monotonic() - started > ELECTION_S:
+                    last_absent_s = time.monotonic()
+                elif is_ready or time.monotonic() - last_absent_s > ELECTION_S:
                     return view
             await asyncio.sleep(POLL_S)
         raise Failure("the node has not started as a member: restart it, and run this again", UNAVAILABLE)

@@ -1,4 +1,9 @@
-"""Builds a report from a run's recorded operations and faults. This module does no I/O."""
+"""Builds a report from a run's recorded operations and faults. This module does no I/O.
+
+`evaluate` turns the recorded `Line`s into a `Report`, and `verdict` and the `describe_` functions put that into words.
+A `FaultRecord` has three times: the fault is injected at `begin_us` and lifted at `end_us`, and the recovery from it
+lasts until `over_us`. A fault that the run did not really test counts as a violation too.
+"""
 
 from __future__ import annotations
 
@@ -93,11 +98,11 @@ def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: st
     final = [line.event for line in lines if isinstance(line, FinalEventRecord)]
     faults = [line for line in lines if isinstance(line, FaultRecord)]
     rows = fault_rows(operations, faults, parameters)
-    found = [line.what for line in lines if isinstance(line, ViolationRecord)]
+    violations = [line.what for line in lines if isinstance(line, ViolationRecord)]
     outage_us, outage_at = _longest_outage(_acks_us(operations), faults)
     is_complete = not any(isinstance(line, ViolationRecord) and line.fatal for line in lines)
     if is_complete:
-        found += [*untested_faults(rows, parameters.nodes), *check(History(operations, final))]
+        violations += [*untested_faults(rows, parameters.nodes), *check(History(operations, final))]
     return Report(
         seed=parameters.seed,
         nodes=parameters.nodes,
@@ -108,7 +113,7 @@ def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: st
         events=len(final),
         outcomes=dict(Counter(map(_outcome, operations)).most_common()),
         faults=rows,
-        violations=found,
+        violations=violations,
         elections=elections,
         history=history,
         replacements=tuple(line for line in lines if isinstance(line, ReplacementRecord)),

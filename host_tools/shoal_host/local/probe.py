@@ -22,7 +22,10 @@ _TIMEOUT_S: Final = 3
 
 
 def _options() -> list[str]:
-    """Return the options of the node, which holds the data directory or is the container's command."""
+    """Return the command-line options of the running node, or [] if it is not found.
+
+    The node is the process that /proc/locks lists for the data directory's lock file, or else process 1.
+    """
     pids = ["1"]
     with suppress(OSError):
         inode = Path(os.environ.get("SHOAL_DATA_DIR", ""), LOCK_FILE).stat().st_ino

@@ -2,6 +2,13 @@
 
 Planning changes nothing on the system, so a dry run can show the same plan that a real run executes. Every step is
 idempotent, so an interrupted installation can simply be run again.
+
+An installation creates the user shoal, the data directory, the tokens and any backup key. It then writes the settings
+and the two units, and enables and restarts the services. A unit that was written or changed by hand is *foreign*, and
+is never replaced or removed.
+
+The paths in constants and settings are those that the services see. The system may be mounted below another root, so
+`System.path` gives the place at which this process finds them.
 """
 
 from __future__ import annotations
@@ -138,9 +145,9 @@ def installed_config(system: System) -> Config:
 def plan_install(system: System, installation: Installation, listen: str | None) -> Plan:
     """Plan an installation. Existing settings are kept, unless `listen` is given. Raises Failure, ConfigError."""
     _refuse_foreign_units(system)
-    file = system.path(SETTINGS)
-    settings = before = _read(file)
-    if listen is None and not file.exists():
+    settings_file = system.path(SETTINGS)
+    settings = old_settings = _read(settings_file)
+    if listen is None and not settings_file.exists():
         listen = DEFAULT_LISTEN
     if listen is not None:
         settings = _with_variable(settings, "SHOAL_LISTEN", listen)
@@ -150,19 +157,26 @@ def plan_install(system: System, installation: Installation, listen: str | None)
     port = split_address(config.listen)[1]
     if port == 0 or listen not in {None, config.listen}:
         raise ConfigError("--listen", "write HOST:PORT, with a port from 1 to 65535")
-    same_port = listen is None or _variables(before).get("SHOAL_LISTEN", DEFAULT_LISTEN).endswith(f":{port}")
+    same_port = listen is None or _variables(old_settings).get("SHOAL_LISTEN", DEFAULT_LISTEN).endswith(
+        f":{port}"
+    )
     # Check that the port is free, unless this node is already running on that port.
     if system.running and not (same_port and in_use(data_dir)):
         require_free(config.listen)
 
     steps = []
-    if not file.parent.is_dir():  # Do this first: systemd-sysusers needs /etc, which may not exist yet.
-        steps.append(Step(f"create {file.parent}", partial(file.parent.mkdir, parents=True)))
+    if (
+        not settings_file.parent.is_dir()
+    ):  # Do this first: systemd-sysusers needs /etc, which may not exist yet.
+        steps.append(
+            Step(f"create {settings_file.parent}", partial(settings_file.parent.mkdir, parents=True))
+        )
     steps.append(system.command("systemd-sysusers", "--inline", _ACCOUNT))
     if not data_dir.is_dir():
         if config.data_dir != DATA_DIR or data_dir.is_symlink():  # Its disk may not be mounted.
             raise Failure(
-                f"the data directory {data_dir} is missing: mount or create it, or correct {file}", USAGE
+                f"the data directory {data_dir} is missing: mount or create it, or correct {settings_file}",
+                USAGE,
             )
         steps.append(Step(f"create {data_dir}", partial(_make_data_dir, system, data_dir)))
     steps += [_ownership(system, each) for each in directories]
@@ -174,7 +188,7 @@ def plan_install(system: System, installation: Installation, listen: str | None)
         steps.append(
             Step(f"give the node its backup key {key_file}", partial(_provide_key, system, key_file))
         )
-    steps += _writing(file, settings, 0o600)
+    steps += _writing(settings_file, settings, 0o600)
     node_unit = with_access(_unit(NODE, installation, config), directories)
     steps += _writing(system.path(_UNIT_DIR / NODE), node_unit, 0o644)
     agent_unit = _with_name(_unit(AGENT, installation, config), data_dir / MEMBER_DIR / AGENT_NAME_FILE)
@@ -231,12 +245,12 @@ def _refuse_foreign_unit(file: Path) -> None:
 
     A unit that this module generated, or a copy of the unit that ships with shoal, is accepted.
     """
-    found = _read(file)
+    installed = _read(file)
     shipped = _read(_SHIPPED_UNITS / file.name)
     directives = re.compile(r"(?m)^\s*([^#;\s].*)")
     current = {*directives.findall(shipped)}
     released = {each for each in current if not each.startswith(_FOR_DATA_DIR)} | _RELEASED_DIRECTIVES
-    if not found.startswith(_HEADER) and {*directives.findall(found)} not in (current, released):
+    if not installed.startswith(_HEADER) and {*directives.findall(installed)} not in (current, released):
         raise Failure(
             f"{file} was written or changed by hand: move your settings to {SETTINGS} or to "
             f"`sudo systemctl edit {file.name}`, and remove the file",
@@ -362,19 +376,21 @@ def _unit(name: str, installation: Installation, config: Config) -> str:
     host = _ANY_TO_LOOPBACK.get(host, host)
     if config.http.tls_cert and host in _ANY_TO_LOOPBACK.values():
         host = "localhost"  # every certificate from `shoal ca` is valid for localhost
-    client = [f"SHOAL_URL={_scheme(config)}://{join_address(host, port)}"]
-    client += [f"SHOAL_STORE={store.name}" for store in config.stores[:1]]
-    keys = config.tls_dir
-    served = config.http.tls_cert
-    if served and keys and keys.name == MEMBER_DIR:  # The node may have kept its certificate for HTTPS.
-        keys = served.parent if (DATA_DIR / served.with_name("ca.pem")).exists() else None
-    if keys:
-        client.append(f"SHOAL_CA_FILE={DATA_DIR / keys / 'ca.pem'}")
+    client_variables = [f"SHOAL_URL={_scheme(config)}://{join_address(host, port)}"]
+    client_variables += [f"SHOAL_STORE={store.name}" for store in config.stores[:1]]
+    ca_dir = config.tls_dir
+    certificate = config.http.tls_cert
+    if (
+        certificate and ca_dir and ca_dir.name == MEMBER_DIR
+    ):  # The node may have kept its certificate for HTTPS.
+        ca_dir = certificate.parent if (DATA_DIR / certificate.with_name("ca.pem")).exists() else None
+    if ca_dir:
+        client_variables.append(f"SHOAL_CA_FILE={DATA_DIR / ca_dir / 'ca.pem'}")
     return _HEADER + (
         _read(_SHIPPED_UNITS / name)
         .replace("=/opt/shoal/bin/shoald", f"={quoted(str(installation.shoald))}")
         .replace("=/opt/shoal/bin/python", f"={quoted(str(installation.python))}")
-        .replace("SHOAL_URL=http://127.0.0.1:4589", shlex.join(client).replace("%", "%%"))
+        .replace("SHOAL_URL=http://127.0.0.1:4589", shlex.join(client_variables).replace("%", "%%"))
     )
 
 

@@ -2,6 +2,14 @@
 
 The rollout's plan is stored in a stream, and acts as a lock. Before each step, this process appends the plan with an
 expected version. If another process has paused or taken over the rollout, that append fails and this process stops.
+
+`_work` repeats one cycle until every board has the firmware that the `Goal` names. It waits until all members are
+healthy, which gives a `Survey` of their state, and then takes one step: it installs a bundle, hands the leadership
+over, or restarts a board and watches it for a while. Meanwhile `run` rereads the plan, and cancels the work if this
+process is no longer its runner.
+
+A restart is recorded in the plan before it is requested. A process that takes over waits for such a restart
+(`_take_over`), so that it does not restart a second board at the same time.
 """
 
 from __future__ import annotations
@@ -42,10 +50,10 @@ TAKE_OVER_S: Final = 3 * REQUEST_S
 async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bool, watch_s: float) -> Plan:
     """Begin or resume a rollout, and return the finished plan. Raises ShoalError if the rollout does not finish."""
     async with open_cluster(target) as cluster:
-        asked = await cluster.query_members(of_any_cluster=True)
-    views(asked)  # raises if no board responds
+        responses = await cluster.query_members(of_any_cluster=True)
+    views(responses)  # raises if no board responds
     # Use the URLs of all members from here on, so that the cluster stays reachable while any one board restarts.
-    target = replace(target, urls=tuple(each.url for each in asked))
+    target = replace(target, urls=tuple(each.url for each in responses))
     store = shoal.connect(
         *target.urls,
         store=target.store,
@@ -55,8 +63,8 @@ async def roll_out(target: Target, goal: Goal, *, resume: bool, allow_outage: bo
         attempt_ms=5_000,
     )
     async with store, open_cluster(target) as cluster:
-        found, version = await read_plan(store)
-        plan = claim(found, str(goal), secrets.token_hex(8), resume=resume)
+        stored_plan, version = await read_plan(store)
+        plan = claim(stored_plan, str(goal), secrets.token_hex(8), resume=resume)
         return await _Rollout(cluster, store, goal, allow_outage, watch_s, plan, version).run(resume=resume)
 
 
@@ -84,18 +92,22 @@ class _Rollout:
                     return work.result()
             finally:
                 await cancel_and_wait(work)
-        found, _ = await read_plan(self.store)
-        what = found.state if found is not None and found.state in {"paused", "aborted"} else "taken over"
+        stored_plan, _ = await read_plan(self.store)
+        what = (
+            stored_plan.state
+            if stored_plan is not None and stored_plan.state in {"paused", "aborted"}
+            else "taken over"
+        )
         raise Failure(f"the rollout was {what} by another command: see `shoal ota status`", CONFLICT)
 
     async def _is_replaced(self) -> bool:
         try:
-            found, _ = await read_plan(self.store)
+            stored_plan, _ = await read_plan(self.store)
         except Unavailable:
             # The plan cannot be read, so assume that this process still runs the rollout. If another process has taken
             # over, our next write of the plan will fail.
             return False
-        return found is None or found.runner != self.plan.runner
+        return stored_plan is None or stored_plan.runner != self.plan.runner
 
     async def _record(self, **changes: Any) -> None:
         self.plan = msgspec.structs.replace(self.plan, **changes)

@@ -1,4 +1,12 @@
-"""Runs a plug test: appends through all outages, and then reads each node's copy."""
+"""Runs a plug test: appends through all outages, and then reads each node's copy.
+
+In a plug test, the owner cuts the power of real boards, to see whether they lose acknowledged events. `PlugTest.run`
+appends one event at a time, and the `Ledger` remembers each acknowledgement. An *outage* lasts from the last
+acknowledgement before a failure to the next one.
+
+An event is lost if a node's copy lacks or has changed it, or if it was *overwritten*, which means that a later append
+was given its version. A copy that merely ends early may still be catching up, so it is compared again.
+"""
 
 from __future__ import annotations
 
@@ -67,13 +75,13 @@ class PlugTest:
         announced = False
         while True:
             await asyncio.sleep(_COMPARE_S)
-            current = await asyncio.gather(*(self._compare(nodes, copy) for copy in self._copies))
-            if all(current) or self._now_s() >= limit_s:
+            caught_up = await asyncio.gather(*(self._compare(nodes, copy) for copy in self._copies))
+            if all(caught_up) or self._now_s() >= limit_s:
                 return
             if not announced:
                 self._say(f"Waiting up to {limit_s - self._now_s():.0f} s for nodes that are away or behind.")
                 announced = True
-            if not any(current):
+            if not any(caught_up):
                 # The power may have failed after the last append. Only a new version tells a loss from a delay.
                 await self._append(nodes, limit_s)
 

@@ -1,4 +1,11 @@
-"""Lanes: the bounded queues in which commands wait for a log entry. A busy lane does not delay the others."""
+"""Lanes: the bounded queues in which commands wait for a log entry. A busy lane does not delay the others.
+
+A `Pending` command is in one of two places. A *queued* one is ready, and `take` can put it into the next entry. A
+*held* one is a conditional append that waits for a database search, after which `release` queues it. If the result of
+that search is outdated by its turn, `take` holds it again. `queued_bytes` is always the size of both kinds together.
+
+Taken commands count towards no limit. If their entry does not get into the log, `put_back` queues them again.
+"""
 
 from __future__ import annotations
 
@@ -149,6 +156,7 @@ class Lanes:
         """
         batch: list[Pending] = []
         size = 0
+        # The stores in which this batch deletes a stream, and those that it creates or drops. See `_must_wait`.
         deleting: set[str] = set()
         remade: set[str] = set()
         queues = [queue for queue in self._queues.values() if queue]
@@ -181,16 +189,16 @@ class Lanes:
 
     def put_back(self, batch: Sequence[Pending]) -> None:
         """Queue commands again in their original order."""
-        mixed: set[tuple[str, int]] = set()
+        unsorted_lanes: set[tuple[str, int]] = set()
         for pending in reversed(batch):
             queue = self._queues.setdefault(pending.key, deque())
             # If the queue starts with an older command, prepending this one breaks the order. Sort that queue
             # afterwards.
             if queue and queue[0].place < pending.place:
-                mixed.add(pending.key)
+                unsorted_lanes.add(pending.key)
             queue.appendleft(pending)
             self.queued_bytes += pending.size
-        for key in mixed:
+        for key in unsorted_lanes:
             self._queues[key] = deque(sorted(self._queues[key], key=lambda pending: pending.place))
 
     def expire(self, now_ms: float, late: Callable[[], ShoalError]) -> None:

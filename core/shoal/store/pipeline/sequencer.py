@@ -3,6 +3,19 @@
 Only one entry is processed at a time, so all earlier entries are applied by the time a new one is proposed. While an
 entry is synced to disk, commands are collected for the next entry (group commit). A follower forwards its commands to
 the leader.
+
+The entry that is being processed is `_in_flight`. It takes these steps, which callbacks connect:
+
+1. `_turn` chooses it. A committed entry of another node comes first (`_begin`). Otherwise the commands that `submit`
+   has queued become a new entry (`_propose`).
+2. The entry waits until the log has committed it (`_on_proposed`), and until its *needs* have been read
+   (`_on_fetched`). These are what the decision must know from SQLite, such as the versions of streams. Another node's
+   entry also waits for the search that checks its append conditions (`_search`).
+3. `_decide_when_ready` has the `Decider` apply the entry in memory and answer the callers, and schedules the next turn.
+4. Later, a *flush* passes several applied entries to the thread that writes SQLite, which reports back to `committed`.
+
+While callers wait, a timer (`_sweep`) fails the commands whose deadline has passed. A committed entry is never skipped:
+if it cannot be applied, the sequencer stops for good (`_fail`).
 """
 
 from __future__ import annotations
@@ -131,7 +144,10 @@ class Sequencer:
             consensus, clock, lanes, conditions, forwarding, self.decider.counters, self._wake, self.loop
         )
         self._linger = Linger(self.loop, lanes, self._wake) if lingers else None
-        """None in a store whose timers follow a fake clock, where an append would wait until the test moves it."""
+        """Delays an entry briefly, so that the callers of the previous one can add their next commands to it.
+
+        It is None in a store whose timers follow a fake clock, where an append would wait until the test moves it.
+        """
         self.followers = FromFollowers(consensus, clock, self._queue_forwarded, refuse)
         """Accepts the commands that followers forward."""
         self.decider.catalog_changed = self._on_catalog
@@ -416,7 +432,7 @@ class Sequencer:
         if isinstance(fetched, BaseException):
             self._fail(fetched)
             return
-        later_term = proposed.term > self.decider.applied_term
+        begins_term = proposed.term > self.decider.applied_term
         try:
             self._decide_preceding(proposed.index)
             self.decider.decide(proposed, in_flight.entry, fetched, own=in_flight.own)
@@ -426,7 +442,7 @@ class Sequencer:
                 return
             raise
         self._in_flight = None
-        if later_term:
+        if begins_term:
             # No entry of an earlier term can follow now, so what was forwarded then and has no result is safe to
             # repeat.
             self._queue.lanes.put_back(self._forwarding.take_unapplied(proposed.term))
@@ -470,7 +486,7 @@ class Sequencer:
 
         Commands that need disk space fail. The others are proposed once more, using the space reserved for emergencies.
         """
-        again: list[Pending] = []
+        to_retry: list[Pending] = []
         for pending in batch:
             if needs_space(pending.command) or pending.second_attempt:
                 pending.fail(DiskFull(error.detail))
@@ -478,11 +494,11 @@ class Sequencer:
             else:
                 pending.second_attempt = True
                 pending.size = 0
-                again.append(pending)
-        if again and self._may_propose_again(again):
-            self._propose(again, use_reserve=True)
+                to_retry.append(pending)
+        if to_retry and self._may_propose_again(to_retry):
+            self._propose(to_retry, use_reserve=True)
         else:
-            self._queue.lanes.put_back(again)
+            self._queue.lanes.put_back(to_retry)
             self._wake()
 
     def _may_propose_again(self, batch: list[Pending]) -> bool:

@@ -22,7 +22,7 @@ def digest_of(stores: Mapping[str, StoreMemory]) -> int:
     That count and the state of roll-ups are omitted while they are unused, so that the digest matches on older
     releases, which have neither.
     """
-    whole = [
+    states = [
         (
             name,
             memory.state.position,
@@ -34,18 +34,19 @@ def digest_of(stores: Mapping[str, StoreMemory]) -> int:
         )
         for name, memory in sorted(stores.items())
     ]
-    return xxh3_64(_encode(whole))
+    return xxh3_64(_encode(states))
 
 
 def check(expected: StateDigest, stores: Mapping[str, StoreMemory]) -> None:
     """Raise StateDiverged if the local state does not match the leader's digest for the same entry."""
-    own = digest_of(stores) if expected.form == FORM else expected.digest
-    if own != expected.digest:
+    # A digest in another format cannot be compared, so it counts as a match.
+    local = digest_of(stores) if expected.form == FORM else expected.digest
+    if local != expected.digest:
         held = ", ".join(
             f"{name} at position {memory.state.position}" for name, memory in sorted(stores.items())
         )
         raise StateDiverged(
-            f"after entry {expected.index} this node's state ({held}) has the digest {own:016x}, but the leader has "
+            f"after entry {expected.index} this node's state ({held}) has the digest {local:016x}, but the leader has "
             f"{expected.digest:016x}: at the next start, the databases will be set aside and copied again "
             "from the leader. If this error recurs, remove this node and add it again"
         )

@@ -1,4 +1,13 @@
-"""Reads of one stream. Recent events come from memory, and older ones from SQLite."""
+"""Reads of one stream. Recent events come from memory, and older ones from SQLite.
+
+A stream's `Head` has its first readable version (`visible_from`) and its last one (`version`). A read takes from it the
+wanted versions, `low` to `high`, and divides them at `edge`. Versions up to that one come from SQLite, and later ones
+from the *tail* in memory. The rows of the tail are taken before the query is awaited, because a commit may drop them
+from memory meanwhile.
+
+`tail_stream` uses both words in another sense: it follows a stream without end, and its `head` is the store's last
+position.
+"""
 
 from __future__ import annotations
 
@@ -62,10 +71,12 @@ async def read_rows(
         stream_id not in memory.heads
     ):  # Then all its events are in SQLite, and one job reads them with the head.
         times_trimmed = memory.times_trimmed
-        rows, found = await context.reader.run(context.queries.head_and_rows, stream_id, start, bounds)
-        memory.cache_head_from_read(stream_id, found, times_trimmed)
-        if context.memory.heads.get(stream_id, found) == found:  # Otherwise the stream has changed meanwhile.
-            return require_live(stream_id, found), rows
+        rows, stored_head = await context.reader.run(context.queries.head_and_rows, stream_id, start, bounds)
+        memory.cache_head_from_read(stream_id, stored_head, times_trimmed)
+        if (
+            context.memory.heads.get(stream_id, stored_head) == stored_head
+        ):  # Otherwise the stream has changed meanwhile.
+            return require_live(stream_id, stored_head), rows
     head = await live_head(context, stream_id)
     low, high = head.versions_from(start, backward=backward)
     edge = _last_stored(memory, stream_id, head)
@@ -170,10 +181,10 @@ async def find_head(context: StoreContext, stream_id: str) -> Head | None:
     if stream_id in memory.heads:
         return memory.heads[stream_id]
     times_trimmed = memory.times_trimmed
-    found: Head | None = await context.reader.run(context.queries.head, stream_id)
-    memory.cache_head_from_read(stream_id, found, times_trimmed)
+    stored_head: Head | None = await context.reader.run(context.queries.head, stream_id)
+    memory.cache_head_from_read(stream_id, stored_head, times_trimmed)
     # Read `context.memory` again, because the store may have been dropped and recreated during the query.
-    return context.memory.heads.get(stream_id, found)
+    return context.memory.heads.get(stream_id, stored_head)
 
 
 async def tail_stream(
@@ -239,6 +250,8 @@ def _join(
 
     In a forward read, the byte limit may stop the SQLite rows early. The rows from memory are then left out, to avoid a
     gap.
+
+    `expected` is the number of wanted versions that SQLite has, and `last` is the highest of them.
     """
     if backward:
         return in_tail + stored
@@ -249,8 +262,8 @@ def _join(
 def _stream_page(stream_id: str, head: Head, rows: list[Row], low: int, *, backward: bool) -> StreamPage:
     next_version: int | None = None
     if rows:
-        edge = rows[-1][VERSION]
-        next_version = edge - 1 if backward else edge + 1
+        last_read = rows[-1][VERSION]
+        next_version = last_read - 1 if backward else last_read + 1
         if not (low <= next_version <= head.version):
             next_version = None
     return StreamPage(

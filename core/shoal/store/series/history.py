@@ -1,4 +1,14 @@
-"""Reads the series of one sensor, whose history may lie in several streams and may have readings taken out."""
+"""Reads the series of one sensor, whose history may lie in several streams and may have readings taken out.
+
+A stream can *continue* an earlier one, as when a sensor was replaced. Each such stream is a *source* (`HistoryPart`),
+and counts only until the first reading of a newer source. For example, if the old stream has readings from January to
+June and the new one begins in May, the history takes January to April from the old one. A source's `sieve` says which
+of its readings the owner has taken out.
+
+`History.of` finds these spans of time. `series` then reads each source with the same intervals, and joins the results.
+`before` and `after` read what lies just outside the range, which increases and time means depend on. Those two measures
+are computed from a series' *runs*, which keep only the readings that they need, called *marks*.
+"""
 
 from __future__ import annotations
 
@@ -44,15 +54,15 @@ class History(NamedTuple):
 
     @classmethod
     async def of(cls, step: Step, query: SeriesQuery, chain: Sequence[HistoryPart]) -> History:
-        """Give each source of `chain`, which begins with the newest, the time before the newer ones' first reading."""
+        """Build a history from `chain`, which is newest first. Each source ends just before a newer one begins."""
         sources = []
         until_us = ALWAYS.until_us
         sampled = False
         for source in chain[:-1]:
             search = source._replace(span=Span(until_us=until_us)).part_of(query.outline())
-            found = await _read(step, search._replace(since_us=None), only_start=True)
-            sampled |= found.sampled
-            since_us = until_us + 1 if found.first_us is None else found.first_us
+            beginning = await _read(step, search._replace(since_us=None), only_start=True)
+            sampled |= beginning.sampled
+            since_us = until_us + 1 if beginning.first_us is None else beginning.first_us
             sources.append(source._replace(span=Span(since_us, until_us)))
             until_us = since_us - 1
         return cls(step, [chain[-1]._replace(span=Span(until_us=until_us)), *reversed(sources)], sampled)
@@ -77,11 +87,11 @@ class History(NamedTuple):
         """Return the query's range, with its open ends taken from the readings. None means that there are none."""
         times = [each for each in (query.since_us, query.until_us) if each is not None]
         for source in self._reaching(query) if len(times) < 2 else ():
-            found = await _read(self.step, source.part_of(query.outline()))
-            if found.ignored and found.span:
-                times += found.span
-            elif found.first_us is not None:
-                times += (found.first_us, *(each.last.clock_us for each in found.points.values()))
+            outline = await _read(self.step, source.part_of(query.outline()))
+            if outline.ignored and outline.span:
+                times += outline.span
+            elif outline.first_us is not None:
+                times += (outline.first_us, *(each.last.clock_us for each in outline.points.values()))
         return query.span(Span(min(times), max(times))) if len(times) >= 2 else None
 
     async def _part(self, source: HistoryPart, query: SeriesQuery) -> Series:
@@ -115,7 +125,11 @@ class History(NamedTuple):
     async def _nearest(
         self, query: SeriesQuery, spans: Sequence[Span], later: Sequence[Series] = ()
     ) -> Series:
-        # The first readings that are found may themselves be an excursion.
+        """Return the series of the first of the growing `spans` that has enough readings, or else of the last.
+
+        A sample ends the search. Zeros alone are not enough if `later` suggests that the counter only paused at 0.
+        """
+        # An increase needs several readings, because the nearest ones may be false, as the 0 in 500, 0, 501 is.
         needed = 2 * (SHORT_READINGS + 1) if query.increase else 1
         for span in dict.fromkeys(spans):
             found = await self.series(query._replace(points=1, every=None, looks_back=True, **span._asdict()))

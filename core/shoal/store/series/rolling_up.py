@@ -1,4 +1,15 @@
-"""Prepares the roll-ups of events that are about to be removed, and removes old roll-ups."""
+"""Prepares the roll-ups of events that are about to be removed, and removes old roll-ups.
+
+Roll-ups are stored in *rows*. One row (`RollUpRow`) covers several consecutive intervals of one stream, and its key is
+its start and the length of its intervals. The type `Row`, in contrast, is a stored event.
+
+`prepare` reads a stream's first events, merges them into the stored rows, and returns a *step*: one command that writes
+those rows and removes the events, all or nothing. Whenever the command would be too large, it tries half as much.
+
+Nothing is locked meanwhile. Instead, a command carries the stream's first version and the store's counter
+`roll_up_removals` from before the reads. If either has changed, the command is refused with RollUpsOutdated, and has to
+be prepared again.
+"""
 
 from __future__ import annotations
 
@@ -71,13 +82,15 @@ async def prepare(context: StoreContext, stream_id: str, head: Head, end: int, r
     while True:
         events, merged = await _merge_some(context, stream_id, events, roll_up_ms * 1_000, STEP_ROWS)
         stop = first + len(events)
-        found: Removable = await context.read_applied(context.queries.removable, stream_id, first, stop - 1)
-        if found.names_bytes <= NAMES_BYTES or len(events) == 1:
+        removable: Removable = await context.read_applied(
+            context.queries.removable, stream_id, first, stop - 1
+        )
+        if removable.names_bytes <= NAMES_BYTES or len(events) == 1:
             rows = [RollUpRow(*row) for row in merged.rows]
             command = RollUpAndCut(
-                context.name, stream_id, stop, found.removed, first, removals, roll_up_ms, rows
+                context.name, stream_id, stop, removable.removed, first, removals, roll_up_ms, rows
             )
-            return Step(command, found, merged)
+            return Step(command, removable, merged)
         events = events[: len(events) // 2]
 
 
@@ -115,14 +128,14 @@ def _stored_at(
     connection: Any, queries: Queries, stream_id: str, interval_us: int, starts: Sequence[int]
 ) -> list[RollUp] | None:
     """Return the stored rows with these starts and this interval, or None if they are too large for one command."""
-    found: list[RollUp] = []
+    rows: list[RollUp] = []
     for start_us in starts:
         # A moment lies in at most one row of each interval that the stream ever had.
         page, _ = queries.roll_up_page(connection, stream_id, start_us, start_us + 1, MAX_VERSION)
-        found += (_readable(row) for row in page if row.key == (start_us, interval_us))
-        if len(found) > 1 and sum(len(row.data) for row in found) > ROWS_BYTES:
+        rows += (_readable(row) for row in page if row.key == (start_us, interval_us))
+        if len(rows) > 1 and sum(len(row.data) for row in rows) > ROWS_BYTES:
             return None
-    return found
+    return rows
 
 
 def _within_rows(events: Sequence[Row], interval_us: int, most_rows: int) -> tuple[list[Row], list[int]]:
@@ -159,9 +172,9 @@ async def remove_roll_ups(
     after: RollUpKey | None = None
     while True:
         removals = context.memory.state.roll_up_removals
-        now = await live_head(context, stream_id)
+        current_head = await live_head(context, stream_id)
         # If the stream was deleted and created again, its roll-ups are not those that the caller meant.
-        if now.recreated_from != head.recreated_from:
+        if current_head.recreated_from != head.recreated_from:
             raise StreamNotFound(stream_id)
         page = await context.read_applied(_stored_after, context.queries, stream_id, after, before_us)
         if not page:
@@ -169,7 +182,7 @@ async def remove_roll_ups(
         trimmed = await context.compute(_trim, page, before_us)
         if not dry_run and (trimmed.dropped or trimmed.rows):
             command = RemoveRollUps(
-                context.name, stream_id, now.visible_from, removals, trimmed.dropped, trimmed.rows
+                context.name, stream_id, current_head.visible_from, removals, trimmed.dropped, trimmed.rows
             )
             try:
                 await context.submit(command, stream_id, rows_bytes(trimmed.rows) + 20 * len(trimmed.dropped))

@@ -1,4 +1,18 @@
-"""Reads that scan the payloads of many events: time series, latest values, and searches in the metadata."""
+"""Reads that scan the payloads of many events: time series, latest values, and searches in the metadata.
+
+A scan runs on a reader thread. It gets a *view* (`ScanView`) with the changes that SQLite has not committed yet, and a
+*scope* with the streams that it may read. A field is *mended* if the owner's overrides take some of its readings out,
+and a *sieve* says which.
+
+A series is built in three layers:
+
+1. `_step` reads a range of time. It prefers the cached summaries, then a scan, and after a timeout a mere sample.
+2. `_history` joins the steps of a stream and of the earlier streams that it continues.
+3. `_measured` adds increases and time means.
+
+Sieves, increases and time means apply to one sensor. So if a series of an event type needs any of them, it is computed
+for each stream, and the results are combined (`_series_of_streams`).
+"""
 
 from __future__ import annotations
 
@@ -101,7 +115,7 @@ class LocalScans:
         # The chain begins with the stream itself, which is followed by the earlier streams that it continues.
         for name in index.chain(query.stream_id, partial(_allows, scope))[1:] if continued else ():
             # What the owner takes out of a chart is also taken out of the history that the chart shows.
-            sieve = own.combined(sieve) if (own := index.sieve(name, path)) else sieve
+            sieve = earlier_sieve.combined(sieve) if (earlier_sieve := index.sieve(name, path)) else sieve
             chain.append(HistoryPart(None, name, sieve))
         if self._context.leadership.feature_level < OVERRIDES_LEAVE_GAPS:
             chain = [
@@ -112,26 +126,26 @@ class LocalScans:
 
     async def _measured(self, history: History, query: SeriesQuery) -> Series:
         """Return the series with the requested increases and time means, which need the readings around it too."""
-        found = await history.series(query)
+        series = await history.series(query)
         context = self._context
-        if found.sampled or not (query.time_mean or (found.points and found.runs)) or found.span is None:
-            return found
-        after = await history.after(query, found.span.until_us)
-        before = await history.before(query, found, after)
-        if before.sampled or after.sampled:
-            return found._replace(sampled=True)
-        intervals = Intervals(found.span, query.points, query.every)
-        earlier = joined(before.runs.values())
-        later = joined(after.runs.values())
-        if query.increase and found.points and found.runs:
-            found = await context.compute(with_increases, found, intervals, earlier, later)
+        if series.sampled or not (query.time_mean or (series.points and series.runs)) or series.span is None:
+            return series
+        following = await history.after(query, series.span.until_us)
+        preceding = await history.before(query, series, following)
+        if preceding.sampled or following.sampled:
+            return series._replace(sampled=True)
+        intervals = Intervals(series.span, query.points, query.every)
+        earlier_run = joined(preceding.runs.values())
+        later_run = joined(following.runs.values())
+        if query.increase and series.points and series.runs:
+            series = await context.compute(with_increases, series, intervals, earlier_run, later_run)
         if query.time_mean:
             since_us, until_us = query.span(ALWAYS)
-            lasts_us = (each.last.clock_us for each in found.points.values())
+            lasts_us = (each.last.clock_us for each in series.points.values())
             now_us = max([context.clock_state().reading.epoch_us, *lasts_us])
             limits = Span(since_us, min(until_us, now_us))
-            found = await context.compute(with_time_means, found, intervals, earlier, later, limits)
-        return found._replace(runs={})
+            series = await context.compute(with_time_means, series, intervals, earlier_run, later_run, limits)
+        return series._replace(runs={})
 
     async def awaited_series(self, query: SeriesQuery, scope: Scope) -> Series:
         """Like `series`, but wait for the summaries instead of returning a sample, unless they cannot be built."""
@@ -161,14 +175,14 @@ class LocalScans:
 
     async def _series_of_streams(self, query: SeriesQuery, scope: Scope) -> Series:
         """Return the series of an event type, in which each stream is a sensor of its own."""
-        found = await (await self._history(query, scope)).series(
+        overview = await (await self._history(query, scope)).series(
             query._replace(increase=False, time_mean=False)
         )
-        if not found.points or found.span is None:
-            return found
+        if not overview.points or overview.span is None:
+            return overview
         if query.every is None:
-            query = query._replace(**found.span._asdict())
-        total = Total(found)
+            query = query._replace(**overview.span._asdict())
+        total = Total(overview)
         for history in await self._each_history(query, scope):
             await self._context.compute(total.add, await self._measured(history, query))
         return await self._context.compute(total.series)
@@ -178,20 +192,24 @@ class LocalScans:
         types = () if query.event_type is None else (query.event_type,)
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
         view = partial(scan_view, context, scope, selection, query.stream_id)
-        exact = await self._summaries.series(view, query, self._limiter.take)
-        if exact is not None and (exact.points or exact.roll_up_us or exact.ignored):
-            return exact
+        summarised = await self._summaries.series(view, query, self._limiter.take)
+        if summarised is not None and (summarised.points or summarised.roll_up_us or summarised.ignored):
+            return summarised
         async with self._limiter.take():
             try:
-                found = await context.reader.run(context.queries.series, view(), query)
+                scanned = await context.reader.run(context.queries.series, view(), query)
             except Timeout:
                 sample = query._replace(only_sample=True)
-                found = await context.reader.run(
+                scanned = await context.reader.run(
                     context.queries.series, view(), sample, min_timeout_ms=SERIES_STEP_MS
                 )
             # If the cached summaries show that the series is empty and the scan agrees, the result is exact. Do not
             # mark it as sampled.
-            return found if exact is None or found.points else found._replace(sampled=False, runs=exact.runs)
+            return (
+                scanned
+                if summarised is None or scanned.points
+                else scanned._replace(sampled=False, runs=summarised.runs)
+            )
 
     async def preceding(self, query: SeriesQuery, scope: Scope) -> Series:
         """Find the last value before the query's time range.
@@ -254,12 +272,12 @@ class LocalScans:
             wanted = Fields(path, states=field.kind == "text")
             query = SeriesQuery(field.type, stream.stream_id, wanted, field.epoch_us + 1, None, 1)
             try:
-                found = await self.preceding(query, scope)
+                preceding = await self.preceding(query, scope)
             except DatabaseCorrupt:
                 stream = replace(stream, incomplete="damaged")
-                found = NOTHING
-            stream = replace(stream, sampled=stream.sampled or found.sampled)
-            for time_us, _, value in (each.last for each in found.points.values()):
+                preceding = NOTHING
+            stream = replace(stream, sampled=stream.sampled or preceding.sampled)
+            for time_us, _, value in (each.last for each in preceding.points.values()):
                 usable = replace(
                     field, value=bool(value) if field.kind == "boolean" else value, epoch_us=time_us
                 )

@@ -3,6 +3,12 @@
 SQLite commits rarely, so reads get events up to position `base` from SQLite, and later events from the tail. The tail
 is never trimmed while a log entry is in flight. That entry may use an older view of SQLite, which lacks the events that
 would be trimmed.
+
+A *head* has a stream's first readable version and its last one. Deletions also reach SQLite late, and so do *cuts*,
+which remove a stream's oldest events. Until then the removed events are *hidden*: readers must filter them out.
+
+`apply` records each change of a log entry. Once SQLite has committed the change, `forget` drops it, and `trim` may then
+evict the stream's head. So a stream that is not in `heads` has no uncommitted events or deletions.
 """
 
 from __future__ import annotations
@@ -132,9 +138,7 @@ class StoreMemory:
         if len(self.heads) > HEADS_CACHED + self._pinned_heads:
             self.times_trimmed += 1
             self.heads = {
-                name: known
-                for name, known in self.heads.items()
-                if name in self.tail or name in self._deleted
+                name: head for name, head in self.heads.items() if name in self.tail or name in self._deleted
             }
             self._pinned_heads = len(self.heads)
 
@@ -191,7 +195,7 @@ class StoreMemory:
     def _set_heads(self, heads: Sequence[tuple[str, Head]]) -> None:
         if self.stream_changes is not None:
             for name, head in heads:
-                if (before := self.heads.get(name)) is None or before.live != head.live:
+                if (old_head := self.heads.get(name)) is None or old_head.live != head.live:
                     self.stream_changes[name] = head.live
             if len(self.stream_changes) > STREAM_CHANGES_REMEMBERED:
                 self.stream_changes = None

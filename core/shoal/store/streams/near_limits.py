@@ -2,6 +2,11 @@
 
 A stream comes near a limit in three ways: it gets events, it loses its first events, or time passes. The first two are
 looked up since the previous search. For the third, a search looks ahead, and is repeated when that time is over.
+
+A stream is *near* a limit if it may exceed it now, or once the events before the *horizon* have expired. The horizon
+lies a little after `before_us`, the time before which events have expired already. A near stream is *beyond* the limit
+if `_judge` finds enough events to remove now. `beyond` returns the latter, and remembers the former in a `_Known`. A
+search that ends early remembers nothing.
 """
 
 from __future__ import annotations
@@ -86,35 +91,37 @@ class NearLimits:
         basis = (*limits, memory, context.history(), memory.state.corrections)
         ahead_us = 1_000 * min(AHEAD_MS, (policy.max_age_ms or 0) // AHEAD_FRACTION)
         horizon_us = None if before_us is None else before_us + ahead_us
-        now = _Known(basis, horizon_us, memory.state.position, memory.deletes, [])
+        next_known = _Known(basis, horizon_us, memory.state.position, memory.deletes, [])
         # These are the streams to search. None stands for all that match the pattern.
         names = None
         known = self._known.get(policy.name)
         if known is not None and known.basis == basis and (before_us or 0) <= (known.horizon_us or 0):
             names = await self._possible(known)
             # The streams that are left out were checked only up to the earlier horizon, so it must not move.
-            now = now if names is None else now._replace(horizon_us=known.horizon_us)
+            next_known = next_known if names is None else next_known._replace(horizon_us=known.horizon_us)
         is_expired = None if before_us is None else expiry_test(before_us, context.clock_state())
         judge = partial(self._judge, policy, is_expired, least_of)
 
         def search(connection: Any, after: str) -> tuple[list[str], list[Beyond], str | None]:
-            near, through = context.queries.near_limits(connection, policy, now.horizon_us, names, after)
+            near, through = context.queries.near_limits(
+                connection, policy, next_known.horizon_us, names, after
+            )
             judged = [judge(connection, each) for each in near]
             return [each.stream_id for each in near], [*filter(None, judged)], through
 
-        found: list[Beyond] = []
+        wanted: list[Beyond] = []
         after = None if names == [] else ""
         while after is not None:
             near, beyond, after = await context.read_applied(search, after)
-            now.names.extend(near if len(now.names) <= MOST_STREAMS else ())
-            found += filter(is_wanted, beyond)
-            if len(found) > most:
-                return found
-        others = {each.name for each in memory.state.policies} - {policy.name}
-        self._known = {name: each for name, each in self._known.items() if name in others}
-        if sum(len(each.names) for each in (now, *self._known.values())) <= MOST_STREAMS:
-            self._known[policy.name] = now
-        return found
+            next_known.names.extend(near if len(next_known.names) <= MOST_STREAMS else ())
+            wanted += filter(is_wanted, beyond)
+            if len(wanted) > most:
+                return wanted
+        other_policies = {each.name for each in memory.state.policies} - {policy.name}
+        self._known = {name: each for name, each in self._known.items() if name in other_policies}
+        if sum(len(each.names) for each in (next_known, *self._known.values())) <= MOST_STREAMS:
+            self._known[policy.name] = next_known
+        return wanted
 
     async def _possible(self, known: _Known) -> list[str] | None:
         """Return the streams that were near a limit or have changed since, or None if too much has changed."""

@@ -1,4 +1,17 @@
-"""Scavenging removes a stream's oldest events. This module finds them, measures them and submits the commands."""
+"""Scavenging removes a stream's oldest events. This module finds them, measures them and submits the commands.
+
+`remove_before` narrows the range first. `wanted` is the version before which the caller wants events gone, `end` is
+what the subscriptions allow, and `stop` is what the call's limit allows. `_Removal` then takes these steps for each
+batch:
+
+1. It computes the roll-ups, if a policy asks for them.
+2. It writes the events to the stream's archives.
+3. It *announces* the loss, which records the events that subscriptions will never get.
+4. It submits the *cut*, the command that removes the events and stores their roll-ups.
+
+So no event goes before it is archived. The removal as a whole is not atomic: after an error, earlier batches stay
+removed.
+"""
 
 from __future__ import annotations
 
@@ -53,12 +66,12 @@ async def first_retained(context: StoreContext, stream_id: str, head: Head, befo
         rows, at = await context.read_applied(
             context.queries.stream_rows_within, stream_id, at, head.version, bounds, Span(before_us)
         )
-        found = first_recent(filterfalse(is_lost, rows), before_us, context.clock_state())
+        recent_version = first_recent(filterfalse(is_lost, rows), before_us, context.clock_state())
         for version in (row[VERSION] for row in rows if is_lost(row)):
-            if found is None or version < found:
+            if recent_version is None or version < recent_version:
                 gap = range(gap.start if gap and gap.stop == version else version, version + 1)
-        if found is not None:
-            return gap.start if gap and gap.stop == found else found
+        if recent_version is not None:
+            return gap.start if gap and gap.stop == recent_version else recent_version
         # Double the page size. It starts at one row, because the first row nearly always qualifies.
         count = min(2 * count, context.limits.page_events)
     return gap.start if gap and gap.stop > head.version else None
@@ -123,8 +136,8 @@ async def remove_before(
     holding = [] if how.ignore_holds else [each for each in unsettled if each.held < wanted]
     end = min([wanted, *(each.held for each in holding)])
     if how.require_snapshot and end > first:
-        found = await context.read_applied(context.queries.covering_snapshot, stream_id, head.version)
-        require_cover(stream_id, found, end)
+        snapshot = await context.read_applied(context.queries.covering_snapshot, stream_id, head.version)
+        require_cover(stream_id, snapshot, end)
     stop = end if how.limit is None else min(end, first + how.limit)
     archives = sorted(
         archives_of(context.memory.state.policies, stream_id).union(filter(None, [how.archive]))
@@ -199,13 +212,13 @@ class _Removal:
         deadline_ms = context.now_ms() + BATCHES_MS
         refusals = 0
         while self.first < end and (policy is None or policy in context.memory.state.policies):
-            before = self.first
+            batch_start = self.first
             try:
                 await self._remove_batch(end)
             except RollUpsOutdated:
                 await context.read_barrier(None)
                 self.first = min(end, (await self._current_head()).visible_from)
-            refusals = refusals + 1 if self.first == before else 0
+            refusals = refusals + 1 if self.first == batch_start else 0
             if refusals == rolling_up.ATTEMPTS:
                 raise RollUpsOutdated(self._stream_id)
             if limited and not refusals and context.now_ms() > deadline_ms:
@@ -350,7 +363,7 @@ async def _remove_range(
     size = 0
     at = start
     width = SCAN_LIMIT
-    found = Removable()
+    collected = Removable()
     while at < end:
         stop = min(end, at + width)
         part: Removable = await context.read_applied(context.queries.removable, stream_id, at, stop - 1)
@@ -358,14 +371,14 @@ async def _remove_range(
         if part.names_bytes > NAMES_BYTES and stop - at > 1:
             width = max(1, width // 8)
             continue
-        if found.names_bytes + part.names_bytes > NAMES_BYTES:
-            await _cut(context, stream_id, at, found, command)
-            found = Removable()
-        found = Removable(0, merge_removed((found.removed, part.removed)))
+        if collected.names_bytes + part.names_bytes > NAMES_BYTES:
+            await _cut(context, stream_id, at, collected, command)
+            collected = Removable()
+        collected = Removable(0, merge_removed((collected.removed, part.removed)))
         size = size + part.bytes
         at = stop
     if start < end:
-        await _cut(context, stream_id, end, found, command)
+        await _cut(context, stream_id, end, collected, command)
     return size
 
 

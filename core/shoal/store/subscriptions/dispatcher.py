@@ -4,6 +4,15 @@ A dispatcher exists only on the leader, and runs on the event loop. It holds the
 may have work, and keeps one timer for the earliest deadline. `Batches` reads events into the `Delivery`, under a lock,
 and `AckWriter` replicates its changes. Acks, timers and commands do not take that lock, so the state can change during
 any `await`. A reset replaces all three objects, and sets `is_replaced` in the old `Delivery`.
+
+A consumer gets events from `pull`, which returns one batch, or from `push`, which yields batches until it leaves. Both
+use `_take`, which alternates between `_lease` and `_wait`. Acks and nacks change the `Delivery` at once, and `_settle`
+then waits until they are replicated, unless the subscription has *lazy* acks, which are stored later.
+
+- A *keep-alive* is a request that a consumer holds open to show that its process is alive.
+- With the strategy `single`, only the *active* consumer gets events. `former` is the one that a caller last saw active,
+  which lets that consumer keep its turn under a new leader.
+- In an `ordered` subscription, a parked event *blocks* its stream, whose later events are parked too.
 """
 
 from __future__ import annotations
@@ -459,13 +468,15 @@ class Dispatcher:
         async with self._lock:  # The lock keeps a concurrent replay from leasing these events meanwhile.
             await self._load_blocked()
             delivery = self.delivery
-            busy = delivery.positions()
-            while found := await context.read_applied(
+            being_delivered = delivery.positions()
+            while parked := await context.read_applied(
                 context.queries.parked_in_range, self._name, after, through, REPLAY_ROWS
             ):
                 self._require_running()
                 streams = {
-                    position: stream_id for position, stream_id in found.items() if position not in busy
+                    position: stream_id
+                    for position, stream_id in parked.items()
+                    if position not in being_delivered
                 }
                 delivery.expect_skipped(streams)
                 command = Settle(
@@ -473,7 +484,7 @@ class Dispatcher:
                 )
                 await context.submit(command, self._name, COMMAND_BYTES + POSITION_BYTES * len(streams))
                 skipped = skipped + len(streams)
-                after = max(found)
+                after = max(parked)
         return skipped
 
     async def _settle(self, *, is_progress: bool = True) -> int:

@@ -1,4 +1,11 @@
-"""Reads the data for an export: the events up to a fixed position, and snapshots that replace removed events."""
+"""Reads the data for an export: the events up to a fixed position, and snapshots that replace removed events.
+
+Call `Export.start`, which fixes that position (`head`), and then iterate over `pages`. If a stream's oldest events were
+removed, its first event is preceded by a `Beginning`, which says so and carries the snapshot, if there is one.
+
+The store keeps changing meanwhile. A stream that is deleted is only noted in `deleted`. If the export finds that
+retention or scavenging has removed events from under it, it fails with Unavailable instead of leaving a gap.
+"""
 
 from __future__ import annotations
 
@@ -65,7 +72,7 @@ class Export:
         self.snapshots = 0
         """The number of snapshots so far that replace those removed events."""
         self.deleted = DeletedStreams()
-        """It is complete once `pages` has ended."""
+        """The streams that were deleted during the export. They are known only once `pages` has ended."""
         self._store = store
         self._selection = selection
         self._consistency = consistency
@@ -187,7 +194,8 @@ class Export:
     async def _covering_snapshot(self, first: Event, last: int) -> Snapshot | None:
         """Return the latest snapshot that includes all events before `first`, and none after version `last`.
 
-        That of a program comes first, so that an import learns that a program depends on the missing events.
+        A snapshot of a program's own state is preferred to one of the built-in aggregate, so that an import learns
+        that a program depends on the missing events.
         """
         store = self._store
         consistency = self._consistency
@@ -207,30 +215,35 @@ class Export:
 
     async def _compare_listings(self) -> None:
         """Examine the streams that are gone or have changed since the start. Both listings are sorted by id."""
-        versions: dict[str, int] = {}
+        current_versions: dict[str, int] = {}
         after: str | None = ""
         async with aclosing(self._listed_at_start.streams()) as streams:
-            async for before in streams:
-                while after is not None and after < before.stream_id:
+            async for at_start in streams:
+                while after is not None and after < at_start.stream_id:
                     page, after = await self._list(after)
-                    versions = {each.stream_id: each.version for each in page}
-                if before.stream_id in versions:
-                    await self._examine(before, versions[before.stream_id])
+                    current_versions = {each.stream_id: each.version for each in page}
+                if at_start.stream_id in current_versions:
+                    await self._examine(at_start, current_versions[at_start.stream_id])
                 else:
-                    self.deleted.add(before.stream_id)
+                    self.deleted.add(at_start.stream_id)
 
     async def _examine(self, before: StreamInfo, version: int) -> None:
-        """Note a stream that was deleted and begun again. Raises Unavailable if a removal has cut its export short."""
-        last = self._last_versions.get(before.stream_id) if self._whole_streams else None
-        missing = last + 1 if last is not None and last < before.version else None
-        if version == before.version and missing is None:
+        """Note a stream that was deleted and begun again. Raises Unavailable if a removal has cut its export short.
+
+        `before` is the stream as it was listed at the start, and `version` is its version now.
+        """
+        last_exported = self._last_versions.get(before.stream_id) if self._whole_streams else None
+        first_missing = (
+            last_exported + 1 if last_exported is not None and last_exported < before.version else None
+        )
+        if version == before.version and first_missing is None:
             return
         page = await self._first_page(before.stream_id)
         # Versions continue after a delete, so a stream that was begun again lacks its earlier ones.
         if page is None or (page.begins_at is None and any(e.version > before.version for e in page.events)):
             self.deleted.add(before.stream_id)
         # If the missing event is still there, it was left out only because it lies after `head`.
-        elif missing is not None and missing < (page.begins_at or 0):
+        elif first_missing is not None and first_missing < (page.begins_at or 0):
             raise _removed(before.stream_id)
 
 

@@ -1,4 +1,17 @@
-"""Appends the events of an export or archive to a store. A repeated import stores nothing twice."""
+"""Appends the events of an export or archive to a store. A repeated import stores nothing twice.
+
+Events keep their ids and times, but the store gives them its own versions and positions. Each item of the file takes
+these steps:
+
+1. A `Beginning` says at which version the file's events of a stream start. `_begin` checks that the store has the
+   earlier events, or that the file has a snapshot of them, which `_save` stores later.
+2. `_take` adds an event to the batch, which is grouped by stream.
+3. `_flush` appends the batch at once, and the node skips the events that it already has. If that fails because of one
+   stream, `_append_to` tries each stream alone, and `_without_known` looks for duplicates that the node did not accept
+   as such.
+
+A stream that cannot be imported is *refused*: its remaining events are left out, and those already appended stay.
+"""
 
 from __future__ import annotations
 
@@ -165,19 +178,21 @@ class Import:
         except StreamTombstoned as error:
             self._refuse(first, error.detail)
             return
-        known = page and await self._find(stream_id, first.event_id)
-        if page is None or (known and page.begins_at is None and page.events[0].version == known.version):
+        stored_first = page and await self._find(stream_id, first.event_id)
+        if page is None or (
+            stored_first and page.begins_at is None and page.events[0].version == stored_first.version
+        ):
             # The stream begins with `first` in this store, so the file must make up for any earlier events.
             reason = _why_uncovered(beginning) if first.version != recreated_from else None
-        elif known:
+        elif stored_first:
             # The import may go ahead: the store already has the events before `first`, or a snapshot of them.
             reason = None
-            if known.version != first.version:
+            if stored_first.version != first.version:
                 return
         else:
-            last = await self._store.streams.read_page(stream_id, page.version, 1)
-            held = page.version + 1 - page.events[0].version if page.begins_at is None else None
-            reason = _why_not_continued(last.events[-1], first, held, recreated_from)
+            last_page = await self._store.streams.read_page(stream_id, page.version, 1)
+            stored_count = page.version + 1 - page.events[0].version if page.begins_at is None else None
+            reason = _why_not_continued(last_page.events[-1], first, stored_count, recreated_from)
         if reason is None and snapshot is not None:
             self.awaiting_snapshot[stream_id] = snapshot
         elif reason is not None and self._require_snapshot:
@@ -264,9 +279,9 @@ class Import:
             return
         self.in_flight = False
         count = sum(map(len, batch.values()))
-        known = count if result.duplicate else result.skipped
-        self.stored += count - known
-        for appended in result.results if known else ():
+        duplicates = count if result.duplicate else result.skipped
+        self.stored += count - duplicates
+        for appended in result.results if duplicates else ():
             await self.duplicates.add(
                 self._store.streams, appended, [*map(as_new, batch[appended.stream_id])]
             )
@@ -277,12 +292,14 @@ class Import:
         This comparison ignores timestamps, whereas the node's own duplicate check does not.
         """
         stream_id = events[0].stream_id
-        found = await self._find(stream_id, error.event_id) or await self._find(stream_id, events[0].event_id)
-        page = found and await self._store.streams.read_page(stream_id, found.version, len(events))
-        stored = {event.event_id: _digest(event) for event in page.events} if page else {}
-        new = [event for event in events if event.event_id not in stored]
+        anchor = await self._find(stream_id, error.event_id) or await self._find(
+            stream_id, events[0].event_id
+        )
+        page = anchor and await self._store.streams.read_page(stream_id, anchor.version, len(events))
+        digests = {event.event_id: _digest(event) for event in page.events} if page else {}
+        new = [event for event in events if event.event_id not in digests]
         for event in events:
-            if event.event_id in stored and stored[event.event_id] != _digest(event):
+            if event.event_id in digests and digests[event.event_id] != _digest(event):
                 self._refuse(
                     event, f"the store has another event with the id {event.event_id!r}: use another store"
                 )
@@ -290,7 +307,8 @@ class Import:
         self.duplicates.readable += len(events) - len(new)
         if len(new) == len(events):
             new = events[await self._count_removed(events) :]
-        if len(new) == len(events):  # Only its id is left to tell a removed record that was sent again.
+        # A microcontroller's record may differ when it is sent again. Once removed, it is recognised by its id alone.
+        if len(new) == len(events):
             new = [each for each in events if each.event_id != error.event_id or not _is_device_record(each)]
             self.duplicates.removed += len(events) - len(new)
         if len(new) == len(events):

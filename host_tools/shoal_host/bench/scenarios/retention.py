@@ -43,7 +43,7 @@ async def rows(bench: Bench) -> list[Row]:
 
 
 def _cpu_ms(node: Node) -> float:
-    """Return the CPU time of the node's threads, which proc(5) has in nanoseconds only there."""
+    """Return the node's CPU time. It adds up the threads' `schedstat` files, because those count nanoseconds."""
     threads = Path(f"/proc/{node.pid}/task").glob("*/schedstat")
     return sum(int(each.read_bytes().split()[0]) for each in threads) / 1e6
 
@@ -60,18 +60,18 @@ async def _status_ms(node: Node) -> float:
 async def costs_ms(directory: str, streams: int) -> dict[str, float]:
     """Return the CPU time of each operation on a store with this many streams. Runs in a child process."""
     data_dir = Path(directory, "data")
-    found = {}
+    costs = {}
     readings = [shoal.NewEvent("taken", {"celsius": each}) for each in range(2)]
     async with shoal.open(data_dir=data_dir) as local:
         for first in range(0, streams, 200):
             names = (f"room-{each}" for each in range(first, min(streams, first + 200)))
             await asyncio.gather(*(local.streams.append(name, shoal.NO_STREAM, readings) for name in names))
     async with shoald(data_dir) as node, shoal.connect(node.url) as store:
-        found["without"] = min([await _status_ms(node) for _ in range(2)])
-        before = _cpu_ms(node)
+        costs["without"] = min([await _status_ms(node) for _ in range(2)])
+        began_ms = _cpu_ms(node)
         await store.retention.set("room-*", max_age_ms=_MONTH_MS, max_count=1_000, roll_up_ms=3_600_000)
-        found["set"] = _cpu_ms(node) - before
-        found["status"] = min([await _status_ms(node) for _ in range(2)])
+        costs["set"] = _cpu_ms(node) - began_ms
+        costs["status"] = min([await _status_ms(node) for _ in range(2)])
     async with shoal.open(data_dir=data_dir) as local:
         local.retention.stop_timer()
         await local.retention.enforce()
@@ -81,7 +81,7 @@ async def costs_ms(directory: str, streams: int) -> dict[str, float]:
             began_s = time.process_time()
             await local.retention.enforce()
             spent_s += time.process_time() - began_s
-    return found | {"round": spent_s * 1_000 / _ROUNDS}
+    return costs | {"round": spent_s * 1_000 / _ROUNDS}
 
 
 async def mqtt_rows(bench: Bench) -> list[Row]:
@@ -153,11 +153,11 @@ async def reading_ms(directory: str, readings: int, release: str | None) -> list
                 await (await session.put(f"{node.url}/v1/{path}", json=body)).read()
         async with asyncio.timeout(60):
             await poll(lambda: have(_SENSORS), 0.2)
-        before = [*map(_cpu_ms, nodes)]
+        began_ms = [*map(_cpu_ms, nodes)]
         for number in range(readings):
             send(f"room-{number % _SENSORS}", f'{{"temperature":{20 + number % 37 / 10}}}')
             await asyncio.sleep(1 / _READINGS_PER_S)
-        spent = [(_cpu_ms(node) - began) / readings for node, began in zip(nodes, before, strict=True)]
+        spent = [(_cpu_ms(node) - began) / readings for node, began in zip(nodes, began_ms, strict=True)]
         async with asyncio.timeout(60):
             await poll(lambda: have(_SENSORS + readings), 0.2)
         return spent

@@ -82,22 +82,24 @@ def invite(
     from shoal_host.local.service import SETTINGS
 
     load({"node_id": name, "listen": listen}, {}, None)  # checks both before anything is changed
-    source = click.get_current_context().get_parameter_source("url")
+    url_source = click.get_current_context().get_parameter_source("url")
     has_service = data_dir is None and is_root() and SETTINGS.exists()
     # Without URLs, the command uses the node on this machine. Its service takes precedence over SHOAL_URL.
-    if source is ParameterSource.DEFAULT or (source is ParameterSource.ENVIRONMENT and has_service):
+    if url_source is ParameterSource.DEFAULT or (url_source is ParameterSource.ENVIRONMENT and has_service):
         target = replace(target, urls=())
     board = None if data_dir is None and target.urls else find_board(data_dir)
-    own = None if board is None else board.data_dir / "shoal-ca"
+    board_ca_dir = None if board is None else board.data_dir / "shoal-ca"
     single = board is not None and first_member.is_single(board)
-    ca_dir = ca_dir or (own if own and (single or own.exists()) else Path("shoal-ca"))
+    ca_dir = ca_dir or (
+        board_ca_dir if board_ca_dir and (single or board_ca_dir.exists()) else Path("shoal-ca")
+    )
     if board is not None and single:
         question = (
             "Restart this node as a cluster of one? It keeps its events, tokens, address and certificate."
         )
         _confirm(question, yes=yes)
         first_member.become_cluster(board, ca_dir)
-    if single or ca_dir == own:
+    if single or ca_dir == board_ca_dir:
         note(
             f"keep a secret copy of {ca_dir} on another machine: no other board gets the authority's key, "
             "and you need it to replace this one"
@@ -138,9 +140,9 @@ def join(invitation: str, *, data_dir: Path | None, yes: bool, as_json: bool) ->
         if sys.stdin.isatty():
             note("paste the invitation, and press Enter")
         invitation = sys.stdin.readline(CHARS_MAX)
-    found = read_invitation(invitation)
-    report = Joiner(found, board).run(partial(_confirm, yes=yes))
-    print_result({"node_id": found.node_id, "report": report}, report, as_json=as_json)
+    decoded = read_invitation(invitation)
+    report = Joiner(decoded, board).run(partial(_confirm, yes=yes))
+    print_result({"node_id": decoded.node_id, "report": report}, report, as_json=as_json)
 
 
 def _confirm(question: str, *, yes: bool) -> None:
@@ -149,7 +151,7 @@ def _confirm(question: str, *, yes: bool) -> None:
 
 
 def _free_address() -> str:
-    """Prefer the port that firewalls know, which another invitation may be using."""
+    """Return the default address, which firewalls may allow. If it is in use, let the system choose a port."""
     from shoal_host.local.node import require_free
 
     with suppress(ConfigError):

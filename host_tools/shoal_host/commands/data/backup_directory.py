@@ -1,4 +1,13 @@
-"""The part of `shoal backup` that keeps a directory up to date over HTTP."""
+"""The part of `shoal backup` that keeps a directory up to date over HTTP.
+
+`Keeper` decides what to fetch, and `HttpSource` fetches it from a node. `keep_up` repeats this in *rounds*, and calls
+back into `_Rounds`: `_stored` when the directory is up to date, and `_ended` after every round, with its error if it
+failed. During a long round, a *beat* tells the nodes that the backup is still at work.
+
+If the command repeats, it outlasts an unavailable node, and after its first success also other errors of the node or
+the disk. A disk that is not mounted looks like an empty directory, so a file in the user's home remembers which
+directories have had backups.
+"""
 
 from __future__ import annotations
 
@@ -59,15 +68,15 @@ async def reported_damage(client: ClusterClient) -> str:
 
 async def download(client: ClusterClient, params: dict[str, str]) -> AsyncGenerator[bytes, None]:
     """Yield the pieces of a backup. Raises DatabaseCorrupt if the node has broken it off because of damage."""
-    end = b""
+    last_bytes = b""
     try:
         async with client.download("/v1/backup", params) as pieces:
             async for piece in pieces:
-                end = (end + piece)[-4096:]
+                last_bytes = (last_bytes + piece)[-4096:]
                 yield piece
     except (Timeout, Unreachable) as error:
         # A node that stops in order to repair itself cannot be asked any more, but its last line has the error.
-        _, has_error, problem = end.rpartition(b'\n{"error":')
+        _, has_error, problem = last_bytes.rpartition(b'\n{"error":')
         # The slice removes the closing brace and the line end.
         if damage := error_of(500, problem[:-2]).detail if has_error else await reported_damage(client):
             raise DatabaseCorrupt(f"the backup broke off, and nothing was kept: {damage}") from error
@@ -147,7 +156,10 @@ class _Rounds:
             self._worker.submit(self._worker.close)
 
     async def _beat(self) -> None:
-        """Keep the nodes from missing rounds while a long one advances, unless it only repeats a failed one."""
+        """Tell the nodes while data moves, so that they do not take a long round for an overdue backup.
+
+        Nothing is sent before the first success, or while a failed round is being repeated.
+        """
         while self._every_ms:
             self._has_moved = False
             await asyncio.sleep(BEAT_S)
@@ -191,11 +203,11 @@ class _Rounds:
         if isinstance(error, OSError) and error.errno in NO_SPACE:
             error.filename = str(path)  # a failed write does not say which disk is full
         # A wrong token or directory shows at the start, while somebody is still watching.
-        may_pass = isinstance(error, (ShoalError, OSError) if self._has_worked else Unavailable)
+        is_temporary = isinstance(error, (ShoalError, OSError) if self._has_worked else Unavailable)
         if error is None:
             if added or self._failure != "":
                 await asyncio.to_thread(_print, path, added, as_json=self._as_json)
-        elif not (self._every_ms and may_pass):
+        elif not (self._every_ms and is_temporary):
             await run_job(self._worker, self._directory.release)
             raise error
         elif self._failure != str(error):

@@ -1,4 +1,11 @@
-"""`shoal restore`: restores backup files to a new data directory, a card, a service or a log in JetStream."""
+"""`shoal restore`: restores backup files to a new data directory, a card, a service or a log in JetStream.
+
+There are two ways. `_restore_new` fills an empty directory or log. A restore *in place* replaces the data of a card or
+of this machine's service, and is done by `restore_in_place`.
+
+Both begin with `chosen_files`. Throughout, `later` is a folder of backups with changes that the restored files lack.
+Its events are not restored, but the command says how to get them.
+"""
 
 from __future__ import annotations
 
@@ -163,7 +170,7 @@ def restore(
 
     paths, later = chosen_files(files, until)
     folder = paths[0].resolve().parent
-    sealed = chosen_secrets(folder, (later or folder).resolve(), key_file)
+    sealed_secrets = chosen_secrets(folder, (later or folder).resolve(), key_file)
     # Otherwise take the last neighbouring folder whose history descends from the restored one.
     later = later or next((each.path for each in reversed(relatives_of(folder)[1])), None)
     if later and _has_forked(later, folder):
@@ -171,10 +178,10 @@ def restore(
     else:
         _note_later(later)
     if url is None:
-        restored = into_service(paths, later, sealed, root or Path("/"), yes=yes)
+        restored = into_service(paths, later, sealed_secrets, root or Path("/"), yes=yes)
     else:
         target = Target((url,), chosen_token(token, token_file), "main", ca_file)
-        restored = onto_card(paths, later, sealed, target, yes=yes, quiet=as_json)
+        restored = onto_card(paths, later, sealed_secrets, target, yes=yes, quiet=as_json)
     _report_in_place(restored, on_card=url is not None, as_json=as_json)
 
 

@@ -1,4 +1,11 @@
-"""The part of `shoal verify` that checks backup files, and reports the result."""
+"""The part of `shoal verify` that checks backup files, and reports the result.
+
+A restore takes a full backup, then the *increments*, each of which continues its *base*, and then any *rounds*, which
+hold log entries. The check has two stages: each file must match its digest, and `_verified` then checks the content of
+the full backup and its increments together. Rounds are only decoded and counted.
+
+Damage does not raise an error. It is collected in a `Verification`, named `found`, which also has the counts.
+"""
 
 from __future__ import annotations
 
@@ -51,8 +58,8 @@ def report_on_backups(paths: Sequence[Path], *, as_json: bool) -> None:
             files = {"file": str(paths[-1]), "signed": False, "kind": "backup", "files": [*map(str, paths)]}
             print_json({"ok": found.ok, **files, **counts, "problems": found.problems})
         elif found.ok:
-            held = ", ".join(f"{count} {name}" for name, count in counts.items())
-            click.echo(one_line(f"{' + '.join(map(str, paths))}: the backup is intact: {held}"))
+            contents = ", ".join(f"{count} {name}" for name, count in counts.items())
+            click.echo(one_line(f"{' + '.join(map(str, paths))}: the backup is intact: {contents}"))
         else:
             for problem in found.problems:
                 click.echo(one_line(f"{problem.where}: {problem.what}"))
@@ -93,12 +100,12 @@ def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool)
         if as_json:
             paths = [*(each.path for each in backups), *rounds]
             files = {"file": str(directory), "signed": False, "kind": "backup", "files": [*map(str, paths)]}
-            later = {"made_at": made_at, "rounds": len(rounds), "appended": appended}
-            print_json({"ok": found.ok, **files, **counts, **later, "problems": found.problems})
+            of_rounds = {"made_at": made_at, "rounds": len(rounds), "appended": appended}
+            print_json({"ok": found.ok, **files, **counts, **of_rounds, "problems": found.problems})
         elif found.ok:
-            held = ", ".join(f"{count} {name}" for name, count in counts.items())
-            held += f"; then {len(rounds)} rounds that append {appended} events" if rounds else ""
-            click.echo(one_line(f"{directory}: the backup is intact, as of {made_at}: {held}"))
+            contents = ", ".join(f"{count} {name}" for name, count in counts.items())
+            contents += f"; then {len(rounds)} rounds that append {appended} events" if rounds else ""
+            click.echo(one_line(f"{directory}: the backup is intact, as of {made_at}: {contents}"))
         else:
             for problem in found.problems:
                 click.echo(one_line(f"{problem.where}: {problem.what}"))

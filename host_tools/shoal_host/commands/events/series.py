@@ -1,4 +1,11 @@
-"""`shoal series`: prints a field over time, from events and roll-ups alike."""
+"""`shoal series`: prints a field over time, from events and roll-ups alike.
+
+Without --every, one series is read. With it, the range may have more intervals than a response can hold. So a coarse
+*overview* is read first, and `_in_parts` then reads the times in which that has points. Each part is read with a margin
+on both sides, whose points are dropped.
+
+A node may answer with a sample while it summarises a long series. `_exact` repeats each read until it is exact.
+"""
 
 from __future__ import annotations
 
@@ -144,15 +151,17 @@ async def _in_parts(read: _Read, overview: Series, asked: Span, every: Every) ->
     whole = replace(overview, points=[], interval_us=every.length_us, rolled_up_until=None, roll_up_us=None)
     # Everything before `next_us` has been read. Each part begins and ends at the boundary of an interval.
     next_us = EARLIEST_US
-    for rough in overview.points:
-        while next_us < min(rough.epoch_us + overview.interval_us, asked.until_us + 1):
-            first_us = every.around(max(next_us, rough.epoch_us)).since_us
+    for overview_point in overview.points:
+        while next_us < min(overview_point.epoch_us + overview.interval_us, asked.until_us + 1):
+            first_us = every.around(max(next_us, overview_point.epoch_us)).since_us
             next_us = every.around(min(first_us + PART_INTERVALS * every.length_us, LATEST_US)).until_us + 1
-            before, after = (
+            left_margin, right_margin = (
                 every.around(max(first_us - MARGIN_US, EARLIEST_US)),
                 every.around(min(next_us + MARGIN_US, LATEST_US)),
             )
-            part = await read(Span(max(asked.since_us, before.since_us), min(asked.until_us, after.until_us)))
+            part = await read(
+                Span(max(asked.since_us, left_margin.since_us), min(asked.until_us, right_margin.until_us))
+            )
             whole.points.extend(each for each in part.points if first_us <= each.epoch_us < next_us)
             if part.rolled_up_until is not None:
                 whole = replace(whole, rolled_up_until=part.rolled_up_until, roll_up_us=part.roll_up_us)

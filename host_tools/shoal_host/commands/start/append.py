@@ -1,4 +1,14 @@
-"""`shoal append`: one event from the command line, or many from a file or standard input."""
+"""`shoal append`: one event from the command line, or many from a file or standard input.
+
+A single event is appended directly. Many events take these steps:
+
+1. The options are checked, and become a `_Source`.
+2. `_checked_file` may read a file in advance, to warn or ask before anything is stored.
+3. `_Source.read` parses the input into *records*, which are events with their line numbers.
+4. `_in_batches` groups them. To deduplicate, it derives their ids from their content, so that the node recognises
+   events that are sent again.
+5. `BatchAppender` sends the batches, and `_show` prints its counts (`Tally`) and the parser's remarks (`Report`).
+"""
 
 from __future__ import annotations
 
@@ -181,8 +191,8 @@ def append(
     if file is None and data != "-" and (event_type != "-" or data is not None):
         _refuse_options_for_files(are_given=bool(file_format or table or growing) or deduplicate is not None)
         event = event_of(common)(os.fsencode(_require_data(data)), "DATA")
-        one = partial(_append_one, stream_id, expected_version, event, Appender(reuses_ids=reuses_ids))
-        _show(with_store(target, one), report, as_json=as_json)
+        append_one = partial(_append_one, stream_id, expected_version, event, Appender(reuses_ids=reuses_ids))
+        _show(with_store(target, append_one), report, as_json=as_json)
         return
     _check_many(occurred_at, file, data)
     form = file_format or _guess_format(file, table)
@@ -192,11 +202,11 @@ def append(
     source = _Source(stream_id, file, form, table, common, growing)
     source, warnings = _checked_file(target, source, once=once, asks=not yes and can_ask())
     hints = file is None and file_format is None and event_type != "-" and not as_json
-    appends = BatchAppender(target, expected_version, table, is_idempotent=once, reuses_ids=reuses_ids)
+    batch_appender = BatchAppender(target, expected_version, table, is_idempotent=once, reuses_ids=reuses_ids)
     with warning_of(warnings, as_json=as_json), ProgressBar("appending") as work:
         streams, has_more = source.read(report, work, hints=hints)
-        appends.run(_in_batches(streams, batch, has_more, once=once), work)
-    _show(appends.tally, report, as_json=as_json, of_many_streams=source.has_many_streams)
+        batch_appender.run(_in_batches(streams, batch, has_more, once=once), work)
+    _show(batch_appender.tally, report, as_json=as_json, of_many_streams=source.has_many_streams)
 
 
 class _Source(NamedTuple):
@@ -348,14 +358,14 @@ def _begins_with_object(file: BinaryIO) -> bool:
 
 def _checked_table(form: str, table: TableOptions | None, common: NewEvent) -> TableOptions | None:
     """Return the options for columns, which JSON may lack. Raises click.UsageError if one does not suit the format."""
-    whole = common.event_type == "-"
+    has_own_types = common.event_type == "-"
     if common.event_id is not None:
         raise click.UsageError(
             "--event-id is for one event: put ids into the lines (TYPE -), or let --deduplicate generate them"
         )
     if form in _TABLES:
         table = table or TableOptions()
-        if whole != (table.type_column is not None):
+        if has_own_types != (table.type_column is not None):
             raise click.UsageError(
                 "pass either one TYPE for all events, or - as TYPE together with --type-column"
             )
@@ -364,11 +374,11 @@ def _checked_table(form: str, table: TableOptions | None, common: NewEvent) -> T
         raise click.UsageError(
             "of the options for columns, JSON takes only those for times; for a table, add --format csv"
         )
-    if table is not None and whole:
+    if table is not None and has_own_types:
         raise click.UsageError(
             "with - as TYPE, each line has its time in occurred_at: give a TYPE, or no --time-column"
         )
-    if whole and (common.metadata or common.tags):
+    if has_own_types and (common.metadata or common.tags):
         raise click.UsageError(
             "with - as TYPE, each line is a whole event: put ids into the lines, and also metadata and tags"
         )

@@ -1,4 +1,16 @@
-"""Appends many events in batches as they arrive, and reports errors with their line numbers."""
+"""Appends many events in batches as they arrive, and reports errors with their line numbers.
+
+`batches` groups the records, `BatchAppender` sends one batch at a time through an `Appender`, and `Tally` counts the
+results. Each append is atomic, but the import as a whole is not, so an error says how far it came.
+
+An import is *idempotent* if its event ids are derived from the content. There are two kinds of such ids:
+
+- A *chained* id depends on the event and on all events before it. The records arrive with these.
+- A *row id* (`RowIds`) depends on the row's time and content, so it also recognises rows in files that overlap.
+
+Rows with a time column get row ids. A stream may already have them under chained ids, from an older release, so
+`_skip_earlier_imports` first tries those, until it meets a new row.
+"""
 
 from __future__ import annotations
 
@@ -37,16 +49,16 @@ _BATCH_BYTES: Final = 1024 * 1024
 def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool]) -> Iterator[list[Record]]:
     """Yield batches of at most `size` records. A batch is yielded early if the next line has not arrived yet."""
     batch: list[Record] = []
-    held = 0
+    batch_bytes = 0
     for record in records:
         if record.is_units:
             continue
         batch.append(record)
-        held += len(record.event.data)
-        if len(batch) >= size or held >= _BATCH_BYTES or not (record.has_next or has_more()):
+        batch_bytes += len(record.event.data)
+        if len(batch) >= size or batch_bytes >= _BATCH_BYTES or not (record.has_next or has_more()):
             yield batch
             batch = []
-            held = 0
+            batch_bytes = 0
     if batch:
         yield batch
 
@@ -182,7 +194,7 @@ class BatchAppender:
         if self._row_ids is None:
             await self._append(store, batch)
             return
-        before = self.tally.count
+        counted_before = self.tally.count
         if self._may_be_chained:
             try:
                 await self._skip_earlier_imports(store, batch)
@@ -192,7 +204,7 @@ class BatchAppender:
         events = await self._row_ids.with_ids(store.streams, [record.event for record in batch])
         with_ids = [Record(record.line, event) for record, event in zip(batch, events, strict=True)]
         # Leave out the leading rows that `_skip_earlier_imports` has already counted.
-        if rest := with_ids[self.tally.count - before :]:
+        if rest := with_ids[self.tally.count - counted_before :]:
             await self._append(store, rest)
 
     async def _skip_earlier_imports(self, store: Store, batch: list[Record]) -> None:

@@ -1,4 +1,12 @@
-"""Finds the problems in a `Survey`, and what it has left unchecked."""
+"""Finds the problems in a `Survey`, and what it has left unchecked.
+
+A `Survey` has the answers that `shoal status` has collected: each node's view of the cluster (`responses`), each node's
+`health`, and further `parts`, such as the store's alarms. In the last two, a failed request has its ShoalError in place
+of the JSON object, so `isinstance(answer, dict)` means that it succeeded.
+
+Several answers may show the same problem. `find_problems` takes the cluster's findings first, then what the nodes'
+health adds to them (`_of_nodes`), and then those of the chosen store (`_of_store`).
+"""
 
 from __future__ import annotations
 
@@ -133,14 +141,14 @@ def _of_nodes(
     survey: Survey, reported: Mapping[str, list[Finding]], known: Sequence[Finding]
 ) -> Iterator[Finding]:
     """Yield the nodes' findings that are not `known` of the cluster. In a cluster, each names its nodes."""
-    full = {each.subject for each in known if each.kind == "disk-full"}
+    full_nodes = {each.subject for each in known if each.kind == "disk-full"}
     # The views of all nodes say more about the cluster than that of one.
     covered = cluster_findings.KINDS | {each.kind for each in known}
     # This maps the text of a finding to the finding, and to the nodes that report it.
     reporters: dict[str, tuple[Finding, list[str]]] = {}
     for name, findings in reported.items():
         for each in findings:
-            if each.kind in covered or _is_of_store(each) or (each.kind == "disk-low" and name in full):
+            if each.kind in covered or _is_of_store(each) or (each.kind == "disk-low" and name in full_nodes):
                 continue
             # On JetStream, the cluster's status quotes the error of NATS.
             if not any(each.what in other.remedy for other in known):
@@ -158,23 +166,26 @@ def _of_store(survey: Survey, reported: Sequence[Finding]) -> Iterator[Finding]:
     store = survey.store
     retention = survey.parts["retention"]
     has_plans = isinstance(retention, dict) and retention["complete"]
-    current = [each for each in reported if not (has_plans and each.kind.startswith("retention-"))]
-    yield from (each for each in current if _is_of_store(each) and each.data["store"] == store)
+    from_health = [each for each in reported if not (has_plans and each.kind.startswith("retention-"))]
+    yield from (each for each in from_health if _is_of_store(each) and each.data["store"] == store)
     plans = retention["plans"] if isinstance(retention, dict) else {}
-    more = [each for _, plan in sorted(plans.items()) if isinstance(plan, dict) for each in in_plan(plan)]
-    leader = survey.health.get(best_view(reported_views(survey.responses))["leader"])
-    if not (isinstance(leader, dict) and "findings" in leader):
-        more = one_per_cause([*more, *_in_lists(survey)])
-        more = [*map(in_cluster, more)] if len(survey.asked["members"]) > 1 else more
-    said = {key for each in current for key in (each.what, each.cause)}
-    for each in more:
-        if said.isdisjoint((each.what, each.cause)):
-            said.add(each.cause)
+    derived = [each for _, plan in sorted(plans.items()) if isinstance(plan, dict) for each in in_plan(plan)]
+    leader_health = survey.health.get(best_view(reported_views(survey.responses))["leader"])
+    if not (isinstance(leader_health, dict) and "findings" in leader_health):
+        derived = one_per_cause([*derived, *_in_lists(survey)])
+        derived = [*map(in_cluster, derived)] if len(survey.asked["members"]) > 1 else derived
+    covered = {key for each in from_health for key in (each.what, each.cause)}
+    for each in derived:
+        if covered.isdisjoint((each.what, each.cause)):
+            covered.add(each.cause)
             yield replace(each, remedy=each.remedy or f"see {command(store, 'retention', 'list')}")
 
 
 def _in_lists(survey: Survey) -> Iterator[Finding]:
-    """Apply the leader's rules here, if it runs an earlier release or if only other nodes can reach it."""
+    """Derive findings from the lists of connectors, alarms and subscriptions.
+
+    The leader's health normally has these. It does not if the leader runs an earlier release or cannot be reached.
+    """
     store = survey.store
     for noun in ("input", "output"):
         for each in listed(survey, f"{noun}s") or ():
