@@ -1,8 +1,4 @@
-"""Runs the user's application alongside the client, and installs application updates. `main.py` calls `run`.
-
-A new version runs on trial. It is confirmed once it has run for a while or wants to sleep, if it has not crashed and a
-node has acknowledged an event of this boot (`log.mark > inherited`).
-"""
+"""Runs the user's application alongside the client, and installs application updates. `main.py` calls `run`."""
 
 import asyncio
 import gc

@@ -1,9 +1,4 @@
-"""The device's client: it sends signed requests to whichever node responds.
-
-`attempt` finds a node, `push` sends the records after `log.mark` (the last acknowledged one), and `exchange` makes one
-request. In `attempt`, `places` has URLs up to index `known`, discovery addresses up to `searched`, and then the failed
-URLs again, for a DNS lookup.
-"""
+"""The device's client: it sends signed requests to whichever node responds."""
 
 import asyncio
 import json
