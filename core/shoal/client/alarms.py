@@ -1,8 +1,8 @@
 """The alarms of a remote store.
 
 A node of an earlier release refuses a newer option without saying that it needs an update. The `except` blocks
-recognise such a refusal, and repeat the check for that option with a feature level that is too low, such as `HEARTBEATS
-- 1`. If the request uses the option, that check raises the error that tells the user to update.
+recognise such a refusal, and repeat the check for that option with a feature level that is too low.
+If the request uses the option, that check raises the error that tells the user to update.
 """
 
 from __future__ import annotations

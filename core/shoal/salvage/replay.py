@@ -336,9 +336,8 @@ class Replayer:
         if isinstance(command, RollUpAndCut | RemoveRollUps) and not self._start.meta_current:
             command = replace(command, removals=state.roll_up_removals)
         if isinstance(command, RollUpAndCut):
-            if (
-                command.stream_id in self._doubted
-            ):  # Its versions may have moved, so it would cut too few events.
+            # A doubted stream's versions may have moved, so the command would cut too few events.
+            if command.stream_id in self._doubted:
                 raise RollUpsOutdated(command.stream_id)
             if not (self._start.meta_current or self._interval_of(command.stream_id)):  # Its policy is lost.
                 roll_ups = change_of(
@@ -388,9 +387,8 @@ class Replayer:
     def _expect(self, stream_id: str, expected: int) -> int:
         """Return the version to expect. If the sender had seen versions that are lost, add their placeholders first."""
         head = self._view.head(stream_id) or Head(-1)
-        if (
-            expected > head.version and not self._start.heads_known
-        ):  # the sender saw more than the stream's row
+        # The sender may have seen more events than the stream's row shows.
+        if expected > head.version and not self._start.heads_known:
             self._evidence.execute("UPDATE stream SET certain = 0 WHERE name = ?", (stream_id,))
         certain = not self._shifted and self._knows_head(stream_id)
         if certain and stream_id not in self._doubted:

@@ -403,9 +403,8 @@ class Streams:
             "SELECT chain FROM candidate WHERE stream = ? AND version = ? AND chain NOT NULL ORDER BY source"
         )
         chain = self._one(sql, stream.number, last)
-        if (
-            not deletions and chain is not None and self._evidence.is_whole("deletion")
-        ):  # deleted at feature level 1
+        # A delete at feature level 1 leaves no record.
+        if not deletions and chain is not None and self._evidence.is_whole("deletion"):
             return chain, Deletion(_NEVER, _NEVER, 0)
         if last == stream.version:
             return chain or GENESIS, Deletion(_NEVER, _NEVER, 0)

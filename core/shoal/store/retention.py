@@ -603,9 +603,8 @@ class LocalRetention(Retention):
                     continue
             chosen = await self._due(policy, before_us, 2)
             async for stream_id, surplus, _ in self._surpluses(policy, before_us, chosen, skip_damaged=True):
-                if (
-                    policy not in self._context.memory.state.policies
-                ):  # A round over many streams takes minutes.
+                # A round over many streams takes minutes.
+                if policy not in self._context.memory.state.policies:
                     break
                 events = surplus.end - surplus.first
                 least = _least_of(surplus.version + 1 - surplus.first)

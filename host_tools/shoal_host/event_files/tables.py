@@ -120,9 +120,8 @@ def _open(
     header = next(rows, None)
     if header is None:
         return [], iter(())
-    if (
-        tuple(header.cells[: len(OWN_COLUMNS)]) == OWN_COLUMNS
-    ):  # the table was written by `shoal read` or `shoal export`
+    # Such a table was written by `shoal read` or `shoal export`.
+    if tuple(header.cells[: len(OWN_COLUMNS)]) == OWN_COLUMNS:
         header = _unescape_row(header)
         rows = map(_unescape_row, rows)
         if LOST_COLUMN in header.cells:

@@ -165,9 +165,8 @@ def plan_install(system: System, installation: Installation, listen: str | None)
         require_free(config.listen)
 
     steps = []
-    if (
-        not settings_file.parent.is_dir()
-    ):  # Do this first: systemd-sysusers needs /etc, which may not exist yet.
+    # Do this first: systemd-sysusers needs /etc, which may not exist yet.
+    if not settings_file.parent.is_dir():
         steps.append(
             Step(f"create {settings_file.parent}", partial(settings_file.parent.mkdir, parents=True))
         )
@@ -380,9 +379,8 @@ def _unit(name: str, installation: Installation, config: Config) -> str:
     client_variables += [f"SHOAL_STORE={store.name}" for store in config.stores[:1]]
     ca_dir = config.tls_dir
     certificate = config.http.tls_cert
-    if (
-        certificate and ca_dir and ca_dir.name == MEMBER_DIR
-    ):  # The node may have kept its certificate for HTTPS.
+    # The node may have kept its certificate for HTTPS.
+    if certificate and ca_dir and ca_dir.name == MEMBER_DIR:
         ca_dir = certificate.parent if (DATA_DIR / certificate.with_name("ca.pem")).exists() else None
     if ca_dir:
         client_variables.append(f"SHOAL_CA_FILE={DATA_DIR / ca_dir / 'ca.pem'}")

@@ -319,9 +319,8 @@ def _read(
         limit = high + 1 - low if limit is None else min(limit, high + 1 - low)
     if limit is not None and limit <= 0:
         return []
-    if (
-        limit is None
-    ):  # A forward read of everything would warn of the removal for which this raises an error.
+    # A forward read of everything would warn of the removal for which this raises an error.
+    if limit is None:
         events = store.streams.read(stream, None, None, "backward")[:: 1 if desc else -1]
     else:
         events = store.streams.read(stream, start, limit, "backward" if desc else "forward")

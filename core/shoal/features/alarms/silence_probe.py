@@ -130,9 +130,8 @@ class SilenceProbe(EventProbe[SilentCondition]):
             self.warning = f"no stream matches {short(pattern)}"
             if self._unmatched_since_ms is None:
                 self._unmatched_since_ms = began_ms
-        elif (
-            has_counted_event or self._unmatched_since_ms is None
-        ):  # a stream with only a crash does not end the wait
+        # A stream with only a crash does not end the wait.
+        elif has_counted_event or self._unmatched_since_ms is None:
             self._unmatched_since_ms = None
             if pattern not in versions:
                 self._observe_now(pattern, "matches streams now", holds=False)

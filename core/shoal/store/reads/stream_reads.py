@@ -67,15 +67,13 @@ async def read_rows(
     # A stream is read by versions, so the two positions are not used.
     bounds = Bounds(0, 0, "backward" if backward else "forward", count, page_bytes, until_damage)
     memory = context.memory
-    if (
-        stream_id not in memory.heads
-    ):  # Then all its events are in SQLite, and one job reads them with the head.
+    # A stream that is not in memory has all its events in SQLite, and one job reads them with the head.
+    if stream_id not in memory.heads:
         times_trimmed = memory.times_trimmed
         rows, stored_head = await context.reader.run(context.queries.head_and_rows, stream_id, start, bounds)
         memory.cache_head_from_read(stream_id, stored_head, times_trimmed)
-        if (
-            context.memory.heads.get(stream_id, stored_head) == stored_head
-        ):  # Otherwise the stream has changed meanwhile.
+        # The rows are of no use if the stream has changed meanwhile.
+        if context.memory.heads.get(stream_id, stored_head) == stored_head:
             return require_live(stream_id, stored_head), rows
     head = await live_head(context, stream_id)
     low, high = head.versions_from(start, backward=backward)
