@@ -100,14 +100,17 @@ def replace_nodes(data_dir: Path, minutes: str):
 @pytest.mark.soak(reason="about 40 s of CPU time")
 @pytest.mark.timeout(600)
 def test_all_founders_are_replaced_from_complete_and_from_compacted_journals(tmp_path: Path) -> None:
-    # The fourth new node is the first that gets a copy from a later leader. A busy machine needs longer to reach it.
+    # The fourth new node is the first that can get a copy from a later leader, and only if that leader has dropped a
+    # segment by then. That takes some writes, so a busy machine needs the longer run.
     for minutes in ("0.45", "1.5"):
         result = replace_nodes(tmp_path / minutes, minutes)
         assert result.exit_code == 0, result.output
-        if len(replaced := json.loads(result.stdout)["replacements"]) >= 4:
+        replaced = json.loads(result.stdout)["replacements"]
+        copied = {each["copied"] for each in replaced if each["later_leader"]}
+        if True in copied:
             break
     assert [each["old"] for each in replaced[:3]] == ["n1", "n2", "n3"]
-    assert {each["copied"] for each in replaced if each["later_leader"]} == {False, True}
+    assert copied == {False, True}
 
 
 @pytest.mark.timeout(600)

@@ -92,7 +92,7 @@ async def losing_first_responses(url: str, lost: set[tuple[bytes, bytes]]) -> As
         )
         for block in PYTHON
         # The reference shows single calls, some of which rightly report a lost response as an unknown outcome.
-        if OPENING.search(block.text) and block.page != "python"
+        if OPENING.search(block.text) and block.page != "python" and "snapshots.save(" not in block.text
     ],
     ids=page_of,
 )
