@@ -10,8 +10,12 @@ that the damaged file shows, but whose entries are lost. A *cut* removes a strea
 - The replay is *shifted* once entries are missing, or if its start is not exact. Later events may then get other
   versions and positions than they had, and are reported as unverified.
 - An append is *doubted* if it is stored now, but may originally have been refused.
-- A lost version is *vacated* if a first replay has removed it, and its guessed position was then given to `$lost`. It
-  has no row in the second replay.
+- A lost version is *vacated* if a replay has removed it. Its position was only a guess, and may have been that of
+  another lost event. So that position goes to `$lost`, the stream for placeholders of unknown streams, and the file is
+  written and replayed a second time, without a row for that version.
+
+Some queries read the scratch database `Evidence`. There, `kept` lists the events of the new store, and its `candidate`
+is NULL for a lost one. `by_id` is what remains of the index of event ids.
 
 For example, entries are missing, and the next append expects version 7 of a stream that ends at 5. Its sender must have
 seen versions 6 and 7, so they get placeholders, and the append is stored.
@@ -85,7 +89,7 @@ class Start(msgspec.Struct, frozen=True):
     - It probably also has those up to `probably`, in which case they change nothing when they are applied again.
     - `heads_known` says that the last version of every stream is known.
     - `exact` says that the next event gets its original position.
-    - `meta_current` says that the meta table had the policies and counters that the next entry met.
+    - `meta_current` says that the meta table has the policies and counters as they were after entry `after`.
     """
 
     after: int
@@ -162,7 +166,8 @@ class Replayer:
         """The streams that the replay has not rolled up as far as the damaged store may have."""
         self._shifted = not start.exact
         """Whether entries were skipped, so that later events may not get their original versions and positions."""
-        # If a whole table of streams does not add up to the last position, any of its pages may be outdated.
+        # The table of streams looks undamaged, but its versions add up to less than the last position. So one of its
+        # pages is outdated, and it may be any.
         self._heads_mislead = not start.heads_known and evidence.is_whole("stream")
 
     def replay(
@@ -247,7 +252,8 @@ class Replayer:
                 for sql in ("SELECT name FROM type", "SELECT name FROM tag")
             )
             removed = Removed(store.state.position, types, tags)
-            if before > version:  # A cut leaves an event, so a later one is lost.
+            # A cut always keeps the last event. If it removes all known ones, a later one must be lost.
+            if before > version:
                 self._lose(stream_id, 1)
                 version += 1
         new_head = Head(version, before, deletion=Deletion(0, 0, before, recreated_from, 0))
@@ -256,7 +262,7 @@ class Replayer:
         store.connection.execute(sql, (stream_id, recreated_from))
 
     def _cut(self, change: StreamCut) -> None:
-        """Apply a cut. A store takes the hash that it continues from the last removed row, which may be vacated."""
+        """Apply a cut. The hash chain continues from the last removed row, or an earlier one if that is vacated."""
         store = self._store
         head = change.head
         store.flush()
@@ -266,10 +272,12 @@ class Replayer:
             "SELECT version, chain FROM deletion WHERE stream = ?1 ORDER BY version DESC LIMIT 1",
             (number, head.visible_from),
         ).get or (-1, GENESIS)
-        if version < head.visible_from - 1:  # The store forgets parked events only up to a row that it finds.
+        is_vacated = version < head.visible_from - 1
+        if is_vacated:
+            # The store forgets parked events only up to a row that it finds.
             store.apply([replace(change, head=replace(head, visible_from=version + 1))], store.state)
         store.apply([change], store.state)
-        if version < head.visible_from - 1 and head.deletion is not None:
+        if is_vacated and head.deletion is not None:
             save_deletion(store.connection, number, head.visible_from - 1, last_hash, head.deletion)
 
     def _skip(self, first: int, last: int) -> None:
@@ -380,8 +388,9 @@ class Replayer:
                 command, expected_version=self._expect(command.stream_id, command.expected_version)
             )
         if isinstance(command, CutStream):
+            # This only adds the placeholders of lost versions that the cut refers to.
             self._expect(command.stream_id, command.before_version)
-        # Its positions may now be those of other events. Without it, events are only delivered again.
+        # After a shift, a subscription's command may name the wrong events. Dropping it only causes redeliveries.
         return None if self._shifted and isinstance(command, Settle | ResetSubscription) else command
 
     def _expect(self, stream_id: str, expected: int) -> int:
@@ -400,7 +409,8 @@ class Replayer:
         if certain or head.tombstoned or not 0 < expected - head.version <= _GAP_VERSIONS:
             return expected
         # The stream's row may be outdated, so the append may have been acknowledged, and is stored.
-        if not self._shifted:  # their positions already have placeholders in `$lost`
+        if not self._shifted:
+            # The positions of the missing versions already have placeholders in `$lost`.
             return ANY_VERSION
         self._lose(stream_id, expected - head.version)
         return expected

@@ -1,4 +1,8 @@
-"""Queries for the heads of streams, for their ids, and for one stream's events by version."""
+"""Queries for the heads of streams, for their ids, and for one stream's events by version.
+
+`@reads` declares a query's *extent*: the events on which its result depends. A damaged store uses that to refuse only
+the affected reads. The extent is computed from the result, which is None if the query failed, and the arguments.
+"""
 
 from __future__ import annotations
 
@@ -156,16 +160,17 @@ def stream_rows_within(
     bounds = bounds._replace(high=min(bounds.high, start)) if backward else bounds._replace(low=start)
 
     # The time index works with positions, and the stream's index with versions, so each part is translated.
-    def after(position: int) -> int:
+    def next_version(position: int) -> int:
         return version_after(connection, stream_id, position) or 0
 
     def read(part: Bounds) -> tuple[list[Row], int]:
-        first, last = max(low, after(part.low - 1)), min(high, after(part.high) - 1)
+        first, last = max(low, next_version(part.low - 1)), min(high, next_version(part.high) - 1)
         rows, full = _stream_rows(connection, stream_id, first, last, part, span)
         if full or len(rows) == part.limit:
             return rows, rows[-1][POSITION]
         return rows, part.low if backward else part.high
 
+    # `reached` is the last position that the search has covered.
     rows, reached = read_within(connection, span, bounds, read)
     if has_placeholders(connection):
         part = bounds.through(reached)
@@ -175,7 +180,8 @@ def stream_rows_within(
         )
     if not backward and reached >= bounds.high:
         return rows, None
-    following = after(reached - 1) - 1 if backward else after(reached)
+    # The next page begins with the nearest version beyond `reached`, in the direction of the read.
+    following = next_version(reached - 1) - 1 if backward else next_version(reached)
     return rows, following if low <= following <= high else None
 
 
@@ -183,7 +189,10 @@ def stream_rows_within(
 def joined_payloads(
     connection: apsw.Connection, stream_id: str, low: int, high: int, span: Span | None
 ) -> list[bytes] | None:
-    """Return the JSON payloads of versions `low` to `high`, as `shoal.store.common.ports.Queries` describes.
+    """Return the JSON payloads of versions `low` to `high`.
+
+    An event of another content type, or outside `span`, gives `null`. The whole result is None if any event is missing,
+    lost, large or in CBOR, and the caller must then read the rows.
 
     The query returns a single row, so SQLite does all the work in one call, with the GIL released.
     """

@@ -8,7 +8,8 @@ The input calls `subscribe`, then `catch_up` to empty the session's queue, then 
 one there, so that an old value never follows a newer one.
 
 A fetch falls back to a *replay*, which subscribes again on the input's own connection, in two cases. Either there is no
-second connection, or the retained messages are few and only their QoS, which a replay shows, can prove them old.
+second connection, or the retained messages are few. A replay is then harmless, and unlike a fetch it shows their QoS.
+That helps if the session has missed nothing: it has got every message of QoS 1 before, so a replayed one is old.
 """
 
 from __future__ import annotations
@@ -45,7 +46,7 @@ _HELD_BYTES: Final = 1 << 25
 _POLL_S: Final = 0.05
 
 
-class _ReplayFailed(Exception):
+class _FetchFailed(Exception):
     """The temporary connection has failed."""
 
 
@@ -131,7 +132,8 @@ class Receiver:
         self._received = 0
         self.crowded = False
         # The topics that have had a new message, which is at least as new as the retained one. Until `catch_up` has
-        # ended, a message of a resumed session may be an old one from the queue.
+        # ended, a message of a resumed session may be an old one from the queue. None means that topics are not
+        # being collected, as then and between fetches.
         self._newer: set[bytes] | None = None if link.client.session_present else set()
 
     @property
@@ -156,7 +158,7 @@ class Receiver:
         `replayed` marks a retained message that a subscription has caused. `outdated` marks one that the session has
         got before, or has got a newer one for.
         """
-        # A message of QoS 1 was queued for the session when it was published.
+        # Only a message of QoS 1 has a packet id. It was queued for the session when it was published.
         old = (self._missed_nothing and bool(message.packet_id)) or message.topic in (self._newer or ())
         return message._replace(
             replayed=message.retained and (self._replaying or not self._shows_retain),
@@ -231,7 +233,7 @@ class Receiver:
         """Pass on the retained messages, after `catch_up`. Without `connect`, use the input's own connection.
 
         `missed_nothing` says that the session has got every message of QoS 1 since the last fetch. `done` is called
-        when the messages are stored, although this method then waits a little for further ones.
+        as soon as the messages are stored, and again after each wait for further ones.
 
         A later fetch on the same connection gives the topics that have had a new message as `newer`. Its filters
         need not be subscriptions of the session, but become so if the temporary connection fails.
@@ -245,7 +247,7 @@ class Receiver:
                 with closing(await self._meanwhile(connect())) as temporary:
                     filters = await self._fetch(temporary, filters, done, first=newer is None)
                 is_only_connection = False
-        except _ReplayFailed:
+        except _FetchFailed:
             pass  # The broker may allow only one connection, so use that one.
         if filters:
             received_before = self._received
@@ -279,7 +281,8 @@ class Receiver:
         if first and len(fetched) <= FEW_RETAINED and not self._shows_retain:
             # The session's own connection shows the QoS of each message, which can prove that the message is old.
             return filters
-        # With MQTT 3.1.1, repeat the subscriptions that cost nothing, in case the broker has lost them in a crash.
+        # A broker may lose subscriptions in a crash. With MQTT 3.1.1, subscribing again replays the retained messages,
+        # so it is done only for the filters that match none.
         unmatched = {*filters} if first and not self._link.is_version_5 else set()
         for after_s in (0, LINGER_S):
             await self._meanwhile(read(after_s))
@@ -306,7 +309,7 @@ class Receiver:
         await self._inbox.drained()
 
     async def _meanwhile(self, work: Coroutine[Any, Any, T]) -> T:
-        """Do work on the temporary connection, while receiving on the input's own. Raises _ReplayFailed too."""
+        """Do work on the temporary connection, while receiving on the input's own. Raises _FetchFailed too."""
         task = asyncio.create_task(work)
         try:
             while not (await asyncio.wait([task], timeout=_POLL_S))[0]:
@@ -320,4 +323,4 @@ class Receiver:
         try:
             return task.result()
         except (ExchangeFailed, OSError) as error:
-            raise _ReplayFailed from error
+            raise _FetchFailed from error

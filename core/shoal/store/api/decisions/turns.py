@@ -1,4 +1,8 @@
-"""Lets the calls of one store that met a conflict try again one at a time, instead of overtaking each other."""
+"""Lets the calls of `store.decide` that met a conflict try again one at a time, instead of overtaking each other.
+
+An attempt creates a `Turn`, waits in `take`, and calls `close` at its end. It must also close a turn that has timed
+out, because that may hold one of its two locks.
+"""
 
 from __future__ import annotations
 
@@ -14,6 +18,7 @@ from shoal.types import Query
 _LOCKS: Final = WeakValueDictionary[Hashable, asyncio.Lock]()
 """A lock stays only while a call holds it or waits for it."""
 _LATEST: Final = ContextVar["Turn | None"]("turn", default=None)
+"""The latest turn of the current task or thread, by which a nested call finds that of its caller."""
 
 
 class Turn:
@@ -28,18 +33,19 @@ class Turn:
         self.is_open = True
         self._loop: asyncio.AbstractEventLoop | None = None
         if (outer := _LATEST.get()) is not None and outer.is_open:
-            self._queues = []  # A decision that has a turn calls `decide`, which must not wait for its own caller.
+            # The user's function has called `decide` again. That call would wait for the locks of its own caller.
+            self._queues = []
         else:
             _LATEST.set(self)
 
     async def take(self, timeout_ms: int) -> bool:
         """Wait for the turn, on the store's loop. Returns whether it came in time."""
         self._loop = asyncio.get_running_loop()
+        # A caller on another thread may have been interrupted by now. Nobody would release its locks.
+        queues = self._queues if self.is_open else []
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 1_000):
-                for queue in (
-                    self._queues if self.is_open else ()
-                ):  # A blocked caller may have been interrupted.
+                for queue in queues:
                     lock = _LOCKS.setdefault((self._loop, self._store_id, queue), asyncio.Lock())
                     await lock.acquire()
                     self._held.append(lock)
