@@ -131,7 +131,7 @@ class Registry:
             if name not in devices and len(devices) >= DEVICES_MAX:
                 raise InvalidRequest(f"at most {DEVICES_MAX} devices can be registered: revoke one first")
             known = devices[name].keys if name in devices else None
-            # If just this key is stored, with no rotation under way, the caller's `keys` are taken, salt included.
+            # If just this key is stored, with no rotation in progress, the caller's `keys` are taken, salt included.
             if known is not None and known != Keys(keys.key):
                 if set(known.accepted).isdisjoint(keys.accepted):
                     raise AlreadyExists(

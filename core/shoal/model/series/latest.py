@@ -267,7 +267,7 @@ def _rests(values: Sequence[float], times_us: Times, heard_us: Times, mean_us: f
     """Whether numbers, newest first, may have ended because nothing changes any more.
 
     `times_us` has the field's times, and `heard_us` those of the stream's newest events. There are two signs of a rest:
-    a burst of changes has ended while the stream goes on, or the value has fallen to about 0 and is not repeated.
+    a burst of changes has ended while the stream continues, or the value has fallen to about 0 and is not repeated.
     """
     interval_us = median_pace(times_us)[0] or 0
     is_in_every_event = times_us == heard_us
