@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 import msgspec
 
 from shoal.base.tagged import Overwrite, Sum
-from shoal.errors import InvalidRequest, ShoalError, SubscriptionWarning
+from shoal.errors import InvalidRequest, RemovedEventsWarning, ShoalError, SubscriptionWarning
 from shoal.store import api
 from shoal.types import (
     MAX_VERSION,
@@ -316,9 +316,8 @@ class Caller:
                 result = await (_stored(started) if call.method == "streams.tail" else started)
         except ShoalError as error:
             return comparable(error)
-        except (
-            SubscriptionWarning
-        ) as warning:  # Warnings are errors in the tests. Every store must give the same.
+        except (RemovedEventsWarning, SubscriptionWarning) as warning:
+            # Warnings are errors in the tests. Every store must give the same.
             return str(warning)
         if call.method == "subscriptions.pull":
             # A batch may end early, depending on what the store has in memory, so pull until it is full.
