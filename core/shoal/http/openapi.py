@@ -287,9 +287,12 @@ def _query_parameter(name: str, schema: dict[str, Any], limits: Limits) -> dict[
     options = []
     if _NOTHING in schema.get("anyOf", ()):
         options = [option for option in schema.pop("anyOf") if option != _NOTHING]
+    # A node refuses an empty parameter, so neither null nor "" is a default that a client could send.
     schema = (options[0] if options else {}) | {
-        key: value for key, value in schema.items() if value is not None
+        key: value for key, value in schema.items() if value not in (None, "")
     }
+    if schema.get("type") == "string":
+        schema.setdefault("minLength", 1)
     _constrain(schema, _limits_of(limits).get(name, {}))
     if name == "limit":
         schema |= {} if WITHOUT_DEFAULT in schema else _page_limit(limits)

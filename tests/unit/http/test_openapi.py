@@ -54,6 +54,14 @@ def test_no_description_is_indented() -> None:
     assert not [text for text in texts if "\n " in text]
 
 
+def test_no_query_parameter_may_be_empty() -> None:
+    parameters = [each for *_, operation in OPERATIONS for each in operation.get("parameters", ())]
+    schemas = [each["schema"] for each in parameters if each["in"] == "query"]
+    texts = [each for each in schemas if each.get("type") == "string"]
+    assert texts
+    assert not [each for each in texts if not each.get("minLength") or each.get("default") == ""]
+
+
 def test_schema_names_are_valid() -> None:
     for name in DOCUMENT["components"]["schemas"]:
         assert re.fullmatch(r"[A-Za-z0-9._-]+", name)
