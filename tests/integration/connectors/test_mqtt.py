@@ -176,6 +176,25 @@ async def test_messages_whose_acknowledgements_were_lost_are_not_stored_again(si
 
 @pytest.mark.slow
 @both_versions
+async def test_messages_are_remembered_until_the_broker_has_read_their_acknowledgements(site):
+    async def store_singly(numbers):
+        for number in numbers:
+            await site.publish("a", str(number))
+            assert (await site.values())[-1] == number
+
+    async with site.running("a") as connector:
+        await site.publish("a", *map(str, range(100)))
+        await store_singly(range(100, 104))
+        assert len((await connector._recorder._last_batch()).value.recent) < 20
+        site.cut = True
+        await store_singly(range(104, 109))
+    site.cut = False
+    async with site.running("a"):
+        assert await site.values() == [*range(109)]
+
+
+@pytest.mark.slow
+@both_versions
 async def test_of_the_repeats_from_packet_id_1_only_the_first_is_stored_again(site):
     async with site.running("a"):
         site.cut = True

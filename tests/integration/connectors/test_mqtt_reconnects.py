@@ -78,9 +78,9 @@ async def test_many_retained_messages_stay_out_of_the_queue_and_follow_the_backl
     await asyncio.to_thread(site.broker.publish, "r/7", "changed", 0, retain=True)
     queued, record = [], Recorder.record
 
-    async def watched(self, messages):
+    async def watched(self, messages, unconfirmed_acks):
         queued.extend(each for each in messages if each.replayed and each.packet_id)
-        return await record(self, messages)
+        return await record(self, messages, unconfirmed_acks)
 
     monkeypatch.setattr(Recorder, "record", watched)
     async with site.running("r/#") as connector:

@@ -372,11 +372,10 @@ class MqttInput:
         The inbox is drained even after the connection has failed, because the broker never resends QoS 0 messages.
         """
         while batch := await inbox.take():
-            stored = await self._recorder.record(batch)
+            stored = await self._recorder.record(batch, link.unconfirmed_acks)
             if self._discoverer is not None:
                 await self._discoverer.before_acknowledging(batch)
-            for message in batch:
-                link.client.ack(message.packet_id, 1 if message.packet_id else 0)
+            link.acknowledge(batch)
             if self._gather_ms:
                 link.mark()
             link.flush()

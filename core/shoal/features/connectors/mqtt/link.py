@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import socket
 import ssl
+from collections.abc import Iterable
 from contextlib import suppress
 from typing import Final, cast
 
@@ -20,6 +21,8 @@ from shoal.outbound.urls import Server
 SILENCE_S = 30.0
 """A broker that responds to nothing for this long, not even to pings, counts as unreachable."""
 
+_ACKS_PER_PING: Final = 8
+"""A ping costs a wake-up, and an unconfirmed acknowledgement costs a few bytes in each write."""
 _PING: Final = b"\xc0\0"
 _PONG: Final = b"\xd0\0"
 _WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -45,6 +48,10 @@ class Link:
         # `_pings` and `_pongs` count the pings and their responses, which come in order. `_awaited` and `_marked` are
         # the numbers of the pings that `ping` and `mark` sent last.
         self._pings = self._pongs = self._awaited = self._marked = 0
+        # A broker reads packets in order, so its response to a ping confirms the acknowledgements before that ping.
+        # `_acks_before` counts them for each ping in flight, by the ping's number, and `_acks_since_ping` the others.
+        self._acks_before: dict[int, int] = {}
+        self._acks_since_ping = 0
         self.in_response = False
         """Whether the latest messages arrived within one round trip after `mark`."""
         self.granted: dict[int | None, list[ReasonCode]] = {}
@@ -69,8 +76,24 @@ class Link:
         self._send_ping()
         self._marked = self._pings
 
+    def acknowledge(self, messages: Iterable[Message]) -> None:
+        """Queue the acknowledgements of the messages of QoS 1, and now and then a ping that confirms them."""
+        for message in messages:
+            if message.packet_id:
+                self.client.ack(message.packet_id, 1)
+                self._acks_since_ping += 1
+        if self._acks_since_ping >= _ACKS_PER_PING:
+            self._send_ping()
+
+    @property
+    def unconfirmed_acks(self) -> int:
+        """How many of the latest acknowledgements the broker may not have read."""
+        return sum(self._acks_before.values()) + self._acks_since_ping
+
     def _send_ping(self) -> None:
         self._pings += 1
+        self._acks_before[self._pings] = self._acks_since_ping
+        self._acks_since_ping = 0
         self._outgoing += _PING
         self.flush()
 
@@ -105,7 +128,9 @@ class Link:
                 if isinstance(packet, Message):
                     messages.append(packet)
                 else:
-                    self._pongs += packet == _PONG
+                    if packet == _PONG:
+                        self._pongs += 1
+                        self._acks_before.pop(self._pongs, None)
                     self.client.handle(packet, hint)
         except ExchangeFailed as error:
             if not messages:

@@ -208,15 +208,16 @@ class Recorder:
     async def _last_batch(self) -> Revision[_LastBatch]:
         return await self._store.documents.load(f"inputs/{self._context.name}/batch", _decode_batch)
 
-    async def record(self, messages: Sequence[Message]) -> int:
+    async def record(self, messages: Sequence[Message], unconfirmed_acks: int = 0) -> int:
         """Store the MQTT messages durably as events, and return the number of events.
 
         While the store is unavailable, this method keeps retrying. Without `retries`, it raises Unavailable.
+        The broker may still repeat the last `unconfirmed_acks` messages before these.
         """
         batch_id, *event_ids = self._ids.take(len(messages) + 1)
         self._redeliveries.begin_batch(messages)
         mapped = self._map(messages, event_ids)
-        self._redeliveries.end_batch()
+        self._redeliveries.end_batch(unconfirmed_acks + sum(bool(each.packet_id) for each in messages))
         events: list[tuple[Message, Mapped]] = []
         batch = None
         for attempt in count(1):

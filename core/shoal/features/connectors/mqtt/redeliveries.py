@@ -8,8 +8,12 @@ from hashlib import blake2b
 from typing import Final
 
 from shoal.features.connectors.mqtt.packets import Message
+from shoal.outbound.mqtt import RECEIVE_MAXIMUM
 
 _BATCHES: Final = 3
+"""So many batches are always remembered, because a broker may crash between reading and saving an acknowledgement."""
+_MOST_IN_FLIGHT: Final = _BATCHES * RECEIVE_MAXIMUM
+"""This limits what is saved with each batch, because MQTT 3.1.1 does not limit the messages in flight."""
 _OPENING_MESSAGES: Final = 64
 """So many messages from packet id 1 on are remembered, however many batches they take."""
 _HALF_OF_IDS: Final = 1 << 15
@@ -78,13 +82,14 @@ class Redeliveries:
         self._batch_sizes[-1] += 1
         return False
 
-    def end_batch(self) -> None:
-        """End the current batch of messages, and forget the messages of old batches.
+    def end_batch(self, in_flight: int = 0) -> None:
+        """End the current batch of messages, and forget those that the broker will not send again.
 
-        Those messages were acknowledged long ago, so the broker will not send them again.
+        `in_flight` is the number of the latest messages for which the broker may still await an acknowledgement.
         """
         if self._batch_sizes[-1]:
             # If the ids began at 1 and none was reused (`_REUSED` is falsy), keep up to `_OPENING_MESSAGES`.
             if not self.recent.get(1) or len(self.recent) > _OPENING_MESSAGES:
-                self.recent = dict([*self.recent.items()][-sum(self._batch_sizes) :])
+                kept = max(sum(self._batch_sizes), min(in_flight, _MOST_IN_FLIGHT))
+                self.recent = dict([*self.recent.items()][-kept:])
             self._batch_sizes.append(0)
