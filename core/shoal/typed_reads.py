@@ -89,6 +89,7 @@ def _read_container(kind: Any, data: Any, refusal: Exception) -> Any:
     arguments = get_args(kind)
     if origin in _ARRAYS and arguments:
         items = _split(data, list)
+        # `tuple[int, str]` has a type for each item, whereas `tuple[int, ...]` and `list[int]` have one for all.
         kinds = arguments if origin is tuple and ... not in arguments else arguments[:1] * len(items)
         if len(kinds) != len(items):
             raise ValidationError(f"Expected `array` of length {len(kinds)}")

@@ -188,6 +188,7 @@ class Event(_Clocked):  # noqa: PLW1641 - events are mutable, so they are not ha
     @classmethod
     def of_row(cls, row: tuple[Any, ...], **more: Any) -> Self:
         """Create an event from a stored row. `more` holds the additional fields of a subclass."""
+        # A row begins with this class's fields, `stream_id` to `tags_raw`, so their order must stay the same.
         event = cls(*row[:_CLOCK_US], **more)
         # Setting the attribute is faster than passing it to the constructor by keyword.
         event.clock_raw = row[_CLOCK_US] if row[_OCCURRED_US] is None else row[_OCCURRED_US]

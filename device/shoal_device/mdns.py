@@ -45,6 +45,7 @@ def question_about(name: bytes, packet: bytes) -> bytes | None:
             asked, offset = _read_name(packet, offset)
             kind, _ = struct.unpack_from("!HH", packet, offset)
             if asked.lower() == name and kind in {_A, _AAAA, _ANY}:
+                # The four bytes after the name are the question's type and class.
                 return asked + packet[offset : offset + 4]
             offset += 4
     return None
@@ -95,6 +96,7 @@ def interfaces(paths: BoardPaths) -> set[Interface]:
     """Return the board's interfaces that have IPv4 addresses. Does blocking I/O."""
     found: dict[str, list[str]] = {}
     for label, addresses in psutil.net_if_addrs().items():
+        # An alias such as `eth0:1` belongs to `eth0`.
         found.setdefault(label.partition(":")[0], []).extend(
             each.address for each in addresses if each.family == socket.AF_INET
         )
@@ -126,6 +128,7 @@ class MdnsResponder:
 
 def _join(interface: Interface) -> socket.socket:
     joined = socket.socket(socket.AF_INET, socket.SOCK_DGRAM)
+    # This is Linux's `ip_mreqn`: the group, a local address that stays zero, and the interface's index.
     membership = struct.pack("4s4xi", socket.inet_aton(GROUP[0]), interface.number)
     try:
         # Share the port, because the store's node discovery may also listen on it.
@@ -155,6 +158,7 @@ class _Protocol(asyncio.DatagramProtocol):
 
     def datagram_received(self, data: bytes, addr: tuple[str | Any, int]) -> None:
         question = question_about(self._name, data)
+        # Ignore questions while a response is still unsent, so that the buffer cannot grow without limit.
         if question is None or cast("asyncio.WriteTransport", self._transport).get_write_buffer_size():
             return
         # An mDNS client asks from port 5353 and gets a multicast. An ordinary resolver gets a direct response.

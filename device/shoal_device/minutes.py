@@ -59,6 +59,7 @@ class Minutes:
             self._first = event.version
         self._readings.append(event.data)
         self._last = event.version
+        # The two times are equal if the reading was appended with its own `occurred_at`.
         self._occurred_us = measured_us if measured_us == event.clock_us else None
         return completed
 

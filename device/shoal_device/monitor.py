@@ -192,6 +192,7 @@ class Monitor:
                 raise outcome
 
     async def _flush(self, sending: asyncio.Task[None]) -> None:
+        # Wake `_send` even if nothing is queued, so that it notices the stop and returns.
         self._queued.set()
         await asyncio.wait((sending,), timeout=FINAL_FLUSH_S)
         if len(self._outbox):

@@ -105,6 +105,7 @@ def _check_catalogue(connection: apsw.Connection, found: Verification) -> list[t
 def _applied(directory: Path, stores: list[tuple[str, int]]) -> list[int]:
     """Return the index of the last applied log entry in each readable database."""
     applied = []
+    # A store needs no entry from before the one that created it, so those entries count as applied.
     for path, begins_after in (
         (directory / CATALOG, 0),
         *((directory / store_file(name, index), index - 1) for name, index in stores),
@@ -161,6 +162,7 @@ class GradualCheck:
 
         Blocks. Raises OSError or apsw.Error for trouble that is not damage, such as too many open files.
         """
+        # `_run` yields False after each step, so True means that it has ended.
         finished = next(self._steps, True)
         effects, self._found.effects = self._found.effects, []
         return effects, finished
@@ -212,6 +214,7 @@ def _verify_journal(directory: Path, applied: list[int], found: Verification) ->
         found.records += len(read.records)
         if read.corrupt_at is not None:
             found.add(f"{path}, byte {read.corrupt_at}", "a record that was already durable is damaged")
+        # Segments are numbered consecutively, and each header repeats the preceding segment's checksum as `chain`.
         if before is not None and (before.head.sequence + 1, before.checksum) != (
             read.head.sequence,
             read.head.chain,

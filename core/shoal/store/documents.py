@@ -274,6 +274,7 @@ class RevisedDocuments:
         document_id = PRIVATE_PREFIX + name
         found = self._loaded.get(document_id)
         if found is None or found.number < context.memory.revisions.get(document_id, 0):
+            # The last arguments mean `version=None, latest=True`. The snapshot's version is the revision number.
             saved = await context.read_applied(context.queries.snapshots, document_id, None, True)  # noqa: FBT003 - the arguments are passed by position
             value = decode(saved[0].data_raw, saved[0].metadata_raw) if saved else decode(None, None)
             found = self._loaded[document_id] = Revision(

@@ -182,6 +182,8 @@ class _RollUpNotes:
         """Examine the streams that have reports, and the first of each policy with roll-ups. Return the notes."""
         policy = self._policies[0]
         names = {name for name in (*self._reports.stream_ids(), *self.tried) if governs(policy, name)}
+        # Streams with reports may use up no trial, so more are listed. Without trials, one stream of each policy is
+        # enough to notice a different interval.
         count = self._trials + len(names) if self._trials else 1
         for other in self._policies:
             if self._intervals.get(other.name):
@@ -402,6 +404,7 @@ class LocalRetention(Retention):
         """Return up to `most` streams that may get a note or add to the `amounts`, and whether there may be more."""
         beyond = await self._near.beyond(policy, before_us, lambda _: 1, lambda _: True, most)
         misdated = [] if before_us is None else await self._near.misdated(policy.pattern, before_us, most)
+        # None means that the candidates could not be narrowed down, so every matching stream is one.
         if beyond is None or misdated is None:
             matching: builtins.list[StreamInfo] = []
             async for stream in self._among(policy, None):
@@ -449,9 +452,11 @@ class LocalRetention(Retention):
                     )
                     for name in sorted(names)
                 ]
+        # Only a snapshot can have moved `end` below the first event that is young enough (see `_surplus`).
         if end < recent:
             remedy = "Save a newer snapshot with `shoal snapshot save`, unless a program saves its own"
             return [kept("snapshot", "its latest snapshot does not cover them", remedy)]
+        # Only a stream's beginning can be removed, so one event with a recent date keeps the expired ones after it.
         if before_us is not None and end < last:
             until = Exact(before_us - 1)
             later = await first_survivor(
@@ -504,6 +509,7 @@ class LocalRetention(Retention):
         context = self._context
         stream_id = stream.stream_id
         last = stream.version
+        # The limit that removes most decides `end`. The stream's last event always stays.
         end = recent = 0
         if before_us is not None:
             head = await live_head(context, stream_id)

@@ -129,6 +129,7 @@ def check_expected(history: History) -> list[str]:
         if expected == STREAM_EXISTS:
             if version == 0:
                 found.append(f"{operation} expected an existing stream, but created it")
+        # Versions continue after a delete, so a stream that is created again does not begin at 0.
         elif version != expected + 1 and not (expected == NO_STREAM and deleted):
             found.append(f"{operation} expected version {expected}, but is stored at version {version}")
     return found
@@ -263,6 +264,7 @@ def _observations(history: History) -> Iterator[_Point]:
             stream = history.streams.get(operation.stream_id, {})
             last = stream.get(operation.version)
             following = stream.get(operation.version + 1)
+            # The stream had this version from just after that event until just before its next one.
             low = 1 if last is None else last.position * 2 + 1
             high = math.inf if following is None else following.position * 2 - 1
             if last is None and operation.version != NO_STREAM:

@@ -188,10 +188,12 @@ class Updater:
         store = system.services.get("store")
         old_connectivity = Connectivity() if pending is None else pending.contacts
         objection = await self._gate.examine(system, old_connectivity) or await self._examine_engine()
+        # This names the service whose log is recorded with a failed trial.
         culprit = "store"
         if objection is None:
             objection = await self._examine_app(system)
             culprit = "app"
+        # An objection ends the steady time. It begins with the first pass, and again after a restart of the store.
         if objection is not None or self._steady is None or self._steady[0] != store:
             self._steady = None if objection else (store, uptime_s)
         elif uptime_s - self._steady[1] >= STEADY_S:

@@ -93,6 +93,7 @@ class ClusterClient:
         with ExitStack() as turn:
             await self._turns[url].acquire()
             turn.callback(self._turns[url].release)
+            # The lock is released by the response or after `TURN_S`, whichever comes first.
             turn.callback(asyncio.get_running_loop().call_later(TURN_S, turn.close).cancel)
             return await send(probe.probe_ms if probe else timeouts.RESPONSE_MS, timeouts.LONG.connect_ms)
 
@@ -294,6 +295,7 @@ class ClusterClient:
         unknown = False
         unreached = 0  # how many attempts in a row got no connection
         for _ in range(MAX_ATTEMPTS):
+            # Once every node has failed to connect in a row, give them more time.
             limits = timeouts.LONG if unreached >= len(self.urls) else self._first_limits()
             try:
                 return await self._send_change(urls[0], outgoing, limits)

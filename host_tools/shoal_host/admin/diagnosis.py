@@ -76,6 +76,7 @@ def diagnose(responses: Sequence[NodeResponse]) -> list[Finding]:
     findings = [
         *_clusters(found),
         *_leaders(found),
+        # Several nodes may report a fork. Show only one report, preferably that of the best view.
         *islice((fork for each in (view, *found) for fork in cluster_findings.of_fork(each)), 1),
         *cluster_findings.of_quorum(view, {each["node_id"] for each in found}),
         *_nats(view),

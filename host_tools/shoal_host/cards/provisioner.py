@@ -106,6 +106,7 @@ class Provisioner:
         """
         if {board.node_id for board in boards} >= {*self._founders, *self._made}:
             everybody = self._file.board or boards
+            # A lone board with seeds joins a cluster that was set up elsewhere, so it is no founder.
             joins = len(everybody) == 1 and "seeds" in given_store_settings(self._file, boards[0])
             self._founders = tuple(
                 each.node_id for each in everybody if not joins and not each.join_token_file
@@ -138,6 +139,7 @@ class Provisioner:
                 "pass the directory of keys that this board was provisioned with, "
                 "or --new-credentials if that is lost",
             )
+        # HTTPS can be turned off only before the first boot, while the keys still wait on the card.
         if inventory_entry.https and not self._file.https and "key.pem" not in pending.files:
             raise ConfigError(
                 "https",
@@ -150,6 +152,7 @@ class Provisioner:
             )
         given_keys = records.credentials.files
         files = {name: text for name, text in pending.files.items() if name not in HTTPS_FILES}
+        # A join token works only once, so the card gets it only if it is a new one.
         if "join-token" in given_keys and _join_token_hash(records) != inventory_entry.join_token_sha256:
             files["join-token"] = given_keys["join-token"]
         with locked(self.keys.directory), as_config_error(board.node_id):

@@ -102,6 +102,7 @@ def whole_event(raw: bytes, place: str) -> NewEvent:
     metadata: Any = None if bytes(whole.metadata) == b"null" else whole.metadata.copy()
     if whole.metadata_base64 is not None:
         metadata = decode_cbor(whole.metadata_base64, Limits(), "/metadata_base64")
+    # An event that shoal printed has no `occurred_at`, and keeps the time that was printed with it.
     time = (whole.clock_time or whole.timestamp) if whole.occurred_at is None else whole.occurred_at
     return NewEvent(whole.event_type, data, metadata, whole.tags, whole.event_id, content_type, time)
 
@@ -205,6 +206,8 @@ def read_json_events(
     If the input is a file (`of_file`), a truncated last line is skipped. If it is a pipe, such a line is an error,
     because the writing process must have failed.
     """
+    # `beginning(0)` peeks without waiting for the end of the line, which may hold a huge array. Even without `arrays`,
+    # a first line that starts with "[" but is not complete JSON begins an array of events.
     if lines.beginning(0 if arrays else LINE_BYTES).lstrip().startswith(b"[") and (
         arrays or not _is_json(lines.beginning())
     ):
@@ -220,6 +223,8 @@ def _line_events(lines: Lines, make: MakeEvent, *, of_file: bool) -> Iterator[Re
         try:
             event = make(line, f"line {lines.number}")
         except InvalidRequest as error:
+            # Two kinds of damage are forgiven: a line that lost its start to the NUL bytes of a power cut, and a file's
+            # half-written last line, provided that a valid line came before it.
             if (lines.follows_zeros and not _is_json(line)) or (
                 of_file and began and not lines.has_end and _is_truncated(line)
             ):

@@ -157,6 +157,7 @@ def find_layout(lines: Lines, form: TableOptions) -> Layout:
     for ahead in lines.ahead(FIRST_LINES):
         sample = [line.decode(errors="replace") + "\n" for line in ahead]
         header = _best(sample, form)
+        # Wait for more lines while there is no candidate, or only one that may be a title such as `Serial,12345`.
         if header is None or (header.has_values and not header.first_values):
             continue
         if header.fits_all and header.fitting > _unit_rows(header, form):
@@ -222,6 +223,8 @@ def _best(sample: list[str], form: TableOptions) -> _Header | None:
             break  # a later row repeats the column names of `best`, so `best` is the header
         if best is not None and best.fits_all and best.fitting and header.separator != best.separator:
             continue  # the separator of `best` gives a consistent column count, so try no other
+        # A line with no whole row below it fits trivially. That counts only if there is no other candidate, or if the
+        # line has the columns that the user named.
         if header.fits_all and (header.fitting or best is None or form.literal_names):
             best = header
             if not _may_be_title(header):
@@ -292,6 +295,7 @@ def _follows_titles(header: _Header, above: list[list[str]], *, after_gap: bool)
     if header.has_values or _may_lack_readings(header, above):
         return False
     if not above:
+        # Only comments, blank lines and single cells precede it. Demand one fitting row for each, but at most two.
         return header.fitting >= min(header.at, 2, len(header.below))
     # In `Time,Temperature` above `UTC,°C`, the first line is the header, and not a title.
     could_be_units = len(above[0]) == len(names) and all(map(_UNIT.fullmatch, filter(None, names[1:])))
@@ -357,6 +361,7 @@ def _has_units(row: list[str], header: _Header, form: TableOptions) -> bool:
     if any(VALUE.match(cell) for at, cell in enumerate(row) if at not in times):
         return False
     numbers = {at for pattern in form.number_columns for at in find_columns(pattern, names, wildcards=True)}
+    # A row such as `,,-,-` has units. If only number columns are named, the stricter test below decides.
     if (times or not numbers) and _only_dashes(row) and "" in row:
         return True
     if times:
@@ -366,6 +371,7 @@ def _has_units(row: list[str], header: _Header, form: TableOptions) -> bool:
     # A "-" occurs both in rows of units and in rows of data.
     if all(map(NO_READING.fullmatch, words)):
         return bool(others) and not any(others) and set(words) == {"-"}
+    # One known unit is enough in columns that should hold numbers. Otherwise every word must be a unit.
     return (any if numbers else all)(_UNIT.fullmatch(word) for word in words if word != "-")
 
 

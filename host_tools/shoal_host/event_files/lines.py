@@ -62,6 +62,7 @@ class Lines:
             raise StopIteration
         self.number += 1
         cut, zeros, line = self._ready.popleft().rpartition(b"\0")
+        # Only the source's very last line can lack a line break.
         self.has_end = bool(self._ready) or self._last_has_end
         self.follows_zeros = bool(zeros)
         if zeros:

@@ -60,6 +60,7 @@ def write_parquet(
         for name in dict.fromkeys(doubles)
         if not kinds[name]
     )
+    # This maps each added column of text to the column whose misfits it keeps.
     sources: dict[str, str] = {}
     for name, count in sorted(misfits.items()):
         text_column = f"{name}.text"

@@ -68,6 +68,7 @@ def resolved(rows: Iterable[TimedRow], lines: Lines) -> Iterator[TimedRow]:
     for row in rows:
         at = row.since_epoch
         shift = row.shift
+        # The held hour is over at an unambiguous time, or at one in the repeated hour of another year.
         if held and (not shift or abs(at - held[0].since_epoch) > shift):
             yield from _disambiguated(held, before, at) or _refuse(held)
             held = []
@@ -156,6 +157,8 @@ def _is_hourly(held: list[TimedRow], before: _Before | None, after: timedelta | 
     at = held[0].since_epoch
     shift = held[0].shift
     neighbours = [each for each in (before and before.since_epoch, after) if each is not None]
+    # The one time must have twice the usual number of rows, and each neighbour must be nearly an hour or more away from
+    # both of its occurrences.
     return (
         len(held) == 2 * (before.rows if before else 1)
         and held[-1].since_epoch == at

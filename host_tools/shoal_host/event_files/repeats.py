@@ -67,6 +67,7 @@ class Repeats:
 
     def __init__(self, pages: Sequence[Sequence[Event]], first: Sequence[Record]) -> None:
         self._are_timed = first[0].event.occurred_at is not None
+        # A run is shortened to fit a short file or short pages, but a single row is never a run.
         self._length = max(2, min(len(first), max(map(len, pages))))
         self._recent: deque[_Reading] = deque(maxlen=self._length)
         self._by_time: dict[_Reading, Event] = {}
@@ -132,6 +133,7 @@ def _may_be_same(one: _Reading, other: _Reading) -> bool:
         return apart_us <= _ZONES_APART_US and apart_us % _ZONE_STEP_US == 0
     if one.time_us is None and other.time_us is None:
         return one.time_text == other.time_text
+    # Only one has a time of its own. The other must have a cell that --time-column could have made into that time.
     return bool((one if one.time_us is None else other).time_text)
 
 

@@ -13,7 +13,9 @@ the caller names are parsed as numbers, times or event types.
 `_records` then gives the events their times. Every row that is dropped causes a warning, unless it is blank.
 
 The generators recognise damage from the state of `lines`, which describes the line that was read last: `follows_zeros`
-is true after the NUL bytes of a power cut, and `has_end` is false for an unfinished last line.
+is true after the NUL bytes of a power cut, and `has_end` is false for an unfinished last line. Steps 2 and 3 hold
+back rows that look like totals or are too short. If such a row is passed on after all, the state describes a later
+line. Every other row passes all steps before the next line is read.
 """
 
 from __future__ import annotations
@@ -137,6 +139,8 @@ def _open(
         is_dashes = at == len(layout.unit_rows)
         if not is_dashes:
             headings.append(units.cells)
+        # Keep only the rows that could have been stored as data. Units are no valid time or number, whereas a dash
+        # passes as a missing number. A table with a stream column does not use these records.
         if not (form.time_columns or form.stream_column or units.undecodable) and (
             is_dashes or not form.number_columns
         ):
@@ -187,8 +191,13 @@ def _rows(lines: Lines, separator: str) -> Iterator[_Row]:
         try:
             row = next(reader, None)
         except csv.Error as error:
-            is_last = "end of data" in str(error) and (lines.growing or not lines.has_end)
-            if (is_last and lines.growing) or (line == lines.number and (is_last or lines.follows_zeros)):
+            # "end of data" means that the input ends within quotes. A `growing` file is still being written.
+            is_unfinished = "end of data" in str(error) and (lines.growing or not lines.has_end)
+            # In a growing file, the closing quote may yet come. Otherwise only a single line that lacks its end or
+            # its start is dropped, because a stray quote that spans several lines may have swallowed valid rows.
+            if (is_unfinished and lines.growing) or (
+                line == lines.number and (is_unfinished or lines.follows_zeros)
+            ):
                 lines.warn(f"left out the incomplete row that begins in line {line}")
                 continue
             raise InvalidRequest(
@@ -254,6 +263,7 @@ def _events(rows: Iterator[_Row], lines: Lines, table: _Table) -> Iterator[Timed
         except _BadCell as error:
             first_is_cut = lines.follows_zeros and error.facts["column"] == 1
             last_is_cut = not lines.has_end and error.facts["column"] == len(row.cells)
+            # Before the first valid row, a bad cell may just as well mean wrong options.
             if not (began and (first_is_cut or last_is_cut)):
                 raise
             lines.warn(f"left out a row that seems to be half written: {error.detail}")
@@ -437,9 +447,11 @@ class _Table:
         cells = dict(enumerate(first_row[: len(self.names)]))
         clocks = [at for at, cell in cells.items() if _CLOCK.fullmatch(cell) and not _DATE.search(cell)]
         dates = [at for at, cell in cells.items() if _DATE.fullmatch(cell)]
+        # %H, %I and %X read the hour. "%Y %H" stands in for ISO 8601, the default, whose date precedes its hour.
         hour = re.search(r"%[HIX]", time_format or "%Y %H")
         if not named or hour is None:
             return named
+        # A column that the user did not name is added only if its name also suggests a date or a time of day.
         if len(named) == 1:
             dates = [at for at in dates if at in named or _DATE_NAME.match(self.names[at])]
             clocks = [at for at in clocks if at in named or _CLOCK_NAME.match(self.names[at])]
@@ -457,6 +469,8 @@ class _Table:
         """
         cells = dict(enumerate(first_row[: len(self.names)]))
         time = " ".join(cells.pop(at, "") for at in self.times)
+        # The times are bare dates unless the format has no % (a unit of Unix time) or reads an hour (%H, %I, %X, %c),
+        # or the cell shows a time of day anyway.
         is_date = (
             time_format is not None and not re.search(r"^[^%]*$|%[HIXc]", time_format) and ":" not in time
         )

@@ -184,6 +184,7 @@ def _time_and_zone(text: str, form: str | None) -> tuple[datetime, re.Match[str]
     if (when := _parsed(text, bare)) is not None:
         return when, None
     for named in reversed(list(ZONE.finditer(text[:100]))):
+        # The two are equal if the format announces no zone.
         if bare == form and named[0].startswith("-"):
             continue  # not necessarily a UTC offset: "-11:00" may be part of the range 10:00-11:00
         when = _parsed(text[: named.start()] + text[named.end() :], bare)
@@ -206,6 +207,7 @@ def _parsed(text: str, form: str | None) -> datetime | None:
     """Parse `text` in the format `form`, falling back to ISO 8601. Return None if both fail."""
     if form is None:
         return read_iso_time(text)
+    # strptime refuses 24:00, so it is read as 00:00, and `days` is then 1.
     within_day, days = END_OF_DAY.subn("00", text, count=1)
     if (padded := _with_all_digits(within_day, form)) is not None:
         with suppress(ValueError, OverflowError):
@@ -225,6 +227,7 @@ def _with_all_digits(text: str, form: str) -> str | None:
     found = _digit_runs(form).fullmatch(text)
     if found is None:
         return None
+    # Pad from the right, so that the offsets of earlier groups stay valid. `run[1::2]` is "HM" for "%H%M".
     for group, run in reversed(list(enumerate(runs, 1))):
         digits = sum(_DIGITS[letter] for letter in run[1::2])
         missing = digits - len(found[group])
@@ -288,6 +291,8 @@ def _zone_of_cell(named: re.Match[str], when: datetime, zone: tzinfo | None) -> 
             f"has {name}, which is not in the time format: use %I and %p, as in '%m/%d/%Y %I:%M:%S %p'"
         )
     if zone is not None:
+        # The user's zone may know the abbreviation. In a repeated hour, CEST or CET then tells which occurrence is
+        # meant.
         folds = (when.replace(tzinfo=zone, fold=fold) for fold in (0, 1))
         if offsets := {local.utcoffset() or timedelta() for local in folds if local.tzname() == name}:
             return timezone(offsets.pop()) if len(offsets) == 1 else zone

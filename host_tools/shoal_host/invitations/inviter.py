@@ -108,6 +108,7 @@ def invite(request: Request, target: Target, show: Callable[[str], None]) -> Non
                 client = ClusterClient(admin, exchange)
                 tokens = JoinTokens(Path(place))
                 view = await _Inviter(request, client, tokens, admin).run(show)
+                # A token other than the given one is the temporary token that `_access` has created.
                 if admin.token and admin.token != target.token and request.old == own_id:
                     await _revoke_elsewhere(admin, view, exchange)
             finally:
@@ -192,6 +193,8 @@ class _Inviter:
     def check(self, join: Join) -> None:
         if not join.stage:
             raise EnrolmentRefused("an invitation works only with `shoal cluster join`", reason="malformed")
+        # `former` is the board's identity so far, as NODE@CLUSTER. A member may join only to replace itself under its
+        # name.
         node_id, _, cluster_id = join.former.partition("@")
         is_member = cluster_id == self._view["cluster_id"] and member_of(self._view, node_id)
         if is_member and not node_id == self._request.old == self._request.name:

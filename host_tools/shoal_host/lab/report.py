@@ -208,6 +208,7 @@ def untested_faults(rows: Iterable[FaultRow], nodes: int) -> list[str]:
 def _longest_gap_us(acks_us: Sequence[int], record: FaultRecord) -> int:
     """Return the longest interval without an acknowledgement during the fault and the recovery from it."""
     first, last = bisect_left(acks_us, record.begin_us), bisect_left(acks_us, record.over_us)
+    # The last gap lasts until the next acknowledgement, even if that comes after the recovery.
     after = acks_us[last] if last < len(acks_us) else record.over_us
     marks = [record.begin_us, *acks_us[first:last], after]
     return max(later - earlier for earlier, later in pairwise(marks))

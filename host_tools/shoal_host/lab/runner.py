@@ -84,6 +84,7 @@ async def run(plan: Plan, log: Callable[[str], None]) -> Report:
             recorder.add(ViolationRecord(what))
 
         log(f"starting {plan.nodes} node(s) on {network.name}, seed {plan.seed}, in {plan.data_dir}")
+        # One node keeps its whole journal, so that a new node can catch up from the log and not only from a copy.
         whole_journal = authority is not None and "replace" in plan.kinds
         async with LabCluster(places, network, died, nats, whole_journal=whole_journal) as cluster:
             first_term = await cluster.term()

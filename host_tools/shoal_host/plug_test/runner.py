@@ -154,6 +154,7 @@ class PlugTest:
         start: int | None = 0
         try:
             process = await nodes.process(copy.url)
+            # `_lost` has a key for each tested node, so another of them has taken over this address.
             if process.node_id != copy.node_id and process.node_id in self._lost:
                 copy.problem = f"{process.node_id} now responds at this address; give each board a fixed one"
                 return False
@@ -162,6 +163,7 @@ class PlugTest:
                 page = await nodes.read(copy.url, self._stream, start)
                 if page.events:
                     self._lost[copy.node_id] |= self._ledger.lost_in(page.events)
+                    # Versions that the read skips were removed on purpose, and do not count as lost.
                     removed += page.events[0].version - version - 1
                     version = page.events[-1].version
                 start = page.next

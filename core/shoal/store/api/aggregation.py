@@ -165,6 +165,8 @@ class Aggregation:
         last = latest[0].version
         if until_us == LATEST_US:
             return last, last
+        # Times need not rise with versions, so an event from after `until` may precede `last`. A usable snapshot ends
+        # before the first such event. `first_survivor` skips lost events, whose times are unknown.
         later = await first_survivor(
             partial(read, stream_id, None, since=Exact(until_us + 1), consistency=consistency)
         )
@@ -181,6 +183,7 @@ class Aggregation:
             event.lost and event.version == snapshot.version for event in await read(snapshot.version, 1)
         ):
             return
+        # The lost event counts as early enough if an intact event after it had happened by `until`.
         survivor = await first_survivor(partial(read, last, direction="backward", until=until_us))
         if survivor is None or survivor.version < snapshot.version:
             raise EventsLost(

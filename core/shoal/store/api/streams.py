@@ -496,6 +496,7 @@ class Streams(Protocol):
 
         events = await follow(read, after, None)
         last = pages[-1]
+        # If no page reports a removal, the last page says whether there was none (0) or that is unknown (None).
         removed = max(page.removed_through or 0 for page in pages) or last.removed_through
         if removed and not after and selection.since is None:
             warn_caller(

@@ -141,6 +141,7 @@ def effect_range(lookups: Lookups, row: Row) -> tuple[int, int]:
     """
     positions = lookups.positions_of(unpack(row[EVENT_ID]))
     index = bisect_left(positions, row[POSITION])
+    # This inverts `_cause_among`. The first event with the id also gets the effects that were stored before it.
     first = row[POSITION] + 1 if index else 1
     last = positions[index + 1] if index + 1 < len(positions) else MAX_VERSION
     return first, last
@@ -204,6 +205,8 @@ class Walk:
         return Graph(
             self._events(nodes),
             [Edge(ids[cause], ids[effect], cause, effect) for cause, effect in pairs],
+            # Correlated events have no given root. Take the earliest without a cause, or in a cycle the earliest of
+            # all.
             ids[root or min(graph.find_roots(nodes, pairs) or nodes)],
             graph.has_cycle(nodes, pairs),
             self._truncated,
@@ -260,6 +263,7 @@ class Walk:
                     continue
                 if not self._add(row):
                     return
+                # The range is narrower than the whole store only if other events have the cause's id.
                 if (low, high) != (1, MAX_VERSION):
                     self._ambiguous.add(cause[POSITION])
                 self._causes[row[POSITION]] = cause[POSITION]

@@ -103,6 +103,8 @@ class BatchSizer:
         if not self._got:
             return
         took_ms = now_ms - self._fetched_ms
+        # Halve the size if a full batch would take over a quarter of the allowed time. Double it if a full batch took
+        # at most a tenth.
         if took_ms * max(1, self.count / self._got) > self._allowed_ms / 4:
             self.count = max(self.count // 2, min(self.least, self._most))
         elif self._got >= self.count and took_ms <= self._allowed_ms / 10:
@@ -139,6 +141,7 @@ class PullingConsumer(Consumer):
         self.consumer = consumer
         self._subscriptions = subscriptions
         self._create = create
+        # All calls share this span, through which `one_history` notices a restore of the store between them.
         self._span = Span()
         self._store_id = store_id
         self._now_ms = now_ms
@@ -162,6 +165,7 @@ class PullingConsumer(Consumer):
         self._refusals = 0
         self._checked = (0, 0)
         """The value of `_doubts` when the store last confirmed the leases of the buffered events."""
+        # This records the process and the event loop that entered the consumer. No others may await its calls.
         self._home: Home | None = None
         self._woken: asyncio.Future[None] | None = None
         self.is_stopped = False
@@ -336,6 +340,7 @@ class PullingConsumer(Consumer):
         if events:
             self._buffer.extend(events)
             self._last_lease = events[-1].lease
+            # `fetched` restarts the clock of the leases, which must not hide that the workers' older ones are overdue.
             if not (busy_streams and self.is_overdue):
                 self._sizer.consumed(fetched_ms)
                 self._sizer.fetched(len(events), fetched_ms)
@@ -349,6 +354,7 @@ class PullingConsumer(Consumer):
         pull = partial(self._subscriptions.pull, self.name, count, wait_ms, self.consumer)
         if busy_streams:
             pull = partial(pull, busy_streams=busy_streams)
+        # `briefly` makes the client give up after a few attempts, so that `_retrying` decides whether to continue.
         return await self._retrying(partial(briefly, pull), is_pull=True), self._now_ms()
 
     async def _retrying(
@@ -480,6 +486,7 @@ class PullingConsumer(Consumer):
         while True:
             doubts = self._doubts
             lost |= await self._extend([lease for lease in leases if lease not in lost])
+            # A reset during the request may have ended leases that were just confirmed. In that case, ask again.
             if doubts == self._doubts:
                 self._checked = doubts
                 return lost

@@ -73,6 +73,7 @@ class Lane:
         waiting = {event.position: event for event in self.events}
         for event in events:
             running = None if event.position in waiting else self.current
+            # The handler is already working on this event, so it only takes over the new lease.
             if running and running.position == event.position and running.attempt < event.attempt:
                 self.current = event
             else:
@@ -184,6 +185,7 @@ class Pool:
     async def _supervise(self) -> None:
         """Extend leases and keep idle workers supplied, until all workers are idle."""
         loop = asyncio.get_running_loop()
+        # `_extend` also finds stuck workers, so a short `max_work_ms` shortens the period, down to 100 ms.
         period_s = min(self._options.ack_timeout_ms / EXTENSIONS, max(self._max_work_ms, 100)) / 1_000
         due_s = loop.time() + period_s
         supplying = None
@@ -203,6 +205,7 @@ class Pool:
     async def _supply(self) -> None:
         """Fetch events for idle workers. Without one, nothing is pulled, so that a standby can take over."""
         workers = self._options.pool_size
+        # Fetch nothing while the workers are brisk (see `BRISK_EVENTS`). At the start, they are assumed to be.
         before = self._held + BRISK_EVENTS
         # This says whether the largest batch (see `_room`) can have an event for every worker.
         fills_workers = self._options.max_in_flight - workers + 1 >= workers

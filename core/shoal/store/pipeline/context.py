@@ -260,6 +260,7 @@ class StoreContext:
         check_consistency(consistency)
         if consistency == "local":
             return True
+        # No quorum must confirm the leader if the caller does not ask for that, or if no other node could lead.
         trusted = consistency == "leader" or not self.leadership.has_others
         return trusted and self.leadership.has_decided_all
 

@@ -235,6 +235,8 @@ class Decider:
     ) -> None:
         """Evaluate the commands of an entry in order, and respond to the local callers. Raises StateDiverged."""
         proposal = entry.proposal
+        # An entry may carry a digest of its proposer's state, which is comparable only at the same index. This node's
+        # `own` entry needs no check.
         if proposal.digest is not None and proposal.digest.index == self.applied_index:
             if not own:
                 check(proposal.digest, self.stores)
@@ -251,6 +253,7 @@ class Decider:
                 catalog.append(command)
             elif (view := self._view(command.store, views, fetched)) is None:
                 result = NotFound(f"store {command.store!r} does not exist", store=command.store)
+            # This fast path takes a whole run of appends that each write new events to one stream, without a condition.
             elif count := _decide_plain(view, entry, place, proposed.index, responses):
                 place += count
                 continue
@@ -381,9 +384,11 @@ def _add_needs(need: Need, memory: StoreMemory, commands: Iterable[Command], *, 
                 stream_id = write.stream_id
                 if stream_id not in heads:
                     need.heads.add(stream_id)
+                # The stream never existed, so it has no ids to look up.
                 elif heads[stream_id] is None:
                     continue
                 for event in write.events:
+                    # Only an id that the client chose (`own_id`) can be a duplicate.
                     if event.own_id and memory.may_have_committed(stream_id, event.event_id):
                         need.ids.setdefault(stream_id, []).append(event.event_id)
         elif (

@@ -168,6 +168,7 @@ class Lanes:
                         break
                     pending = queue.popleft()
                     self.queued_bytes -= pending.size
+                    # Nobody waits for this command any more, so it is dropped.
                     if pending.future.done():
                         continue
                     if is_current is not None and pending.checked is not None and not is_current(pending):

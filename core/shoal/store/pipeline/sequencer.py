@@ -212,6 +212,7 @@ class Sequencer:
     def _busy(self) -> bool:
         """Whether an entry is being processed, or any caller is waiting for a response."""
         in_flight = self._in_flight
+        # This node's own entry stops counting once all its callers have had a response, such as a timeout.
         deciding = in_flight is not None and not (
             in_flight.own and all(pending.future.done() for pending in in_flight.waiting)
         )
@@ -530,6 +531,7 @@ class Sequencer:
     def committed(self, index: int, positions: dict[str, int]) -> None:
         """Note that SQLite has committed the entries up to `index`, so that their memory can be freed."""
         self.decider.committed = (index, positions)
+        # An entry in flight may have read SQLite before this commit, and then still needs the rows in memory.
         if self._in_flight is None:
             self.decider.forget()
 

@@ -80,6 +80,7 @@ async def read_rows(
     edge = _last_stored(memory, stream_id, head)
     in_tail = memory.tail.of_stream(stream_id, max(low, edge + 1), high, count, backward=backward)
     rows = in_tail
+    # Ask SQLite if it has wanted versions, unless a backward read has already filled its page from memory.
     if low <= min(high, edge) and (not backward or len(in_tail) < count):
         if backward:
             bounds = bounds._replace(limit=count - len(in_tail))
@@ -122,6 +123,7 @@ async def read_page_within(
         query = context.queries.stream_rows_within
         return await context.reader.run(query, stream_id, low, min(high, edge), bounds, when)
 
+    # The second source is read only once the first is exhausted, which a `next_version` of None shows.
     next_version: int | None
     if backward:
         rows, full = take(in_tail[:count], page_bytes)

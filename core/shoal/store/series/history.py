@@ -8,6 +8,9 @@ of its readings the owner has taken out.
 `History.of` finds these spans of time. `series` then reads each source with the same intervals, and joins the results.
 `before` and `after` read what lies just outside the range, which increases and time means depend on. Those two measures
 are computed from a series' *runs*, which keep only the readings that they need, called *marks*.
+
+A series is `sampled` if it was estimated from only some of its events. A query's `outline()` is the same query with one
+point and neither measure, which is the cheapest way to learn when its readings begin and end.
 """
 
 from __future__ import annotations
@@ -40,6 +43,7 @@ class HistoryPart(NamedTuple):
 
     def part_of(self, query: SeriesQuery) -> SeriesQuery:
         """Return the query for these events."""
+        # Only the end needs a limit, because the span begins no later than the source's first reading.
         if self.span.until_us < query.span(ALWAYS).until_us:
             query = query._replace(until_us=self.span.until_us)
         return query._replace(event_type=self.event_type, stream_id=self.stream_id, sieve=self.sieve)
@@ -58,10 +62,12 @@ class History(NamedTuple):
         sources = []
         until_us = ALWAYS.until_us
         sampled = False
+        # The oldest source needs no search, because no other source ends where it begins.
         for source in chain[:-1]:
             search = source._replace(span=Span(until_us=until_us)).part_of(query.outline())
             beginning = await _read(step, search._replace(since_us=None), only_start=True)
             sampled |= beginning.sampled
+            # A source without readings gets an empty span, and so takes no time from the older ones.
             since_us = until_us + 1 if beginning.first_us is None else beginning.first_us
             sources.append(source._replace(span=Span(since_us, until_us)))
             until_us = since_us - 1
@@ -75,6 +81,7 @@ class History(NamedTuple):
         else:
             if query.every is not None:
                 query.every.check(whole)
+            # The intervals divide `whole`, so they stay the same for a source that reads only a part of it.
             query = query._replace(whole=whole, **whole._asdict())
             parts = [await self._part(each, query) for each in self._reaching(query)]
             found = reduce(Series.then, parts)
@@ -88,6 +95,7 @@ class History(NamedTuple):
         times = [each for each in (query.since_us, query.until_us) if each is not None]
         for source in self._reaching(query) if len(times) < 2 else ():
             outline = await _read(self.step, source.part_of(query.outline()))
+            # Readings that were taken out (`ignored`) belong to the range too, although no point shows them.
             if outline.ignored and outline.span:
                 times += outline.span
             elif outline.first_us is not None:
@@ -96,7 +104,8 @@ class History(NamedTuple):
 
     async def _part(self, source: HistoryPart, query: SeriesQuery) -> Series:
         found = await _read(self.step, source.part_of(query))
-        # Until a source's first reading, its blanks say nothing about the source before it.
+        # A blank is a reading such as null, which ends a value. Runs before the source's first real reading have only
+        # blanks. Drop them, or they would end the value of the older source, which still counts then.
         runs = {at: run for at, run in found.runs.items() if run[-1].time_us >= source.span.since_us}
         if runs and found.first_us == source.span.since_us:
             first, *others = (mark for mark in runs[min(runs)] if mark.time_us >= source.span.since_us)
@@ -105,7 +114,10 @@ class History(NamedTuple):
         return found._replace(runs=runs)
 
     async def before(self, query: SeriesQuery, *later: Series) -> Series:
-        """Return one point with the last value before the query's range, or with all that `later` increases need."""
+        """Return the readings just before the query's range, as a series of one point.
+
+        `later` has the series of the range and what follows it, which show how far back an increase must look.
+        """
         if query.since_us is None or query.since_us == EARLIEST_US:
             return NOTHING
         # A value holds for at most `HOLD_US`, so an older one cannot affect a time mean.
@@ -115,10 +127,13 @@ class History(NamedTuple):
 
     async def after(self, query: SeriesQuery, end_us: int) -> Series:
         """Return what follows a series that ends at `end_us`, and can end its last value or show it to be false."""
+        # Without a requested end, a time mean needs to know whether a later blank ends the last value.
         if query.until_us is None and query.time_mean and query.every and end_us < LATEST_US:
             return await self._nearest(query, [Span(end_us + 1, min(LATEST_US, end_us + HOLD_US))])
+        # Otherwise only an increase looks ahead, and only if the range has an end that readings can follow.
         if not query.increase or query.until_us is None or query.until_us >= LATEST_US:
             return NOTHING
+        # Look ahead for an hour at first, and for 200 days at most.
         spans = [Span(query.until_us + 1, min(LATEST_US, query.until_us + each)) for each in _LOOK_US[1:-1]]
         return await self._nearest(query, spans)
 
@@ -127,11 +142,13 @@ class History(NamedTuple):
     ) -> Series:
         """Return the series of the first of the growing `spans` that has enough readings, or else of the last.
 
-        A sample ends the search. Zeros alone are not enough if `later` suggests that the counter only paused at 0.
+        A `sampled` result ends the search. Zeros are not enough if `later` suggests that the counter only paused at 0.
         """
         # An increase needs several readings, because the nearest ones may be false, as the 0 in 500, 0, 501 is.
+        # Up to `SHORT_READINGS` in a row can be false, so this is room for two such groups, each with a true reading.
         needed = 2 * (SHORT_READINGS + 1) if query.increase else 1
         for span in dict.fromkeys(spans):
+            # With `looks_back`, a roll-up counts even if it began before the span.
             found = await self.series(query._replace(points=1, every=None, looks_back=True, **span._asdict()))
             has_enough = sum(each.events for each in found.points.values()) >= needed
             if found.sampled or (has_enough and not may_begin_asleep(found, later)):

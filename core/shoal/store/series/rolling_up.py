@@ -119,6 +119,7 @@ async def _merge_some(
             merged = await context.compute(
                 merge, stored, taken, interval_us, version, lambda name: index.sieve(stream_id, path_of(name))
             )
+            # A single row cannot be halved, so it is accepted at any size.
             if sum(len(row.data) for row in merged.rows) <= ROWS_BYTES or len(starts) == 1:
                 return taken, merged
         taken, starts = await context.compute(_within_rows, taken, interval_us, len(starts) // 2)
@@ -185,6 +186,7 @@ async def remove_roll_ups(
                 context.name, stream_id, current_head.visible_from, removals, trimmed.dropped, trimmed.rows
             )
             try:
+                # The command's size is an estimate, with 20 bytes for the key of each dropped row.
                 await context.submit(command, stream_id, rows_bytes(trimmed.rows) + 20 * len(trimmed.dropped))
             except RollUpsOutdated:
                 if (refusals := refusals + 1) == ATTEMPTS:
@@ -207,6 +209,7 @@ def _stored_after(
             connection, stream_id, None if after is None else after[0], before_us, max_bytes
         )
         if (following := [row for row in page if after is None or row.key > after]) or not more:
+            # An enlarged page may be too much for one command, so only one of its rows is taken.
             return following[: REMOVED_ROWS if max_bytes == REMOVED_BYTES else 1]
         max_bytes *= 2  # Earlier rows that cover the same time have filled the page.
 

@@ -128,6 +128,7 @@ class LocalScans:
         """Return the series with the requested increases and time means, which need the readings around it too."""
         series = await history.series(query)
         context = self._context
+        # An increase needs readings within the range. A time mean does not, because an earlier value may still hold.
         if series.sampled or not (query.time_mean or (series.points and series.runs)) or series.span is None:
             return series
         following = await history.after(query, series.span.until_us)
@@ -142,6 +143,7 @@ class LocalScans:
         if query.time_mean:
             since_us, until_us = query.span(ALWAYS)
             lasts_us = (each.last.clock_us for each in series.points.values())
+            # No value holds into the future. A reading that is dated ahead of this node's clock counts as the present.
             now_us = max([context.clock_state().reading.epoch_us, *lasts_us])
             limits = Span(since_us, min(until_us, now_us))
             series = await context.compute(with_time_means, series, intervals, earlier_run, later_run, limits)
@@ -180,6 +182,7 @@ class LocalScans:
         )
         if not overview.points or overview.span is None:
             return overview
+        # Fix the range, so that all streams divide it into the same intervals. Those of a calendar agree anyway.
         if query.every is None:
             query = query._replace(**overview.span._asdict())
         total = Total(overview)
@@ -193,6 +196,7 @@ class LocalScans:
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
         view = partial(scan_view, context, scope, selection, query.stream_id)
         summarised = await self._summaries.series(view, query, self._limiter.take)
+        # The summaries suffice if they found anything: points, roll-ups that did not fit, or readings taken out.
         if summarised is not None and (summarised.points or summarised.roll_up_us or summarised.ignored):
             return summarised
         async with self._limiter.take():
@@ -266,10 +270,12 @@ class LocalScans:
         for field in stream.fields:
             path = field_path(field.field, "field")
             sieve = index.sieve(stream.stream_id, path)
+            # A sieve rejects a value that lies in an ignored period, or that is invalid: outside the owner's limits.
             if sieve is None or not sieve.rejects(field.epoch_us, field.value):
                 fields.append(field)
                 continue
             wanted = Fields(path, states=field.kind == "text")
+            # This range begins just after the rejected value, so `preceding` searches backward from that value.
             query = SeriesQuery(field.type, stream.stream_id, wanted, field.epoch_us + 1, None, 1)
             try:
                 preceding = await self.preceding(query, scope)
@@ -291,9 +297,8 @@ class LocalScans:
     ) -> list[LatestStream]:
         """Read the latest values. After damage, try each stream alone, and then only its newest events."""
         read = partial(self._latest, scope, needed)
-        with suppress(
-            DatabaseCorrupt
-        ):  # The reader has reported the damage. It must not hide the other streams.
+        # The reader has reported the damage. It must not hide the other streams.
+        with suppress(DatabaseCorrupt):
             return await read(stream_ids, indexed=True)
         if len(stream_ids) != 1:
             return [

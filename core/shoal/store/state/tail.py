@@ -75,6 +75,7 @@ class MemoryTail:
         """Recompute the rows' timestamps, because the time corrections have changed from `before` to `after`."""
         rows = corrected_rows(self._rows, before, after)
         self._rows = []
+        # The indexes of types and tags stay valid, because they hold only positions.
         self._streams = {}
         self.extend(rows)
 
@@ -177,6 +178,7 @@ class MemoryTail:
         first = self._rows[0][POSITION]
         before = 0
         for position in positions:
+            # A row that is in several runs comes several times in succession.
             if position != before:
                 yield self._rows[position - first]
                 before = position

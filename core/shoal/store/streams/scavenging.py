@@ -215,6 +215,7 @@ class _Removal:
             batch_start = self.first
             try:
                 await self._remove_batch(end)
+            # Another removal came in between, so continue from where the stream begins now.
             except RollUpsOutdated:
                 await context.read_barrier(None)
                 self.first = min(end, (await self._current_head()).visible_from)
@@ -252,6 +253,7 @@ class _Removal:
 
     async def _current_head(self) -> Head:
         head = await live_head(self._context, self._stream_id)
+        # A stream that was deleted and created again is not the one that the caller meant.
         if head.recreated_from != self._head.recreated_from:
             raise StreamNotFound(self._stream_id)
         return head
@@ -268,6 +270,7 @@ class _Removal:
             if not self._may_skip:
                 self._reports.blocked(self._stream_id, error)
                 raise
+            # `_roll_up` may have lowered `_step_events`. Only the events of the failed step go without roll-ups.
             stop = min(stop, self.first + self._step_events)
             await self._archive_all(stop)
             self.notes[SKIPPED] = await self._reports.skipped(self._stream_id, self.first, stop, error)

@@ -214,6 +214,7 @@ class LocalStreams(Streams):
         events = visited = 0
         deadline_ms = self._context.now_ms() + scavenging.BATCHES_MS
         async for stream_id in self._ids_from(pattern, start):
+            # A call with a `limit` also ends after enough archived streams or time, but never before its first stream.
             slow = archive is not None and len(done) == removals.ARCHIVED_STREAMS_AT_ONCE
             slow |= visited > 0 and self._context.now_ms() > deadline_ms
             if limit is not None and (events >= limit or visited == removals.STREAMS_AT_ONCE or slow):
@@ -251,6 +252,7 @@ class LocalStreams(Streams):
         """Yield the ids of the streams that match `pattern` in ascending order, beginning with `start`."""
         system = pattern.startswith(SYSTEM_PREFIX)
         matches = compile_wildcard(pattern)
+        # The listing begins after `start`, so `start` itself must pass the same filters here.
         if start is not None and matches(start) and (system or not start.startswith(SYSTEM_PREFIX)):
             yield start
         async for stream in self.matching(pattern, start, removals.STREAMS_AT_ONCE):
@@ -533,9 +535,8 @@ class LocalStreams(Streams):
         pending = context.memory.pending_roll_ups()
         try:
             rolled = await context.reader.run(context.queries.with_roll_ups, pending, stream_ids)
-        except (
-            DatabaseCorrupt
-        ):  # The health report shows it, and the streams must still be found to be deleted.
+        except DatabaseCorrupt:
+            # The health report shows the damage, and the streams must still be found to be deleted.
             return streams
         return [StreamInfo(each.stream_id, each.version, each.stream_id in rolled) for each in streams]
 

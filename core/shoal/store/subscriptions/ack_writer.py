@@ -76,6 +76,7 @@ class AckWriter:
     def request(self) -> asyncio.Future[int]:
         """Schedule one command for the changes of this iteration of the event loop. Its result is the checkpoint."""
         self._cancel_lazy_timer()
+        # Otherwise `_submit` is already scheduled, or `_finish` schedules it after the command in flight.
         if self.idle:
             self._loop.call_soon(self._submit)
         if self.requested is None:

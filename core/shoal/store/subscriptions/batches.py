@@ -70,6 +70,7 @@ class Batches:
         """
         delivery = self._delivery
         batch: list[Delivered] = []
+        # `is_replaced` becomes true when the subscription is reset, which can happen during any `await`.
         while not batch and not delivery.is_replaced:
             if not delivery.consumers.is_active(consumer, delivery.options):
                 active = delivery.consumers.unreported_active(consumer)
@@ -122,6 +123,8 @@ class Batches:
                     return [], []
                 if cursor is not self.cursor:  # the selector was changed meanwhile
                     continue
+                # Try to lease all rows as one range. If that gives no tokens, `offer` queues them to be leased one by
+                # one.
                 tokens = [] if busy else delivery.lease_range(consumer, rows, self._context.now_ms())
                 delivery.offer(() if tokens else rows, cursor.scanned)
                 # Replicate changes that no consumer requested, such as the parking of an event behind a parked one.

@@ -88,6 +88,7 @@ class Dispatcher:
         """Whether those streams were looked up, but their events that await delivery have yet to be parked."""
         self._revision = 0
         """A counter of changes. It increases whenever events are settled or the subscription is modified."""
+        # Any event up to here may have been in flight when the previous leader stopped, and may have crashed it.
         through = context.memory.state.position if resumed else 0
         term = context.leadership.term
         self._begin(
@@ -385,6 +386,7 @@ class Dispatcher:
         self._begin_request()
         now_ms = self._context.now_ms()
         head = self._context.memory.state.position
+        # `ack_range` is the fast path for events that were leased as one range.
         if not self.delivery.ack_range(tokens, now_ms):
             self.delivery.ack([read_lease(token) for token in tokens], now_ms, head)
         return await self._settle()

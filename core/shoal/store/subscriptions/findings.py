@@ -212,6 +212,7 @@ class RecentLosses:
             for event in (each for each in page.events if each.event_type == LOST):
                 loss = Loss.decode(event.data_raw)
                 state = context.memory.subscriptions.get(loss.subscription)
+                # An older record belongs to a deleted subscription of the same name. An erasure is a permanent delete.
                 if state is not None and event.epoch_us >= state.created_us and not loss.erased:
                     key = state.created_us, event.clock_us // HOUR_US
                     self._hours[key] = self._hours.get(key, (0, 0))[0] + loss.events, event.clock_us

@@ -116,6 +116,7 @@ class Lag:
         One call runs at most `steps` database searches, and decodes at most `payloads` event payloads.
         """
         async with self._lock:
+            # A `residual` is the part of a selector that must decode payloads. Each position may then cost one payload.
             limit = None if self.selector.residual is None else self._searched_through + payloads
             head = self._context.memory.state.position
             through = head if limit is None else min(head, limit)
@@ -204,6 +205,7 @@ class Lag:
         if low > memory.base:
             block = self._search_tail(low, high)
             deletes = self._deletes
+            # A search in memory never waits, so let other tasks run between two of them.
             await asyncio.sleep(0)
         else:
             deletes = self._deletes

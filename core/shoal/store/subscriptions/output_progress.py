@@ -64,6 +64,7 @@ class OutputFeed:
             # again.
             await self.saved()
             self._replays_wanted = False
+            # The search always starts at position 0, because `finish` ends the replay of the events that were sent.
             found = await context.read_applied(context.queries.replaying, self._state.name, 0, count)
             self._replaying = {position: attempts for position, _, attempts in found}
             with copying():

@@ -199,5 +199,6 @@ def _matching_of_stream(
     low = max(version or 0, head.visible_from)
     rows = queries.stream_rows(connection, stream_id, low, head.version, bounds)
     within = [row for row in rows if row[POSITION] <= bounds.high]
+    # The search is complete if it has passed `bounds.high` or reached the stream's last event.
     may_have_more = len(within) == len(rows) and rows and rows[-1][VERSION] < head.version
     return within, rows[-1][POSITION] if may_have_more else bounds.high

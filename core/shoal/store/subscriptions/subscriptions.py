@@ -478,6 +478,7 @@ class LocalSubscriptions(Subscriptions):
         # The term changed while waiting, so another leader may have delivered events meanwhile.
         if self._led_term() != term:
             raise requests.not_leading(self._context)
+        # Another call may have created the dispatcher while this one waited.
         if name not in self._dispatchers:
             resumed = name in self._resumed
             self._resumed.discard(name)

@@ -161,6 +161,7 @@ class Writer:
     def _add_line(self, value: object) -> None:
         # JSON has line breaks only between tokens, where a space means the same.
         text = _encode(value).replace(b"\n", b" ").replace(b"\r", b" ")
+        # Leave off the closing brace, which `_LINE_END` puts back after the field `check`.
         fields = memoryview(text)[:-1]  # a view, because an event may have megabytes
         if len(fields) + _CHECK_BYTES > LINE_BYTES:
             raise InvalidRequest(
@@ -255,6 +256,7 @@ class Reader:
         pieces: Iterator[bytes] = chain([start], iter(partial(file.read, _PIECE_BYTES), b""))
         if start in COMPRESSION_MAGIC:
             pieces = archive.decompress_stream(pieces, COMPRESSION_MAGIC[start])
+        # This is the beginning of a line that continues in the next piece.
         held = bytearray()
         try:
             for piece in pieces:

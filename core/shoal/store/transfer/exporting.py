@@ -117,6 +117,7 @@ class Export:
         """Whether the store may have removed any event. If not, a filtered export need not ask for each stream."""
         with suppress(DatabaseCorrupt, Forbidden):  # The query reads an event that the export may not need.
             page = await self._store.streams.query(Query((QueryItem(),)), 0, 1, consistency=self._consistency)
+            # None means that the node does not say, which counts as a possible removal.
             return page.removed_through != 0
         return True
 
@@ -155,6 +156,7 @@ class Export:
                 if event.lost:  # the lost event could have been in any of the exported streams
                     items.append(event)
                 continue
+            # `swap` records this version and returns the previous one, or None if it knows none.
             last = self._last_versions.swap(event.stream_id, event.version)
             if last is None and event.version > 0 and (beginning := await self._beginning(event)):
                 self.beginnings_removed += 1
@@ -179,9 +181,8 @@ class Export:
         # A filtered export may omit the stream's later events, so the exported snapshot must not cover those events.
         last = page.version if self._whole_streams else event.version
         snapshot = None
-        with suppress(
-            NotFound, StreamNotFound, StreamTombstoned
-        ):  # `_compare_listings` finds out what has happened.
+        # If the stream has changed meanwhile, `_compare_listings` finds out what has happened.
+        with suppress(NotFound, StreamNotFound, StreamTombstoned):
             snapshot = await self._covering_snapshot(event, last)
         return Beginning(event.stream_id, event.version, snapshot)
 

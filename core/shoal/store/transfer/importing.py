@@ -136,6 +136,7 @@ class Import:
             await self._flush()
             self._refuse(event, _why_not_lost(event))
         if stream_id in batch:
+            # Joining an earlier group would put the event ahead of the groups of the streams that were added since.
             if stream_id != next(reversed(batch)) and (self._keep_order or self._precedes_cause(event)):
                 await self._flush()
         elif len(batch) >= _BATCH_STREAMS:
@@ -305,6 +306,8 @@ class Import:
                 )
                 return events
         self.duplicates.readable += len(events) - len(new)
+        # The caller retries with the result. So each further step runs only if no event has been recognised yet, and
+        # the last one refuses the stream.
         if len(new) == len(events):
             new = events[await self._count_removed(events) :]
         # A microcontroller's record may differ when it is sent again. Once removed, it is recognised by its id alone.
@@ -324,6 +327,7 @@ class Import:
         count = len(events)
         while count:
             timed = [*map(as_new, events[:count])]
+            # The node's check includes `occurred_at`, and the file does not say whether the original append had one.
             for sent in ([replace(event, occurred_at=None) for event in timed], timed):
                 with suppress(EventIdReused, WrongExpectedVersion):
                     result = await self._store.streams.append(

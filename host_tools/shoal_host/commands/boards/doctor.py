@@ -337,6 +337,7 @@ async def _discovery(settings: Config, found: Sequence[View]) -> list[Check]:
         return [Check("discovery", "ok", f"{discovered} found by {methods}")]
     seeds = f"; seeds: {', '.join(settings.seeds)}" if settings.seeds else ""
     what = f"no node is found by {methods}{seeds}"
+    # Finding nothing is no failure if seeds can take its place, or if a node has responded over HTTP.
     if settings.seeds or found:
         return [
             Check("discovery", "warning", what, "no action is needed if the other nodes are listed as seeds")

@@ -104,6 +104,7 @@ class HttpSource:
             async with self._client.download("/v1/backup/changes", self._params | params) as pieces:
                 return msgspec.msgpack.decode(b"".join([each async for each in pieces]), type=Changes)
         except NotFound:
+            # An earlier release lacks this route. The verdict "gone" is also how `parts` recognises such a release.
             return Changes("gone", damaged=bool(await reported_damage(self._client)))
         except msgspec.DecodeError as error:
             raise Unavailable("the answer is not that of a shoal node: check --url") from error
@@ -205,6 +206,7 @@ class _Rounds:
         # A wrong token or directory shows at the start, while somebody is still watching.
         is_temporary = isinstance(error, (ShoalError, OSError) if self._has_worked else Unavailable)
         if error is None:
+            # A round that adds nothing is reported only if it is the first, or follows a failure.
             if added or self._failure != "":
                 await asyncio.to_thread(_print, path, added, as_json=self._as_json)
         elif not (self._every_ms and is_temporary):

@@ -159,6 +159,7 @@ def restore(
             )
         _restore_new(files, until=until, as_json=as_json, **for_new_node)
         return
+    # A restore in place takes no option for a new node, and --service also excludes --url.
     if others := [name for name, value in {**for_new_node, "url": service and url}.items() if value]:
         raise click.UsageError(
             f"--{others[0].replace('_', '-')} does not go with --{'service' if service else 'url'}"
@@ -245,6 +246,7 @@ def chosen_files(files: tuple[Path, ...], until_us: int | None) -> tuple[list[Pa
         with ProgressBar("finding the files", in_bytes=True) as work:
             return select(source, until_us, work.advance)
 
+    # Files are taken as given, unless a single one lies in a folder of backups (`line_of`), which supplies the rest.
     if not any(each.is_dir() for each in files) and (len(files) > 1 or not line_of(files[0])):
         if until_us is not None:
             raise click.UsageError("--until chooses from a directory of backups: name the directory")

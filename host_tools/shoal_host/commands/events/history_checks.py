@@ -202,6 +202,7 @@ async def _is_disordered(store: Store, stream: StreamInfo, policy: RetentionPoli
     """Return whether an older event follows the stream's first one, or the last one that the limit removes now."""
     kept_from = max(0, stream.version + 1 - (policy.max_count or MAX_VERSION))
     with suppress(StreamNotFound, StreamTombstoned, DatabaseCorrupt):  # the plan reports damage
+        # A `start` of None reads the stream's first event.
         for start in {None, kept_from - 1 if kept_from else None}:
             for event in await store.streams.read(stream.stream_id, start, 1):
                 until = timestamp(max(EARLIEST_US, event.clock_us - JITTER_US))

@@ -129,6 +129,7 @@ def set_(
     `smtp(s)://USER:PASSWORD@HOST:PORT?from=ADDRESS&to=ADDRESS`. Without --notify, the alarm uses the default targets
     of `shoal alarm notify`. Only with --heartbeat does it keep targets of its own.
     """
+    # Name the options as `_OPTIONS` does, with None for each that was not given.
     options["type"] = options.pop("types") or None
     options["warnings"] = options["warnings"] or None
     source = click.get_current_context().get_parameter_source("heartbeat")
@@ -144,6 +145,7 @@ def set_(
 
     async def replace(alarms: RemoteAlarms) -> tuple[Alarm | None, Alarm]:
         former = await _find(alarms, name)
+        # Setting a heartbeat without --notify keeps the alarm's own targets.
         targets = tuple(former.notify) if former and rule.heartbeat and not notify else rule.notify
         return former, await alarms.set(name, msgspec.structs.replace(rule, notify=targets, remind_ms=remind))
 
@@ -352,6 +354,7 @@ def mute(target: Target, name: str, *, for_ms: int, subject: str | None, as_json
 
     muted, meant = _with_alarms(target, begin)
     _print_mutes(muted, as_json=as_json)
+    # A mute may cover a firing under another subject's name, which then shows the same end time.
     ends = {each.until for each in muted.mutes or () if each.subject == meant}
     is_firing = any(each.subject == meant or each.muted_until in ends for each in muted.firing)
     if meant and not is_firing and not (muted.sensors and meant in muted.sensors.titles):

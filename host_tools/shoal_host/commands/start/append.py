@@ -188,6 +188,7 @@ def append(
         event_type, None, _metadata(metadata), list(tags) or None, event_id, occurred_at=occurred_at
     )
     report = Report(None if as_json else _warn)
+    # This is a single event, unless --file is given, DATA is "-", or TYPE is "-" with no DATA after it.
     if file is None and data != "-" and (event_type != "-" or data is not None):
         _refuse_options_for_files(are_given=bool(file_format or table or growing) or deduplicate is not None)
         event = event_of(common)(os.fsencode(_require_data(data)), "DATA")

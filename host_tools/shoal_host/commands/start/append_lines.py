@@ -115,6 +115,7 @@ class Tally:
         """Count the `events` of an append that returned `result`."""
         self.count += len(events)
         self.streams += self.result is None
+        # An `Appended` compares as the stream's version. That of a duplicate may be lower than an earlier result.
         if self.result is None or result >= self.result:
             self.result = result
         await self.duplicates.add(streams, result, events)
@@ -225,6 +226,7 @@ class BatchAppender:
                 self.tally.timeless += len(events) if events is timeless else 0
                 self.tally.misread += sum(record.misread is not None for record in batch)
                 return
+        # Neither form matches as a whole, as when only some rows are stored. Halve the batch to find where they end.
         if len(batch) == 1:
             raise EventIdReused(self._stream_id, str(timed[0].event_id))
         await self._skip_earlier_imports(store, batch[: len(batch) // 2])

@@ -171,6 +171,7 @@ def _of_store(survey: Survey, reported: Sequence[Finding]) -> Iterator[Finding]:
     plans = retention["plans"] if isinstance(retention, dict) else {}
     derived = [each for _, plan in sorted(plans.items()) if isinstance(plan, dict) for each in in_plan(plan)]
     leader_health = survey.health.get(best_view(reported_views(survey.responses))["leader"])
+    # Without the leader's own findings, work them out from the lists.
     if not (isinstance(leader_health, dict) and "findings" in leader_health):
         derived = one_per_cause([*derived, *_in_lists(survey)])
         derived = [*map(in_cluster, derived)] if len(survey.asked["members"]) > 1 else derived

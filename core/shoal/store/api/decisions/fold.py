@@ -128,6 +128,7 @@ class Fold(Generic[S]):
         saved: list[Snapshot] = []
         if self._kind is not None:
             with suppress(NotFound):
+                # The latest snapshot is tried alone first, which saves listing all of them.
                 if await self._resume([await run(snapshots.load(stream_id))], self._own):
                     return
                 if await self._resume(saved := await run(snapshots.list(stream_id)), self._own):
@@ -200,6 +201,7 @@ class Fold(Generic[S]):
     async def _resume(self, snapshots: list[Snapshot], convert: Callable[[Snapshot], S | None]) -> bool:
         """Continue from the latest of these snapshots that fits. Returns whether there was one."""
         for snapshot in reversed(snapshots):
+            # A snapshot is of no use if the event after it is known to be removed.
             if snapshot.version + 1 >= self._begins_at and (state := convert(snapshot)) is not None:
                 self._begin(state, snapshot.version)
                 with suppress(EventsLost):  # `_load_stream` continues, and raises if nothing covers the gap.
@@ -219,6 +221,7 @@ class Fold(Generic[S]):
                 return True
             first = page.events[0].version if page.events else start
             self._begins_at = page.begins_at or 0
+            # Either the stream ends before the state's version, or the next event that the state needs was removed.
             if page.version < self.version or (self._is_whole and self._begins_at > self.version + 1):
                 return False
             # The stream was deleted and created again, so the state starts afresh.
@@ -284,6 +287,7 @@ class Fold(Generic[S]):
             await self._read_stream(stream_id)
         if self.version in taken or not self._is_whole:
             return
+        # Encode the state and read it back, so that no snapshot is saved which would load as a different state.
         copy = Snapshot(stream_id, self.version, 0, *encode_value(self.state, UNLIMITED)).data_as(cls)
         for difference in differences(self.state, unshared(copy), cls.__name__, set()):
             raise TypeError(f"{difference}: declare each field with its exact type")
