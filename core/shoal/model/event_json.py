@@ -87,6 +87,7 @@ def event_as(shape: type[E], recorded: Event, media: str, **more: Any) -> E:
         metadata_base64 = UNSET
         metadata = _EMPTY_OBJECT if recorded.metadata_raw is None else Raw(recorded.metadata_raw)
     elif recorded.metadata_type == LOST_MARK:
+        # A placeholder is stored with `LOST_MARK` in place of a media type. A response says `lost` instead.
         unmarked = msgspec.structs.replace(recorded, metadata_type=None)
         return event_as(shape, unmarked, media, lost=True, **more)
     else:

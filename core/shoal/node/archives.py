@@ -219,6 +219,7 @@ def _fail_together(path: Path, other: Path) -> bool:
     if os.path.exists(path) and os.path.exists(other):  # noqa: PTH110 - Path.exists raises on a broken disk
         is_unwritable = is_read_only(path) or not shutil.disk_usage(path).free
         return path == other or (is_unwritable and path.stat().st_dev == other.stat().st_dev)
+    # A missing directory has no device to compare, so judge by the directory that the two paths have in common.
     if (common := Path(os.path.commonpath((path, other)))) not in {path, other, path.parent, other.parent}:
         return False  # a desktop removes the mount points of two sticks, which leaves /media/NAME empty
     try:

@@ -211,6 +211,7 @@ class Erasure(Job):
         if index > self._done_index:
             through = await run_job(self._journal_worker, self._cache.end_segment)
             await self._until_safe(through)
+            # Deletes that came meanwhile join this round, unless one lies in the new segment, which stays.
             if journal.erasing_index <= through:
                 index = journal.erasing_index
         if self._has_databases():
@@ -267,6 +268,7 @@ class Erasure(Job):
         consensus = self._consensus
         deadline = self._loop.time() + LAGGING_S
         while consensus.replicated_index < through and not self._closing.is_set():
+            # A member whose copy ends before `through` still needs the entries in between, and so gets more time.
             copied_index, sent_at = self._copy_sent
             if self._loop.time() >= max(deadline, sent_at + INSTALLING_S if copied_index < through else 0):
                 break

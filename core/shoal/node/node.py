@@ -157,6 +157,8 @@ class Node:
     async def _open(self, open_consensus: Callable[[Resources], Awaitable[Consensus]]) -> None:
         config = self.config
         self._reserve = Reserve(self.dependencies.files, config.data_dir, config.storage.reserve_bytes)
+        # `fail` needs `_engine`, `_damage` and `sequencer`, which do not exist yet. The parts only keep it for their
+        # background work, which must not begin before `_make_pipeline`.
         self._free_space = FreeSpace(
             self._reserve,
             config.data_dir,
@@ -184,8 +186,12 @@ class Node:
         self._cache = JournalCache(
             self._journal, journal_worker, release_reserve=release_reserve, failed=self.fail
         )
+        # An entry must be in the journal before SQLite commits its effects. On JetStream the journal is only a cache
+        # and is written late, so the engine has it catch up before each commit.
         self._engine.write_ahead = self._cache.write
         self._journal.on_full = self._free_space.journal_is_full
+        # Writes to an open file succeed even after it was deleted or replaced. `InPlace` therefore checks after each
+        # sync that a later start would find the batch, and fails the append otherwise.
         watch = partial(
             InPlace, self._engine, self._journal.current_path, self.dependencies.clock.monotonic_ms
         )
@@ -225,11 +231,13 @@ class Node:
     async def _start_log(self) -> None:
         self.consensus.start()
         if self.consensus.is_alone:
+            # `made` is done once the configured stores exist. Only a sole voter can create them without other nodes.
             await asyncio.wait({self.leadership.made, self.failed}, return_when=asyncio.FIRST_COMPLETED)
             for future in (self.failed, self.leadership.made):
                 if future.done():
                     future.result()
-        # Await nothing more: on JetStream, `others` must hold the driver back before it can claim a term.
+        # Await nothing more. On JetStream, `others` keeps the driver from leading until it has read as far as the other
+        # nodes have applied, in case NATS has lost entries. An await would let it claim a term before `others` exists.
         self._retention.prepare()
         self._free_space.keep()
 
@@ -284,9 +292,12 @@ class Node:
             ),
             clock=self.clock,
             event_time=self.clock.event_time,
+            # An entry may wait briefly for the callers of the previous one, so that their commands share a sync.
             lingers=True,
             forwarding=Forwarding(
                 self.consensus.own.node_id,
+                # Forwarded commands are numbered from here, and no restart may reuse a number. The random start is
+                # below 2**62, which leaves room to count within 64 bits.
                 int.from_bytes(self.dependencies.entropy(6)) << 14,
                 self.consensus.send_bulk,
             ),
@@ -300,6 +311,8 @@ class Node:
         applied = self._engine.applied_index
         level = level_at(self._journal.configurations, applied)
         self.sequencer.decider.begin_after(applied, engine.applied_term, level, opened.last_event_us)
+        # It passes committed entries to the sequencer, unless this node is `stateless`: a witness, or a member that
+        # waits for a copy of the databases.
         self.journal_only = JournalOnly(
             self.consensus,
             self._journal,
@@ -491,7 +504,7 @@ class Node:
         )
 
     async def hold(self, job: Callable[[], object] = lambda: None) -> None:
-        """Commit all applied entries to SQLite, then run `job` on the writer thread."""
+        """Commit all applied entries to SQLite, then run `job` on the writer thread, which holds back later entries."""
         self.sequencer.decider.flush()
         await self._writer.commit_and(job)
 
@@ -621,6 +634,7 @@ class Node:
 
         verify = partial(verify_file, progress=raise_if_stopping, vfs=self.dependencies.vfs, running=True)
         worker = self.dependencies.workers("verify", 1)
+        # The empty name stands for the catalogue.
         parts = {"": Findings()}
         try:
             catalogue = partial(verify_catalogue, engine.catalog.path, parts[""], self.dependencies.vfs)
@@ -707,6 +721,7 @@ class Node:
     def _abandon(self) -> None:
         """Close all of the node's open files and databases, even if closing one of them fails."""
         with ExitStack() as stack:
+            # The callbacks run in reverse order, so the directories stay locked until every file is closed.
             stack.callback(self._locks.close)
             stack.callback(self._summaries_db.close)
             if self._opened is not None:

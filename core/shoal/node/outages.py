@@ -75,6 +75,7 @@ class OutageRecord:
             self._began_ms = now_ms
             saved.in_a_row += saved.cause == "crash"
             if saved.alive_us:
+                # `told` means that nobody remains to be told. Only a leader with a saved record reports the outage.
                 told = not (leads and self._has_record)
                 self._at_start = Outage(
                     saved.cause, saved.alive_us, saved.quality, *now, saved.in_a_row, told

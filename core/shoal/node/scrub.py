@@ -198,6 +198,7 @@ class Scrub(Job):
             if not finished:
                 return
         await self._end_check(worker)
+        # Stores are verified in the order of their names, so the name alone says which ones remain.
         later = min((name for name in self._files() if name > place.store), default=None)
         self._progress.place = None if later is None else _Place(later)
 

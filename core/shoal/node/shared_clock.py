@@ -140,6 +140,7 @@ class SharedClock:
         self._forget_silent(now_ms)
         self._reports[node_id] = _TimeReport(
             now_ms,
+            # The report is half a round trip old, which is 500 microseconds for each millisecond of the trip.
             message.time_us + trip_ms * 500 - now_ms * 1000,
             SOURCES.get(message.source, "unknown"),
             message.known_by,

@@ -98,6 +98,7 @@ def of_node(view: View) -> Iterator[Finding]:
 
 def of_quorum(view: View, responding: Container[str] = ()) -> Iterator[Finding]:
     """Say if writes are impossible or at risk. `responding` has the nodes that are known to run."""
+    # Its `margin` is how many more voters may fail, and is negative without a quorum.
     quorum = view["quorum"]
     voting = [m for m in view["members"] if m["role"] != "learner"]
     if view["node_id"] in view.get("forked", ()):

@@ -152,6 +152,7 @@ class Connection(Client):
         self._incoming[:] = packet
         self._replaced_reason = None
         if packet[0] == _PUBACK and (length := variable_integer(packet, 1)) is not None:
+            # `length` is a pair: the length of the body, and the offset at which the body begins.
             body = packet[length[1] :]
             # The body is a packet id of two bytes, which a reason code may follow.
             if body[2:3] == bytes([_TOO_LARGE]):
@@ -198,6 +199,7 @@ def connect(server: Server, attempt: Attempt, session: Session | None = None) ->
             raise
     except ResponseTimeout:  # some brokers without MQTT 5 ignore the CONNECT packet that they cannot parse
         pass
+    # The first try may have used up the time, so the second gets the same again.
     attempt.allow(timeout_s)
     return _connect(server, MQTTProtocolVersion.MQTTv311, attempt, session)
 

@@ -126,6 +126,7 @@ class Dialler:
         now_ms = self._clock.monotonic_ms()
         if now_ms - max(self._received_ms, self._pinged_ms) >= EXTRA_PING_MS:
             self._pinged_ms = now_ms
+            # A ping with the number 0 is not timed.
             self.control.ping(0)
         return now_ms - self._received_ms <= SILENT_MS + (self.rtt_ms() or 0)
 
@@ -201,6 +202,7 @@ class Dialler:
         if not bulk:
             self._round_trips.broken()
         if link.was_ready:
+            # This address is tried first from now on, and only a refusal there counts as the peer's exit.
             self._good = link.address
             self._broken(self.node_id)
 

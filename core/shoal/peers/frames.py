@@ -102,6 +102,7 @@ class Decoder:
 
     def __init__(self, bytes_max: int = FRAME_BYTES_MAX) -> None:
         self.bytes_max = bytes_max
+        # `_parts` has the bytes of an incomplete frame, and `_begun` the bodies of an incomplete value's frames.
         self._parts: list[bytes] = []
         self._waiting_bytes = 0
         self._wanted_bytes = _HEAD.size
@@ -129,6 +130,7 @@ class Decoder:
         while len(whole) - at >= self._wanted_bytes:
             length, flags = _HEAD.unpack_from(whole, at)
             self._check(length, flags)
+            # The length counts the flags and the body, but not its own four bytes.
             end = at + 4 + length
             if end > len(whole):
                 self._wanted_bytes = end - at
@@ -147,6 +149,7 @@ class Decoder:
     def _check(self, length: int, flags: int) -> None:
         if not 1 < length <= self.bytes_max:
             raise FrameError(f"frame length {length} is invalid: it must be 2 to {self.bytes_max} bytes")
+        # A value that is split across frames is never compressed.
         if flags > _LZ4 | _CONTROL | _CONTINUED or (flags & _LZ4 and (flags & _CONTINUED or self._begun)):
             raise FrameError(f"a frame's flags ({flags}) are unknown or cannot be combined")
 

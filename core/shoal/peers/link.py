@@ -183,6 +183,7 @@ class Link(asyncio.Protocol):
             return False
         self._out.append(frame)
         self._out_bytes += len(frame)
+        # The first frame schedules the write, and the others of this loop iteration join it.
         if len(self._out) == 1:
             self._loop.call_soon(self._flush)
         return True
@@ -248,6 +249,7 @@ class Link(asyncio.Protocol):
         if isinstance(value, ControlMessage):
             self._on_control_message(unpack(value.value, AnyControlMessage))
         elif self.ready and not self.dialled and self.peer is not None:
+            # Messages go one way only, from the node that has dialled to the one that has accepted.
             self._owner.link_received(self.peer.hello.node_id, value)
         else:
             raise FrameError("the peer sent an unexpected message")

@@ -218,6 +218,7 @@ class PeerTransport:
             and link.peer is not None
             and link.peer.hello.node_id == seen.hello.node_id
             and link.peer.hello.incarnation == seen.hello.incarnation
+            # `run` tells processes apart. A hello without one proves no duplicate.
             and link.peer.hello.process.run not in (b"", seen.hello.process.run)
         ]
         return max(found, default=None)

@@ -193,6 +193,7 @@ class LogView:
             if entry.index > self.last_index:
                 self.append(entries[offset:])
                 return
+            # None means that the entry precedes the log. It was committed and dropped, so it cannot conflict.
             if self.term_at(entry.index) not in (entry.term, None):
                 self._truncate(entry.index)
                 self.append(entries[offset:])
@@ -256,6 +257,7 @@ class LogView:
         Only entries that are applied and durable are evicted.
         """
         through = min(self.delivered, self.durable, self._to_disk)
+        # A cache that is too large shrinks to half its limit. Otherwise its size causes no eviction.
         most = CACHE_BYTES // 2 if self._bytes > CACHE_BYTES else self._bytes
         dropped = 0
         index = self.cached_from
@@ -274,5 +276,6 @@ class LogView:
         self._starts[: run + 1] = [first_index - 1]
         self._terms[: run + 1] = [previous_term]
         self.first_index = first_index
+        # The last configuration before the log stays, because it is in force at the first entry.
         while len(self._configurations) > 1 and self._configurations[1][0] < first_index:
             self._configurations.pop(0)

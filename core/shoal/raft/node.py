@@ -218,6 +218,7 @@ class RaftNode:
             elif isinstance(message, AskVote):
                 state.send(sender, Vote(state.term, granted=False, pre=message.pre))
             elif isinstance(message, AskRead):
+                # The index -1 refuses the read.
                 state.send(sender, ReadAt(state.term, message.read_id, -1))
             return False
         return True
@@ -263,6 +264,7 @@ class RaftNode:
             self._leading.count_commit()
         leading = self._leading
         if leading is not None:
+            # Other voters make another quorum, which the responses so far may already reach.
             if state.log.configuration_index != self._configuration_index:
                 leading.count_commit()
                 leading.count_round()
@@ -271,6 +273,7 @@ class RaftNode:
         self._configuration_index = state.log.configuration_index
         if (state.term, state.leader) != self._known_leader:
             self._known_leader = (state.term, state.leader)
+            # The pending reads were asked of the previous leader.
             self._reads.fail()
         self._reads.expire()
         if self._leading is not None:
@@ -487,6 +490,7 @@ class RaftNode:
             entries = state.log.take_unsaved()
             after, state.after = state.after, []
             if hard_state is None and not entries:
+                # The messages in `after` wait for a write, and none is left to wait for.
                 state.messages = state.messages + after
                 after = []
         messages, state.messages = state.messages, []

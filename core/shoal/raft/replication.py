@@ -98,10 +98,12 @@ class Replication:
 
     def _send_next(self, node_id: str, progress: Progress) -> bool:
         log = self._state.log
+        # The journal has dropped what the member needs next, so it must catch up from a Raft snapshot.
         if log.term_at(progress.next_index - 1) is None:
             progress.fall_behind()
             return False
         entries = log.from_index(progress.next_index)
+        # The entries have left the cache. `probing` stops further sends until the driver calls `fetched`.
         if entries is None:
             progress.probing = True
             self.fetching.append((node_id, progress.next_index))
@@ -231,6 +233,7 @@ class Replication:
     def _rejected(self, progress: Progress, response: Appended) -> None:
         log = self._state.log
         if progress.mode is SendMode.BEHIND:
+            # The hint is the last entry at which the logs may agree. If the journal reaches it, entries suffice again.
             if response.hint_index >= log.first_index - 1:
                 progress.probe(response.hint_index + 1)
             return

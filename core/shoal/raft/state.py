@@ -48,6 +48,7 @@ class Roster:
         self.others = [member.node_id for member in members if member.node_id != own.node_id]
         self.stateful = [member.node_id for member in members if not member.witness]
         found = self.by_id.get(own.node_id)
+        # A member with this id but another incarnation had another data directory, whose votes this node lacks.
         self.own = found if found is not None and found.incarnation == own.incarnation else None
         self.votes = self.own is not None and self.own.voter
         self.is_witness = self.own is not None and self.own.witness

@@ -129,6 +129,7 @@ class DamagedDirectory:
     def _configuration(self) -> Configuration:
         stored = (self.catalog or {}).get("configuration")
         behind = self.journal.head is None or self.journal.last_index < self.catalog_index
+        # The catalogue's configuration wins if the journal is behind it, or has gaps and shows a lower feature level.
         if stored is not None and (behind or not self.covers(self.catalog_index)):
             found = msgspec.msgpack.decode(stored, type=Configuration)
             if behind or found.feature_level > self.journal.configuration.feature_level:
@@ -224,6 +225,7 @@ class DamagedDirectory:
         return [each for each in stores if each.name not in self.vanished]
 
     def _lacks_entries(self, stores: Sequence[DamagedStore]) -> bool:
+        # The journal drops only entries that the catalogue has. After an orderly stop, no store is ahead of it either.
         reached = self.journal.first_index - 1
         if self._was_stopped:
             reached = max([reached, *(each.applied_index for each in stores if each.meta)])

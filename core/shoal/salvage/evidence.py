@@ -111,6 +111,7 @@ _NAME_INDEXES: Final = {f"sqlite_autoindex_{kind}_1": kind for kind in ("stream"
 _PLAIN: Final = {
     "event_by_stream": "INSERT OR IGNORE INTO by_stream VALUES (?1, ?2, ?3)",
     "event_by_id": "INSERT OR IGNORE INTO by_id VALUES (?2, ?3, ?1, 1)",
+    # Only the position is kept. The condition mentions the other two values, so that all three can be bound.
     "event_by_type": "INSERT OR IGNORE INTO by_type SELECT ?2 WHERE ?1 NOT NULL OR ?3",
     "reclaim": "INSERT OR IGNORE INTO reclaim VALUES (?1)",
     "stream_size": "INSERT OR IGNORE INTO first_size SELECT ?1, ?3 WHERE ?2 = 0",
@@ -278,6 +279,7 @@ class Evidence:
             "roll_up",
         ):
             return
+        # These rows may have been deleted since, and must not come back from a free page.
         if source is FoundIn.FREE and (tree in COPIED or tree in _PLAIN or tree in ROLL_UP_TREES):
             return
         if not self.add(tree, source, item.values, item.page) and source is FoundIn.TREE:

@@ -215,6 +215,7 @@ class Examination:
         """Add all of the `earlier` backups, and those events of the `others` that the file once had."""
         evidence = self.evidence
         meta = self._store.meta or {}
+        # This maps each usable backup to the last position that is taken from it.
         through = dict.fromkeys(earlier, MAX_VERSION)
         for backup in others:
             stated = int(meta.get("position", 0)) if backup.same_history else 0
@@ -297,6 +298,7 @@ class Examination:
         # A placeholder in `$lost` may stand at a position that a removed event is also counted for.
         counted -= one("SELECT version + 1 FROM stream WHERE name = ?", LOST_STREAM) or 0
         verified = one("SELECT position FROM kept WHERE verified ORDER BY position DESC") or 0
+        # A single index entry may be damaged, so a position beyond the stated one needs two indexes that agree.
         listed_twice = one(
             "SELECT position FROM by_id i WHERE position > ? AND EXISTS (SELECT 1 FROM by_stream x WHERE "
             "x.position = i.position AND x.stream = i.stream) ORDER BY position DESC",
@@ -308,6 +310,7 @@ class Examination:
         named_positions += [values[_REMOVED_POSITION] for _, values in self.evidence.others("removed")]
         end = int(max(stated, counted, verified, listed_twice or 0, *named_positions))
         following = "SELECT 1 FROM by_type WHERE position = ?1 UNION SELECT 1 FROM by_id WHERE position = ?1"
+        # If the meta table is lost or has proved outdated, one index is enough for positions that follow directly.
         while (not trusted or end > stated) and one(following, end + 1):
             end += 1
         return end
@@ -361,6 +364,7 @@ class Examination:
         after = reached.entry
         lacking = self.state.position - reached.position
         for entry, _, command in commands_of(self._directory, self._store):
+            # An entry is applied as a whole, so its other commands count even when no event is lacking any more.
             if entry > reached.entry and isinstance(command, Append) and (lacking > 0 or entry == after):
                 after = entry
                 lacking = lacking - sum(len(write.events) for write in command.writes)

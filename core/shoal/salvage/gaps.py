@@ -80,6 +80,7 @@ class Gaps:
         pools = (self._listed, self._suspect, self._free)
         if not any(self._guess(pool(), hinted=hinted) for hinted in (True, False) for pool in pools):
             self._guess_with_later_end()
+        # The last two columns say that the event has no copy, and that its position is not verified.
         self._execute("INSERT INTO kept SELECT position, stream, version, NULL, 0 FROM guess")
 
     def _guess_with_later_end(self) -> None:
@@ -87,6 +88,7 @@ class Gaps:
         known_end = self.end
         most_added = self._one("SELECT total(last - first + 1) FROM run WHERE before > ?", known_end)
         while self.end < known_end + most_added:
+            # The number of added positions doubles with each try.
             self.end += max(1, self.end - known_end)
             self._execute("UPDATE run SET before = ? WHERE before > ?", (self.end + 1, known_end))
             if self._guess(self._free(), hinted=False):
@@ -158,6 +160,7 @@ class Gaps:
             self._tick()
             while following is not None and following.before > position:
                 run, following = following, next(runs, None)
+                # The stream's later run is unfinished, although the pool has already passed its positions.
                 if active.setdefault(run.stream, run) is not run:
                     return False
                 size = run.last - run.first + 1
@@ -217,6 +220,7 @@ class Gaps:
             (gap.before[0] if gap.before else self.end, gap.after[0] if gap.after else 0)
             for gap in self._evidence.gaps["event"]
         )
+        # Each range is (last position, position before the first). `lowest` is how far down those met so far reach.
         lowest = self.end
         for hole in self._holes():
             position = hole.stop - 1
@@ -287,6 +291,7 @@ class Gaps:
             return
         # Each position was given to one version of one stream, and streams are never forgotten.
         counted = self._one("SELECT total(version + 1) FROM stream")
+        # An earlier salvage's placeholders may count a position twice, so the sum can hide missing versions.
         recounted = self._one("SELECT 1 FROM stream WHERE name = ?", LOST_STREAM)
         doubtful = not self._evidence.is_whole("stream") or self._one(
             "SELECT 1 FROM stream WHERE NOT certain"

@@ -179,6 +179,7 @@ def _read_segment(path: Path, opener: Opener) -> _Segment:
     except SegmentError as error:
         head, salts = None, _possible_salts(data)
         problems.append(str(error))
+    # The header's checksum salts those of the records. Take the first salt with which any record is valid.
     records = next(filter(None, (list(valid_records(data, HEADER_BYTES, salt)) for salt in salts)), [])
     end = HEADER_BYTES
     chain = 0
@@ -192,6 +193,7 @@ def _read_segment(path: Path, opener: Opener) -> _Segment:
     if problems:
         # A block that was written to the wrong place has valid records, which must not seem to replace later entries.
         unique = {record.checksum: record for record in records}.values()
+        # `synced_to` is the offset at which a record's batch began, so it gives the order of the writes.
         records = sorted(unique, key=lambda record: (record.synced_to, record.term, record.index))
     # A record that is out of its place may have overwritten the real end.
     displaced = last is not None and (last is not records[-1] or last.synced_to > last.offset)

@@ -67,6 +67,7 @@ def logged_events(directory: DamagedDirectory, store: DamagedStore) -> Iterator[
     for number, (index, proposal, command) in enumerate(commands_of(directory, store)):
         if isinstance(command, SaveSnapshot):
             saved_us = proposal.clock_us
+        # The store dates an event at least a microsecond after a snapshot that was saved before it.
         earliest_us = max(saved_us + 1, proposal.clock_us)
         for write in command.writes if isinstance(command, Append) else ():
             for event in write.events:
@@ -120,8 +121,10 @@ class Matcher:
         rows = [row for each in positions for row in self._evidence.candidates("position = ?", each)]
         rows = [it for it in rows if it.event_id == logged.event.event_id and it.source != FoundIn.JOURNAL]
         if rows:
+            # A client's own id also occurs in its retries. The leader's clock reading tells which append stored it.
             stored = (row for row in rows if row.reading == logged.reading_us or not logged.event.own_id)
             return min((row.position for row in stored), default=0)
+        # No row is left, so the index of ids is believed only if another index has the position too.
         confirmed = (
             "SELECT 1 FROM by_type WHERE position = ?1 UNION SELECT 1 FROM by_stream WHERE position = ?1"
         )
@@ -164,6 +167,7 @@ class Matcher:
 
     def _version_of(self, stream: int, position: int) -> int:
         one = self._evidence.one
+        # A unary plus keeps SQLite from choosing an index by that column.
         version = one("SELECT version FROM by_stream WHERE position = ? AND +stream = ?", position, stream)
         if version is not None:
             return int(version)

@@ -138,6 +138,7 @@ class _View(SqlView):
             if earlier or not self.is_lost(position):
                 return position
             self.doubted = True
+            # The lost event may not have matched, so the search continues at the next event that is no placeholder.
             sql = "SELECT position - 1 FROM event WHERE position > ? AND metadata_type IS NOT ? LIMIT 1"
             following = self._store.connection.execute(sql, (position, LOST_MARK)).get
             if following is None:
@@ -193,6 +194,7 @@ class Replayer:
             for command in proposal.commands:
                 if command.store != damaged.name or isinstance(command, CatalogCommand):
                     continue
+                # Policies and corrections are kept in the meta table, which may be older than the rest of the file.
                 if record.index > start.after or isinstance(command, PolicyCommand | CorrectTimes):
                     self._apply(record.index, proposal, command, directory.level_after(record.index))
             size += len(record.payload)
@@ -216,6 +218,7 @@ class Replayer:
         for name, visible_from, tombstoned, recreated_from in chain(shown, vacated):
             head = self._view.head(name) or Head(-1)
             end = head.version + 1
+            # A replayed event may have got too low a version, so the removal stops before the first such event.
             first_kept = min(visible_from, self._first_unsure.get(name, end))
             if head.tombstoned or not (tombstoned or first_kept > head.visible_from):
                 continue
@@ -342,6 +345,7 @@ class Replayer:
         """
         roll_ups = None
         if isinstance(command, RollUpAndCut | RemoveRollUps) and not self._start.meta_current:
+            # The meta table's counter is lost or outdated, and a mismatch must not refuse the command.
             command = replace(command, removals=state.roll_up_removals)
         if isinstance(command, RollUpAndCut):
             # A doubted stream's versions may have moved, so the command would cut too few events.

@@ -228,6 +228,7 @@ def _fill(
         kept_identity is not None,
         former_level,
         max(former_level, PLACEHOLDERS) if writer.has_placeholders else former_level,
+        # This is `new_history`: whether a position may now mean another event than before.
         kept_identity is None or bool(unknown) or any(each.new_history for each in losses),
         carry_tokens(directory, target.data_dir, same_node=kept_identity is not None),
         [each.report for each in losses],
@@ -246,6 +247,7 @@ def _fill(
     configuration = msgspec.structs.replace(members, feature_level=report.level)
     state = TransferState(index, _last_term(directory, stores), configuration, index, ())
     meta: dict[str, bytes | int | str] = {}
+    # `RECHAINED` says that copies of events from before this entry may have other hashes.
     if writer.rechained or any(
         RECHAINED in (each or {}) for each in (directory.catalog, *(s.meta for s in stores))
     ):

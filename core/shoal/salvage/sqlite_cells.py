@@ -82,6 +82,7 @@ def cell_at(data: bytes, start: int, kind: int) -> Cell | None:
     size = 0
     usable = len(data)
     try:
+        # The two lower types are those of inner pages.
         if kind < INDEX_LEAF:
             child = int.from_bytes(data[at : at + 4])
             at = at + 4
@@ -110,7 +111,9 @@ def parse_page(data: bytes, kind: int, header_at: int = 0) -> Page:
     """Read `data` as a page of type `kind`, whatever type its header states."""
     _, freeblock, count, content_start, fragments = _PAGE_HEADER.unpack_from(data, header_at)
     pointers_at = header_at + (12 if kind < INDEX_LEAF else 8)
+    # A damaged count is limited to what can fit: a cell takes at least four bytes, and its pointer two.
     count = min(count, (len(data) - pointers_at) // 6)
+    # Two bytes cannot hold 65536, so the format writes it as 0.
     content_start = content_start or 65536
     cells = [
         cell_at(data, pointer, kind) if pointer >= pointers_at else None
@@ -265,6 +268,7 @@ def unlisted_cells(data: bytes, page: Page, shape: Shape) -> Iterator[Cell]:
     # If every pointer is good, only their number can be too low, and the other pointers still follow them.
     pointed = None
     if 0 < len(listed) == len(page.cells):
+        # The pointers lie between the leaf's header of 8 bytes and its first cell.
         pointed = set(struct.unpack_from(f">{max(min(listed) - 8, 0) // 2}H", data, 8))
     while at < len(data):
         if at in skipped:

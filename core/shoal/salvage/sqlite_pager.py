@@ -33,11 +33,14 @@ class Pager:
         self._map: tuple[int, bytes] = (0, b"")
         self.pages_read = 0
         self.read_errors = 0
+        # `wal.offsets` maps the number of a page to the place of its current version in the log.
         source, offset = (log, wal.offsets[1]) if 1 in wal.offsets else (file, 0)
         self._header = read_around_errors(source, offset, FILE_HEADER_BYTES)[0].ljust(
             FILE_HEADER_BYTES, b"\0"
         )
         self.has_header = self._header.startswith(_MAGIC)
+        # The header has the page size at 16, where 1 means 65536. It has the number of pages at 28, the freelist's
+        # first page at 32, the number of free pages at 36, and the user version at 60.
         stated = int.from_bytes(self._header[16:18])
         stated = 65536 if stated == 1 else stated
         usable = self.has_header and stated in PAGE_SIZES and not wal.offsets
@@ -77,6 +80,7 @@ class Pager:
 
     def map_page_of(self, number: int) -> int:
         """Return the number of the pointer-map page that describes a page. Only files with auto-vacuum have those."""
+        # The first map page is page 2. Each has five bytes for each of the pages between itself and the next one.
         span = self.page_bytes // 5 + 1
         found = (number - 2) // span * span + 2
         return found + 1 if found == _LOCK_OFFSET // self.page_bytes + 1 else found
@@ -89,6 +93,7 @@ class Pager:
         if self._map[0] != holder:
             self._map = holder, self.page(holder) or bytes(self.page_bytes)
         kind, parent = struct.unpack_from(">BI", self._map[1], 5 * (number - holder - 1))
+        # Roots and free pages have no parent, and all other pages have one.
         valid = ROOT_PAGE <= kind <= CHILD_PAGE and (parent == 0) == (kind <= FREE_PAGE)
         return (kind, parent) if valid else (0, 0)
 
@@ -98,6 +103,7 @@ class Pager:
         trunk = self._field(32)
         while trunk and (data := self.page(trunk)) is not None and not free[trunk]:
             free[trunk] = 1
+            # A trunk page has the number of the next trunk, a count, and that many free pages, in four bytes each.
             trunk, count = struct.unpack_from(">II", data)
             if count > self.page_bytes // 4 - 2:
                 return free, False

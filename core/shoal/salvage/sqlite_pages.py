@@ -189,6 +189,7 @@ class SqliteFile:
         version = self._pager.user_version
         expected = {name for name, tree in self._known.items() if tree.since <= version}
         is_schema_whole = len(rows) == len(items) > 0
+        # Believe the header's number of migrations unless the schema has a later tree, or is whole but has too few.
         if version and expected >= stated.keys() and (not is_schema_whole or len(rows) >= len(expected)):
             self.schema = version
         differing = sum(layout.roots.get(name, root) != root for name, root in stated.items())
@@ -200,6 +201,7 @@ class SqliteFile:
         for name in self._known:
             root = predicted.get(name) or stated.get(name, 0)
             use = self._use_of(root)[0] if mapped else 0
+            # Neither the header, nor the pointer map, nor a fully understood schema rules this tree out.
             may_exist = self.schema is None and not use and not (is_schema_whole and len(rows) == len(stated))
             if name in stated or use == ROOT_PAGE or may_exist or (self.schema and name in expected):
                 roots[name] = root
@@ -351,6 +353,7 @@ class SqliteFile:
             if data is None:
                 return cell.local
             chain.add(number)
+            # An overflow page begins with the number of the next one, in four bytes.
             parts.append(data[4 : 4 + missing])
             missing -= len(data) - 4
             number = int.from_bytes(data[:4])

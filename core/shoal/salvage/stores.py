@@ -168,6 +168,7 @@ class StoreSalvage:
                 examination.of_backups(usable, usable[0].level)
             return examination
         newest = max((each.index for each in backups if each.same_history), default=0)
+        # The journal has the store's whole life. `covers` asks for every entry after its first argument.
         is_logged = ends_well and directory.covers(store.created_index - 1, reached)
         # A backup that is ahead of the journal may have later deletes.
         is_latest = newest <= directory.journal.last_index
@@ -248,6 +249,7 @@ class StoreSalvage:
         report.events = int(report.events)
         report.lost_earlier = max(0, int(placeholders) - report.lost_events)
         self.has_placeholders |= placeholders > 0
+        # This selects the names with the prefix ?1, because the byte 0xFF never occurs in UTF-8.
         private = "stream >= ?1 AND stream < ?1 || x'ff'"
         report.kept = {
             "snapshots": execute(
@@ -293,6 +295,7 @@ def _first_left(store: StoreDb, stream_id: str) -> int:
 
 
 def _commit(store: StoreDb) -> None:
+    # The index 0 records no applied entry. That is added when the salvage seals the file.
     store.commit(0, 0)
     if store.db.wal_bytes() >= CHECKPOINT_BYTES:
         store.db.connection.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)

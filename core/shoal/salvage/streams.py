@@ -151,6 +151,7 @@ class Streams:
 
     def _follow(self, number: int, name: str, tick: Callable[[], None]) -> None:
         heads = self._heads(name)
+        # Heads and deletions record the hash at a version, so a chain can be checked there even beyond a lost event.
         anchors: defaultdict[int, list[bytes]] = defaultdict(list)
         for version, chain, *_ in (*((head.version, head.chain) for head in heads), *self._deletions(number)):
             anchors[version].append(chain)
@@ -297,6 +298,7 @@ class Streams:
         position = self._one(
             sql + "SELECT position FROM candidate WHERE stream = ?1 AND version = ?2", number, first
         )
+        # The index of ids has no versions. Each earlier entry without a row stands for one more version.
         earlier = self._one(
             "SELECT count(*) FROM by_id i WHERE stream = ? AND position < ? AND NOT EXISTS "
             "(SELECT 1 FROM candidate c WHERE c.position = i.position AND c.source <= ?)",
@@ -405,6 +407,7 @@ class Streams:
         chain = self._one(sql, stream.number, last)
         # A delete at feature level 1 leaves no record.
         if not deletions and chain is not None and self._evidence.is_whole("deletion"):
+            # With `_NEVER` as its time and count, the ids of the deleted events do not expire.
             return chain, Deletion(_NEVER, _NEVER, 0)
         if last == stream.version:
             return chain or GENESIS, Deletion(_NEVER, _NEVER, 0)

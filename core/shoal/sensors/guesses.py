@@ -63,6 +63,7 @@ def guess(field: LatestField, stream: Surroundings) -> Guess:
     # A 0 or 1 may be a number or a state, so the name of a "binary" field is looked up as both.
     kind = "binary" if field.kind == "number" and field.value in {0, 1} else field.kind
     steps = tuple(field_path(field.field, "field"))
+    # None means that the field belongs to the envelope around the sensor's own data.
     if (own_steps := sensors_own_path(steps, stream.values)) is None:
         guessed = _by_name(steps, kind)
         return guessed._replace(known=guessed.known._replace(rank=table.ENVELOPE))
@@ -71,6 +72,7 @@ def guess(field: LatestField, stream: Surroundings) -> Guess:
     elif field.field != BARE:
         guessed = _by_name(own_steps, kind)
     elif (guessed := _by_name((field.type,), kind)).known.rank >= table.NUMBER:
+        # The event type names no well-known quantity, so try the end of the stream's id.
         guessed = _by_name((last_name(stream.stream_id) or BARE,), kind)
         if "/" not in stream.stream_id and not guessed.is_exact:
             guessed = _by_name(steps, kind)

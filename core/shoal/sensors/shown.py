@@ -166,6 +166,7 @@ def needed_fields(said: StreamDescription, override: Override) -> set[str]:
 
 def shown(stream: LatestStream, said: StreamDescription, override: Override) -> ShownStream:
     """Describe a stream and its fields, and sort the fields by their importance."""
+    # Several event types may have the same field. Reversing lets the first one win.
     values = {each.field: each.value for each in reversed(stream.fields)}
     around = Surroundings(stream.stream_id, topic_of(stream.stream_id), values)
     fields = [
@@ -273,8 +274,10 @@ def _field(
     known, label = _with_quantity(field, guessed, said)
     unit = _first(override.unit, _first(said.unit, known.unit))
     diagnostic = _first(said.diagnostic, known.rank >= table.DIAGNOSTIC)
+    # A field to which an admin has given a rank is no diagnostic, unless the admin says so too.
     diagnostic = _first(override.diagnostic, diagnostic and override.rank is None)
     rank = table.MEASUREMENT if known.rank == table.NUMBER and said.unit else known.rank
+    # The ranks from `table.DIAGNOSTIC` on are those of diagnostics, so move the rank to the side that was chosen.
     if diagnostic != (rank >= table.DIAGNOSTIC):
         rank = table.OTHER_DIAGNOSTIC if diagnostic else table.MINOR
     states, words, alarming = states_of(field, known, said)

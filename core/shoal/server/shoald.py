@@ -204,6 +204,7 @@ class Shoald:
         host.start_task("outages", outages.run)
         for feature in self._service.features:
             feature.start(host)
+        # The stack unwinds in reverse, so requests finish while the features and the node still run.
         stack.push_async_callback(self._drain, listeners)
         scheme = "http" if tls is None else "https"
         for listener in listeners:
@@ -499,6 +500,7 @@ def require_tokens(config: Config, tokens: TokenFile) -> None:
     """
     host, _ = split_address(config.listen)
     may_wait = config.mode != "single" or config.await_token
+    # For a node that may wait, the file need only exist. It is not read, so damage cannot prevent the start.
     if is_loopback(host) or (os.access(tokens.path, os.F_OK) if may_wait else tokens.tokens()):
         return
     create = f"shoal tokens create --role admin --data-dir {config.data_dir}"

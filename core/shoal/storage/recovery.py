@@ -315,6 +315,7 @@ def open_storage(
         engine = open_databases(files, journal, layout, generation, settings, bare=witness or rebuilding)
     except DatabaseCorrupt as error:
         damage = f"the database was damaged ({error.detail}); it was set aside and"
+        # A journal that still begins at entry 1 can rebuild everything. `rebuilding` means that a copy is needed.
         rebuilding = journal.first_index != 1
         if not rebuilding:
             notes.append(f"{damage} rebuilt from the journal")
@@ -341,6 +342,7 @@ def _open_or_mend(
     """Open the journal. Cut off damaged records if the databases make them needless, or else raise JournalCorrupt."""
     directory = layout.directory(generation)
     has_data = (directory / CATALOG).exists()
+    # Databases cannot vouch for the journal if they have diverged, are being replaced, or only cache JetStream.
     doubts = (directory / DIVERGED, layout.root / INSTALL, layout.data_dir / CACHE)
     if not has_data or any(each.exists() for each in doubts):
         return opening(may_create=not has_data)
@@ -379,6 +381,7 @@ def _remove_interrupted_copy(files: Files, layout: DataLayout, generation: str, 
     """
     later = next_generation(generation)
     directory = layout.directory(later)
+    # A sole voter receives no Raft snapshot, and a local copy gets its catalogue last.
     if _is_alone(journal) or not (directory / CATALOG).exists():
         for each in (directory, *layout.others(later)):
             empty(files, each)

@@ -261,6 +261,7 @@ class Window:
         delivered = [
             (each.position, each.consumer, each.former) for each in self._items.values() if each.taken
         ]
+        # Of equal positions, `max` takes the first, so the latest delivery must come first.
         delivered += reversed(self._removed) if is_shared else ()
         within = (each for each in delivered if each[0] <= position)
         _, consumer, former = max(within, key=itemgetter(0), default=(0, "", ""))

@@ -79,6 +79,7 @@ def changed(override: Override, change: OverrideChange) -> Override:
     # None removes the overrides of all fields. UNSET is false too, but keeps them.
     fields = {} if change.fields is None else dict(override.fields)
     for written, field_change in (change.fields or {}).items():
+        # A field can be written as a dotted path or as a JSON pointer, and both must give the same key.
         name = field_name(field_path(written, "/fields"))
         old_field = fields.pop(name, FieldOverride())
         if (

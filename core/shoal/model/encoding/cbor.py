@@ -29,8 +29,10 @@ MAX_DIGITS: Final = 4300
 LEAST_INTEGER: Final = 1 - 10 ** (MAX_DIGITS - 1)
 GREATEST_INTEGER: Final = 10**MAX_DIGITS - 1
 
+# These are CBOR's major types. Types 0 and 1 are the unsigned and the negative integers.
 _BYTES, _TEXT, _ARRAY, _MAP, _TAG, _OTHER = 2, 3, 4, 5, 6, 7
 _INDEFINITE = 31
+# These are the tags of large integers and of decimals.
 _POSITIVE, _NEGATIVE, _DECIMAL = 2, 3, 4
 _PAIR = 0x82
 """The first byte of an array with two items."""
@@ -77,6 +79,8 @@ class _Reader:
         """Read the next item, allowing at most `depth` levels of nested containers."""
         initial = self.raw[self.at]
         self.at += 1
+        # The top three bits are the major type. The other five hold an argument below 24, or say with 24 to 27 that it
+        # follows in 1, 2, 4 or 8 bytes. The argument is a value, a length or a tag.
         major = initial >> 5
         info = initial & 31
         if major == _OTHER:
@@ -160,6 +164,7 @@ class _Reader:
         small = 0
         while len(items) < size:
             initial = raw[self.at]
+            # A byte below 24 is a whole item: the integer with that value.
             if initial >= 24:
                 small = 0
                 items.append(item(depth))

@@ -121,6 +121,7 @@ def encode_flat(values: list[Any], max_bytes: int) -> list[bytes] | None:
     if _null(lines) and not _all_finite(members):
         return None
     encoded = lines.split(b"\n")  # safe, because JSON escapes line breaks inside strings
+    # The last line ends with a line break too, which leaves an empty item.
     encoded.pop()
     longest = len(lines) - 1 if len(values) <= 1 else max(map(len, encoded))
     return None if longest > max_bytes or (longest > MAX_DIGITS and _unreadable(lines)) else encoded
@@ -249,6 +250,7 @@ class _Plain:
         self._in_model = False
 
     def of(self, value: Any, depth: int, pointer: str, typed: bool = False) -> Any:  # noqa: FBT001, FBT002
+        # Whatever does not return from this block is a sequence, a mapping or a set, and is converted below.
         if type(value) not in _CONTAINERS:
             if value is None or isinstance(value, bool):
                 return value
@@ -334,6 +336,7 @@ def _scalar(value: str | float | Decimal, pointer: str) -> str | float | Decimal
 
 
 def _plain_text(value: str, pointer: str) -> str:
+    # `str(value)` would call a subclass's own method, which for an Enum gives the member's name.
     text = str.__str__(value)
     try:
         text.encode()

@@ -320,6 +320,7 @@ def _append(
     if isinstance(command, AppendSkipping):  # AppendSkipping may have several writes to the same stream
         heads = [*successive_heads(writes, heads)]
     decision = _record(state, writes, heads, next_epoch_us(state, clock_us), reading_us)
+    # `writes` is another list only after `without_known`. The result then also counts the skipped events.
     if writes is not command.writes and isinstance(decision.result, AppendedMany):
         decision = Decision(decision.change, with_skipped(decision.result, command.writes, writes))
     if freed and isinstance(decision.change, RowsAppended):
@@ -436,6 +437,8 @@ def _free_deleted_ids(
     for write, head, found, reused in zip(command.writes, heads, stored, reuse_ids, strict=True):
         if head is None or head.visible_from == 0:
             continue
+        # The versions below `recreated_from` were deleted, and those from there to `visible_from` were trimmed. Below
+        # `known_from`, the ids of both kinds have expired.
         known_from = _known_from(state, head)
         for place, each in enumerate(found):
             if each is None or each.version >= head.visible_from:
@@ -476,6 +479,7 @@ def _delete(state: StoreState, view: View, command: DeleteStream, clock_us: int,
         epoch_us = max(state.epoch_us, clock_us)
         deletion = delete(_known_from(state, head), head.version + 1, epoch_us, state.deleted_ids)
         state.deleted_ids = deletion.total
+    # The first readable version moves beyond the last one. A recreated stream continues with that version.
     after = Head(head.version, head.version + 1, command.hard, deletion)
     return Decision(StreamDeleted(command.stream_id, after), None)
 
@@ -504,6 +508,7 @@ def _retain(
             intervals[command.policy.name] = command.roll_up_ms
     else:
         state.policies = without_policy(state.policies, command.name)
+    # This drops the intervals of removed policies, and those that were ended with 0.
     state.roll_up_ms = {each.name: ms for each in state.policies if (ms := intervals.get(each.name, 0)) > 0}
     return Decision(PoliciesChanged(state.policies), None)
 

@@ -90,6 +90,7 @@ def compile_query(query: Query) -> Matches:
     For speed, the items are indexed by tag, so that an event is tested only against items that share a tag with it.
     """
     items = query.items
+    # An item with neither types nor tags matches every event, and has nothing to be indexed by.
     if len(items) == 1 or any(not item.types and not item.tags for item in items):
         return _any_of([_compile_item(item) for item in items])
     types = frozenset(name for item in items if not item.tags for name in item.types)
@@ -99,12 +100,12 @@ def compile_query(query: Query) -> Matches:
         if item.tags:
             # An event must have all of an item's tags, so any one can index it. Take the one that fewest items share.
             of_tag.setdefault(min(item.tags, key=counts.__getitem__), []).append(_compile_item(item))
-    each = {tag: _any_of(found) for tag, found in of_tag.items()}
+    matches_by_tag = {tag: _any_of(found) for tag, found in of_tag.items()}
 
     def matches(stream_id: str, event_type: str, tags: Sequence[str]) -> bool:
         if event_type in types:
             return True
-        return any(tag in each and each[tag](stream_id, event_type, tags) for tag in tags)
+        return any(tag in matches_by_tag and matches_by_tag[tag](stream_id, event_type, tags) for tag in tags)
 
     return matches
 

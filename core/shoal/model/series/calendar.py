@@ -99,6 +99,7 @@ class Every(NamedTuple):
             wall_us = (date(year, month + 1, 1) - _EPOCH.date()).days * _DAY_US
         else:
             wall_us = self._origin_us + index * self.length_us
+        # No zone is a whole day away from UTC, so these are the offsets before and after the wanted moment.
         before_us, after_us = self._offset_us(wall_us - _DAY_US), self._offset_us(wall_us + _DAY_US)
         if before_us == after_us:
             return wall_us - before_us

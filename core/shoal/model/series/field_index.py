@@ -97,6 +97,7 @@ class FieldIndex(msgspec.Struct, array_like=True):
             for event in alike[:KEPT_VALUES]:
                 self._add(event_type, event, dropped)
         if len(self.fields) > KEPT_FIELDS:
+            # Keep the fields that were sent last, by the time and position of their newest sample.
             kept = {*nlargest(KEPT_FIELDS, self.fields, key=lambda key: self.fields[key].samples[0][:2])}
             for key in self.fields.keys() - kept:
                 field = self.fields.pop(key)
@@ -125,6 +126,7 @@ class FieldIndex(msgspec.Struct, array_like=True):
             if (kind := _kind(value)) is None or not _is_storable(steps):
                 continue
             field = self.fields.get((event_type, steps, kind))
+            # An event of any time could still add a value, or raise `dropped`.
             if field is None or len(field.samples) < KEPT_VALUES or field.dropped < self.low:
                 return -inf
             until_us = min(until_us, field.samples[-1].time_us)
@@ -219,5 +221,6 @@ def shape_of(data: Any, depth: int = _DEPTH) -> Hashable:
     if depth and isinstance(data, dict):
         return (*map(str, data),), *[shape_of(each, depth - 1) for each in data.values()]
     if depth and isinstance(data, list):
+        # One item beyond `LEAVES` is enough to show that the event exceeds that limit.
         return None, *[shape_of(each, depth - 1) for each in data[: LEAVES + 1]]
     return "number" if type(data) is int and data.bit_length() <= 64 else _kind(data)

@@ -144,6 +144,7 @@ def latest_fields(
     for key, samples in index.samples():
         values[key].update((each.position, each) for each in samples)
     ordered = {key: sorted(each.values(), reverse=True) for key, each in values.items()}
+    # This is None unless the times look like those of a radio.
     radio = radio_of(history_us or (*times_us,))
     sender = _Sender((*times_us,), mean_us, radio, radio is not None and any(map(_repeats, ordered.values())))
     fields = []
@@ -171,6 +172,7 @@ def rolled_up_fields(
                 continue
             timing = reader.timing(key)
             lows, highs, _, lasts, *_ = reader.values(key, timing.starts_us)
+            # The latest value comes first. The others only help to choose the kind, so all get the same time.
             values = [*reversed(lasts), *lows, *highs]
             if key.states and key._replace(states=False) in reader:
                 values = [{"true": True, "false": False}.get(each, each) for each in values]
@@ -221,6 +223,7 @@ def _described(
             times_us = tuple(each for each in times_us if each >= usable[zeros - 1].time_us)
     else:  # a state that is never repeated is sent only when it changes
         resting = all(one != other for one, other in pairwise(values))
+    # The second argument is the time of the oldest recent sample.
     pace = field_pace(times_us, samples[recent - 1].time_us, heard_us)
     if radio:
         pace = radio.pace(

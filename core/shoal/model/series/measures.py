@@ -70,6 +70,7 @@ def _closed_by(later: RunMark, intervals: Intervals, last_us: float) -> int | No
 
 
 def _growth(marks: list[RunMark]) -> float:
+    # `extra_after` is what a step has gained beyond the difference of its readings, as through a reset.
     return marks[-1].value - marks[0].value + sum(map(RunMark.extra_after, marks[1:], marks))
 
 
@@ -124,6 +125,7 @@ def _time_mean(earlier: Run, run: Run, window: Span, blanks_us: list[int]) -> fl
         if hold_us > 0:
             area = area + mark.value * hold_us
             held_us = held_us + hold_us
+    # An `area` of NaN says that the times of the readings are unknown. `integral` skips that of the first mark.
     if not math.isfinite(area + first.area):
         return math.nan
     mean = area / held_us if held_us else last.value
@@ -161,6 +163,7 @@ class Total:
         for start_us, increase in one.increases.items():
             self._increases[start_us] += increase
         for start_us in one.points:
+            # NaN spreads through the sum, so an interval gets no mean if one of its sensors lacks one.
             self._means[start_us] += one.time_means.get(start_us, math.nan)
 
     def series(self) -> Series:

@@ -161,6 +161,7 @@ def encode(start_us: int, interval_us: int, content: Content, version: int) -> R
             b"" if _is_implied(key, content) else _states(cells) if key.states else _numbers(cells, version),
             _extremes(cells, shapes),
         )
+        # Equal parts get the same number. The numbers begin at 1, because part 0 has the shapes.
         columns.append((*key, *(parts.setdefault(part, len(parts) + 1) for part in column_parts)))
     numbers = {key.name: number for number, key in enumerate(content.columns) if not key.states}
     shape_columns = [sorted(numbers[name] for name in shape if name in numbers) for shape in shapes]
@@ -261,6 +262,7 @@ def _checksum(version: int, start_us: int, interval_us: int, checked: bytes) -> 
 
 def _inner_lengths(part: bytes, count: int) -> list[int]:
     """Return for each of `count` intervals how many readings its run keeps between the first and the last."""
+    # The part begins with all heads and then all tails. A run's head and tail add up to its number of readings.
     return [max(0, marks - 2) for marks in map(add, part[:count], part[count:])]
 
 
@@ -284,6 +286,7 @@ class Reader:
         index_end = _HEAD.size + index_bytes
         self._index: _Index = self._decoded(_INDEX, self._inflated(_HEAD.size, index_end))
         self._offsets = [*accumulate(self._index.part_bytes, initial=index_end)]
+        # This maps the fields of a `Key` to the numbers of its parts: (0) timing, (1) values and (2) extremes.
         self._parts = {each[:4]: each[4:] for each in self._index.columns}
         self._shapes: list[Shape] | None = None
         self._gaps: dict[tuple[object, int], list[Span]] = {}
@@ -338,6 +341,7 @@ class Reader:
             minima, maxima, lasts = self._decoded(_STATES, part)
             arrays = [minima, maxima, [0.0] * count, lasts]
         elif key.opening and not part and (whole := key._replace(opening=False)) in self:
+            # Each interval has one reading, the first of the whole column, which serves as all five values.
             all_starts_us = self.timing(whole).starts_us
             firsts = dict(zip(all_starts_us, self.values(whole, all_starts_us)[4], strict=True))
             numbers = [firsts[each] for each in starts_us if each in firsts]
@@ -359,6 +363,8 @@ class Reader:
         numbers = self._numbers(part, count)
         heads = part[:count]
         tails = part[count : 2 * count]
+        # `numbers` begins with six arrays of `count` items: (0) minimum, (1) maximum, (2) sum, (3) last, (4) first and
+        # (5) extra. The slices need no end, because `map` stops with its shortest argument.
         firsts = map(RunMark, timing.first_times_us, numbers[4 * count :])
         lasts = map(RunMark, timing.last_times_us, numbers[3 * count :])
         extras = numbers[5 * count :]
@@ -372,6 +378,7 @@ class Reader:
         areas = [*islice(rest, count)]
         lengths = _inner_lengths(part, count)
         inner, offsets_us = ([[*islice(rest, length)] for length in lengths] for _ in range(2))
+        # Nothing is left in version 2, which has no `blank_us`.
         blanks_us = [*rest] or [0] * count
         inside = all(0 <= each < self.row.interval_us for each in chain(blanks_us, *offsets_us))
         self._require(inside and all(heads), "a field's readings are impossible")

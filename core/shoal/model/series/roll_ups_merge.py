@@ -228,6 +228,7 @@ def _gaps(old: Cell | None, new: Cell, sieve: Sieve) -> tuple[Span, ...]:
 
 
 def _readings(content: Content, decoded: Sequence[tuple[Row, Any]], left_out: set[str]) -> list[Reading]:
+    # A column's name is a JSON pointer or a dotted path. `a.b` can mean a nested field, or one key with a dot.
     dotted = {key.name for key in content.columns if not key.name.startswith("/")}
     dotted.update(key for _, data in decoded for key in dotted_keys(data))
     # A dotted path can lead to a value only in the events that have its first step, or all of it, as a key.
@@ -259,6 +260,7 @@ def _continue_nested(content: Content, admitted: Collection[Key]) -> None:
             if (key.states, key.name) == (states, nested)
         }
         columns.update(copies)
+        # Every shape that has the nested field gets the new name too. Shapes have only numeric fields.
         for cells in columns.values() if copies and not states else ():
             for start_us, cell in cells.items():
                 lows, highs = (
@@ -298,6 +300,7 @@ def _cell(old: Cell | None, samples: Sequence[_Sample], blanks: _Blanks, *, stat
     last = Value(*samples[-1][:3])
     total = 0.0 if states else sum(values)
     if blanks:
+        # Blanks join as NaN only now, so that they affect the run, but not the count, the sum or the extremes.
         samples = sorted([*samples, *((*each, math.nan, _NO_SHAPE) for each in blanks)])
         values = [sample[2] for sample in samples]
     if old is None:
@@ -325,6 +328,7 @@ def _extended(old: Cell, run: Run, samples: Sequence[_Sample]) -> Run:
 def _needed(ranked: Sequence[tuple[Any, Shape]]) -> Extremes:
     """Keep each value whose event is the first in `ranked` to have some field, or the first to lack one."""
     kept = [ranked[0]]
+    # These are the fields that any, and that all, of the kept events have. `<=` tests for a subset.
     in_any = in_all = ranked[0][1]
     for value, shape in ranked[1:]:
         if not in_all <= shape <= in_any:
@@ -356,5 +360,6 @@ def _fitted(start_us: int, interval_us: int, content: Content, version: int, lef
         len((row := encode(start_us, interval_us, Content(columns, content.lost, {}), version)).data)
         > MAX_ROW_BYTES
     ):
+        # `popitem` takes the columns that were sorted last. A sixteenth goes at once, since each try encodes the row.
         left_out.update(describe(columns.popitem()[0]) for _ in range(1 + len(columns) // 16))
     return row

@@ -84,12 +84,15 @@ def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool
         kept = [*map(math.isfinite, values)]
         run = run_of([*compress(times_us, kept)], [*compress(values, kept)], is_counter=is_counter)
         return _with_blanks(run, times_us, values)
+    # At each end, `edge` readings stay single: those that a run may keep, and the neighbours that judge them. `inner`
+    # has the readings whose steps would be summed up, with `SHORT_READINGS` more on each side.
     edge = EDGE_READINGS + SHORT_READINGS
     inner = [*values[edge - 1 - SHORT_READINGS : 1 + SHORT_READINGS - edge]]
     # Most fields never come near a reset, and their middle is summed up far more quickly without the rules.
     is_calm = not inner or _is_calm(inner)
     if is_calm and inner and inner[0] <= 0 and inner[-1] >= SLEEPS_FROM:
         # The step out of the zeros may end a sleep, so split the readings there instead of summing it up.
+        # `inner` begins at the index `EDGE_READINGS - 1` of `values`.
         wakes = EDGE_READINGS - 1 + bisect_right(inner, 0)
         return joined(run_of(times_us[part], values[part]) for part in (slice(wakes), slice(wakes, None)))
     if len(values) > 2 * edge and (is_calm or not is_counter):
@@ -171,6 +174,7 @@ def integral(marks: Run) -> tuple[float, int]:
     area = 0.0
     held_us = 0
     for before, mark in pairwise(marks):
+        # A summed-up mark already has its step in `area` and `held_us`.
         step_us = mark.time_us - before.time_us if mark.extra is None else 0
         if not 0 <= step_us <= HOLD_US:
             step_us = min(max(step_us, 0), HOLD_US)
@@ -234,11 +238,14 @@ def _excursion(marks: Sequence[RunMark], index: int) -> int:
         moved = abs(after.value - before)
         if count and not _is_reset(before, after.value):
             first, last = marks[index + 1], marks[index + count]
+            # A single drop to about zero needs no close return. Any other excursion must be short, and the counter must
+            # come back near its old value.
             if count == 1 and is_near_zero(first.value, min(before, after.value)):
                 length = int(not is_near_zero(before, after.value))  # An overflow may follow a real reset.
             elif moved < CONTINUES_WITHIN * nearest and last.time_us - first.time_us <= SHORT_US:
                 is_prompt = after.time_us - last.time_us <= SHORT_US
                 is_close = 0 < moved < CONTINUES_LATE_WITHIN * nearest
+                # The second condition keeps a small rise from zero as real (see `FALSE_FROM_ZERO`).
                 if (is_prompt or is_close) and (before or not 0 < first.value < FALSE_FROM_ZERO):
                     length = count
         nearest = min(nearest, moved)
@@ -247,6 +254,8 @@ def _excursion(marks: Sequence[RunMark], index: int) -> int:
 
 def _is_certain(marks: Run, index: int) -> bool:
     """Whether a reading is true, whatever comes before and after `marks`."""
+    # Both ends of a summed-up step were already taken as true. Any other reading needs enough neighbours on each side,
+    # and must lie in no excursion that begins after one of them.
     if marks[index].extra is not None or (index + 1 < len(marks) and marks[index + 1].extra is not None):
         return True
     return (
@@ -292,5 +301,6 @@ def _through_zeros(marks: Run) -> Run:
         return marks[1:]
     zeros = (RunMark(marks[1].time_us, 0.0),) * SHORT_READINGS
     last = RunMark(*marks[-1][:2])
+    # The last mark makes up the difference, so that the shorter run has the same integral.
     area, held_us = map(sub, integral(marks), integral((marks[0], *zeros, last)))
     return (*zeros, last._replace(area=area, held_us=held_us))

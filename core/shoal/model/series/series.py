@@ -312,6 +312,7 @@ def numeric_fields(data: Any) -> Iterator[str]:
 
 def leaves(data: Any, steps: FieldPath = ()) -> Iterator[tuple[FieldPath, Any]]:
     """Yield the path and the value of each field in `data` that is neither an object nor an array."""
+    # With an empty path, `value_at` only unwraps an increment, so that `{"$sum": n}` counts as the leaf n.
     value = value_at(data, ()) if steps and isinstance(data, dict) else data
     if isinstance(value, dict | list):
         for key, each in data.items() if isinstance(data, dict) else enumerate(data):

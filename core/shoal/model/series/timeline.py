@@ -88,6 +88,7 @@ class Timeline:
         self._points: dict[int, Summary] = {}
         self._runs: dict[int, list[RunMark]] = {}
         self._joined = partial(joined, is_counter=query.increase)
+        # `around` caches its last result here. This span is empty.
         self._interval = Span(0, -1)
         self._reached: tuple[float, int] = (-math.inf, 0)
         """The time and position of the last reading that was added to a run."""
@@ -177,6 +178,7 @@ class Timeline:
                 rows[at] = [column[at] for column in blocks]
             elif (kept := self._sifted(load(at), sieve)).values:
                 rows[at] = [column[0] for column in Blocks.of([kept])]
+        # Blocks were left out, so this leads from a block's new index to the one that `load` knows.
         numbers = [*rows]
         return Cached(Blocks(*zip(*rows.values(), strict=True)), lambda at: load(numbers[at]).sifted(sieve))
 
@@ -207,6 +209,7 @@ class Timeline:
             part = next((each for each in whole.openings() if each.start_us == until_us), None)
             fits = True
         elif looks_back:
+            # The query searches for the values next to another range, so a roll-up counts even if it began earlier.
             fits = last_us <= until_us
             part = whole if fits or self._query.needs_runs else _only_first(whole)
         elif whole.first_us < since_us:
@@ -253,6 +256,7 @@ class Timeline:
         # These readings, each a time, a position and a value, wait until no later part can have an earlier one.
         waiting: list[tuple[int, int, float]] = []
         for part, following in pairwise(chain(parts, [None])):
+            # Only `following` can be None. This check is for the type checker.
             if part is None:
                 break
             next_us = math.inf if following is None else following.first_us

@@ -108,6 +108,7 @@ class RegularBackups(Job):
         self.source.note_start(self._state.last_us)
         # Restarts must not keep postponing the finding. The saved time may be too early by `SAVE_MS`.
         silent_ms = self._clock.epoch_ms() - self._state.remote_us // 1_000 - SAVE_MS
+        # Backdate the last sign of life, but leave the other machine `RETRY_MS` to find this node again.
         self._remote_ms -= max(0, min(silent_ms, MISSED_ROUNDS * self._state.every_ms - RETRY_MS))
         if self._secrets:
             await self._secrets.read()  # so that a new node has its key as soon as it is ready
@@ -164,6 +165,7 @@ class RegularBackups(Job):
     async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
         state = self._state
         path = self._config.backup_dir
+        # A run is the making of one backup file. Its `share` is how much is done, from 0 to 1.
         own_run = self._runs.own
         client_run = self._runs.served
         findings = own_run.findings(f"to {path}", "backup-failed") if own_run else []

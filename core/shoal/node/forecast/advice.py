@@ -145,6 +145,7 @@ def _proposals(disk: Disk, rules: Rules, families: Sequence[_Family]) -> list[tu
 def _fit(disk: Disk, limits: Sequence[float]) -> bool:
     """Whether the streams that have a limit reach it before the disk is full."""
     pairs = zip(disk.streams, limits, strict=True)
+    # A stream that grows for more than twice the longest proposed age counts as having no limit.
     growth = sum(each.bytes_per_day * days for each, days in pairs if days <= 2 * AGES_DAYS[0])
     return growth <= disk.room_bytes
 
@@ -177,6 +178,7 @@ def _command(store: str, policy: RetentionPolicy, *, roll_up: bool) -> str:
         "--store": None if store == "main" else store,
     }
     words = [word for name, value in options.items() if value is not None for word in (name, str(value))]
+    # Without `--`, a pattern that begins with a dash would be taken for an option.
     words = [*words, "--", policy.pattern] if policy.pattern.startswith("-") else [policy.pattern, *words]
     return f"`shoal retention set {shlex.join(words)}`"
 

@@ -104,6 +104,8 @@ def growing_streams(
     by_stream: dict[str, list[SampledEvent]] = defaultdict(list)
     for event in (each for day in days for each in day if each):
         by_stream[event.stream_id].append(event)
+    # So an import is seen on one day while another stream is seen on several, and fills over an eighth of a day's
+    # sample.
     imported = {
         name
         for name, events in by_stream.items()
@@ -163,6 +165,7 @@ def days_to_limit(stream: Growing, policy: RetentionPolicy, age_wait_days: float
 
     def with_batch(kept_days: float) -> float:
         """Add the time in which enough events become due, because retention removes them only in batches."""
+        # A batch is due at `MIN_EVENTS`, or at 1 / `MIN_FRACTION` of the stream, which includes the batch itself.
         return kept_days + min(kept_days / (MIN_FRACTION - 1), MIN_EVENTS / stream.events_per_day)
 
     counts = (policy.max_count, policy.max_bytes and policy.max_bytes / stream.event_bytes)

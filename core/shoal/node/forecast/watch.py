@@ -210,6 +210,7 @@ class GrowthWatch(Job):
     def _look(self) -> None:
         self._timer = self._loop.call_later(LOOK_S, self._look)
         self.committed()
+        # Waiting for as long as the node had run at the last save doubles the interval each time.
         ran_ms = self._written_ms - self._started_ms
         if self._observed_ms - self._written_ms >= min(max(SAVE_MS[0], ran_ms), SAVE_MS[1]):
             self._save()
@@ -302,6 +303,7 @@ class GrowthWatch(Job):
         days, disk = min(forecasts, key=lambda each: each[0])
         self.days = days = 0.0 if state.is_full else days
         self._remedy = partial(advice.remedy, disk, rules, can_roll_up=state.can_roll_up)
+        # Log only when the forecast falls below the limit, and not at every update.
         if not state.is_full and days < advice.WARNING_DAYS <= (
             math.inf if previous_days is None else previous_days
         ):

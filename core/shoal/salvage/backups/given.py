@@ -106,6 +106,7 @@ class Given:
             self.notes.append(
                 f"{path} is of a node that has continued from this data. Its later events and deletes are left out."
             )
+        # A folder is earlier if it precedes a salvage, has the node's history without being current, or is an origin's.
         if precedes_salvage or (not is_current if is_same_history else history in origins):
             # A salvage that began a new history has ended the former one just before its own entry, or at it.
             salvage_index = int((self._directory.catalog or {}).get(SALVAGED, -1))
@@ -121,6 +122,7 @@ class Given:
         files = [each for each in folder.points if each.kind != "round"]
         chain = needed(files[-1], files) if files else []
         backups = [Backup(Chunks(each.path, self._progress), self._history, history) for each in chain]
+        # A chain whose first file has a parent lacks its full backup.
         if chain and (chain[0].parent or not all(each.whole for each in backups)):
             others = (each for each in files if each not in chain)
             backups += [Backup(Chunks(each.path, self._progress), self._history, history) for each in others]

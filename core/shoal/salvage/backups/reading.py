@@ -138,6 +138,7 @@ def _decoded(content: bytes) -> Body | None:
 
 
 def _head_in(content: bytes) -> BackupHead:
+    # Try the head as it is, and then with each single bit flipped.
     for each in chain([content], map(bytes, flips(content))):
         with suppress(ValueError, RecursionError):
             return msgspec.msgpack.decode(each, type=BackupHead)

@@ -147,6 +147,8 @@ class Backup:
         """Yield each event row with the names of its stream and type, which stay in the table `theirs`."""
         evidence.execute("DELETE FROM theirs")
         for table, (number, name, *rest) in self.rows(key[0], "stream", "type"):
+            # `rest` has the version, first readable version, tombstone, hash and digest. With the digest, `mended`
+            # repairs a flipped bit, which may be in the name.
             head = table == "stream" and mended((name, *rest[:2], bool(rest[2]), rest[3]), rest[4])
             evidence.execute(
                 "INSERT OR IGNORE INTO theirs VALUES (?,?,?)", (table, number, head[0] if head else name)
@@ -244,6 +246,7 @@ def add_copied(evidence: Evidence, backup: Backup, name: str, *, current: bool) 
     Unless the backup is as `current` as the file, a snapshot may have been deleted since. It is then added only if the
     file still has its key. Returns the streams whose snapshots were left out for this reason.
     """
+    # A snapshot's key is its stream and version. `partial` has the leading values of a broken row.
     keys = {tuple(values[:2]) for _, values in evidence.others("snapshot")}
     broken = {tuple(gap.partial[:2]) for gap in evidence.gaps["snapshot"]}
     left_out = set()

@@ -62,6 +62,7 @@ class UnusedBytes:
         if number in self._free:
             self._require_role(number, _FREE)
             return self._not_zero(number, page, [(self._free[number], self._size)])
+        # Page 1 begins with the header of the file.
         start = 100 if number == 1 else 0
         if page[start] not in _BTREE:
             self._require_role(number, _FIRST_OVERFLOW, _LATER_OVERFLOW)
@@ -73,6 +74,8 @@ class UnusedBytes:
             raise _damaged(number) from error
 
     def _of_btree(self, number: int, page: bytes, start: int) -> list[Range]:
+        # `block` and `content` are the offsets of the first free block and of the cells, where 0 means 65536 for the
+        # latter. `fragments` counts the bytes in gaps that are too small to be free blocks.
         kind, block, count, content, fragments = struct.unpack_from(">BHHHB", page, start)
         pointers = start + (8 if kind in (_INDEX_LEAF, _TABLE_LEAF) else 12)
         cells = struct.unpack_from(f">{count}H", page, pointers)
@@ -109,6 +112,7 @@ class UnusedBytes:
             page = self._page(number)
             _require(number not in self._free, number)
             _require(not self._has_map or self._role(number) == (role, owner), number)
+            # An overflow page begins with four bytes for the number of the next one, which is 0 on the last.
             if length <= self._size - 4:
                 _require(_number(page, 0) == 0, number)
                 return self._not_zero(number, page, [(4 + length, self._size)])
@@ -131,6 +135,7 @@ class UnusedBytes:
 
     def _map_page(self, number: int) -> int:
         """Return the page of the pointer map that describes page `number`."""
+        # The first map page is page 2, and each describes the pages up to the next. None lies on the page for locks.
         found = number - (number - 2) % (self._size // 5 + 1)
         return found + (found == _LOCK_OFFSET // self._size + 1)
 
@@ -156,6 +161,7 @@ def pages_in_wal(read: Callable[[int, int], bytes], wal_bytes: int, page_size: i
 
 def _cell(page: bytes, start: int, kind: int) -> tuple[int, int]:
     """Return where a cell ends, and how many of its bytes are in overflow pages."""
+    # An interior cell begins with a child page in four bytes. In a table, only a rowid follows that.
     length, offset = _varint(page, start if kind in (_INDEX_LEAF, _TABLE_LEAF) else start + 4)
     if kind == _TABLE_INTERIOR:
         return offset, 0

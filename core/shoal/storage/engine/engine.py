@@ -298,6 +298,7 @@ class Engine:
                     self._change_catalog(index, command)
                 continue
             store = self.stores.get(command.store)
+            # Each file commits by itself, so after a crash some already have this entry.
             if store is None or index <= store.db.applied_index:
                 continue
             state = store.state
@@ -469,6 +470,7 @@ class Engine:
                 store.db.begin()
                 store.deleted_roll_ups.reclaim()
             store.db.needs_space = store.db.can_shrink and self._free_bytes(store.db) < SCARCE_BYTES
+            # Free pages are released only once the deleted rows are gone, unless the disk needs the space now.
             if (store.db.needs_space or not store.reclaiming) and not store.damaged:
                 store.db.release_free_pages(self._step_size(store.db, STEP_PAGES))
             store.commit(self.applied_index, self.applied_term)
@@ -478,6 +480,7 @@ class Engine:
         self.commits += 1
         self._remove_dropped()
         for database in self.databases():
+            # Released pages leave the file only at a checkpoint, so one follows the last step of shrinking.
             if database.wal_bytes() >= CHECKPOINT_BYTES or (database.shrunk and not database.shrinking):
                 database.wal_checkpoint()
             if self._wal_is_too_large(database) and not self.pinned:
@@ -554,6 +557,7 @@ class Engine:
         self.catalog.begin()
         meta = self.catalog.meta
         later = msgspec.msgpack.decode(configuration, type=Configuration)
+        # If this configuration begins another history, as after a restore, record the old one as an origin.
         if not self.is_new and (ended := ended_by(later, meta, self.identity.cluster_id, index - 1)):
             self.catalog.put_meta(**with_origins(meta, ended))
         self.catalog.put_meta(configuration=configuration, configuration_index=index)

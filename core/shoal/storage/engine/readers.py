@@ -147,6 +147,7 @@ class StoreReaders:
             try:
                 return await _charged(partial(self._run, min_timeout_ms), self._checked(query), tried)
             except DatabaseCorrupt as error:
+                # A read with `until_damage` wants the events before the damage, so it is repeated with narrower bounds.
                 bounds = _bounds_in(tried)
                 if bounds is None or (shorter := _before_damage(bounds, error)) is None:
                     raise
@@ -300,6 +301,7 @@ class StoreReaders:
 
     def _put_back(self, connection: apsw.Connection, idle: list[apsw.Connection]) -> None:
         with self._lock:
+            # After `move`, the pool is another list, and this connection still has the old file open.
             if not self._closed and idle is self._idle:
                 idle.append(connection)
                 return
@@ -388,6 +390,7 @@ def _light_page(query: Callable[..., T], connection: apsw.Connection, *arguments
         return query(connection, *arguments)
     found = query(connection, *_shortened(arguments, LIGHT_BYTES))
     rows: Any = found[0] if isinstance(found, tuple) else found
+    # The page has ended because of the lowered size limit, so the caller would have got more.
     if len(rows) < bounds.limit and sum(map(row_bytes, rows)) > LIGHT_BYTES:
         raise _TooLarge
     return found
@@ -469,6 +472,7 @@ class ReadSetFetcher:
 
         Then call `done` on the loop with the result or error.
         """
+        # The writer's connections stand in for a store that has no readers.
         if any(need.store not in self._readers for need in needs):
             self._writer.submit(lambda: self._engine.fetch(needs), done)
         else:

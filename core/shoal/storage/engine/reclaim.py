@@ -122,6 +122,7 @@ class Reclaimer:
                 if not head.tombstoned:
                     save_ids(self._connection, stream, head, state, end - 1)
                 self._remove("stream=? AND version < ?", stream, end)
+                # `forget_deletion` removes a batch of the stream's remembered ids, and returns whether more may remain.
                 if not (head.tombstoned and forget_deletion(self._connection, stream)):
                     self._unlist(stream)
                     return
@@ -159,8 +160,10 @@ class Reclaimer:
                 break
         for stream, last in lasts.items():
             if (head := self._head(stream)) is not None and not head.tombstoned:
+                # The ids outlive their rows, so that a late retry of an append is still recognised.
                 save_ids(self._connection, stream, head, state, last)
         self._remove("position IN (SELECT value FROM json_each(?))", json.dumps(positions))
+        # Neither limit has ended the step, so the pass has no rows left.
         if len(positions) < step_rows and len(lasts) < STEP_STREAMS:
             self._finish_streams()
 
@@ -176,6 +179,7 @@ class Reclaimer:
         if self._due and not self._ends:
             self._ends = dict(self._connection.execute(sql, (0, PASS_STREAMS)))
             self.waiting = None
+            # A full pass may have left streams out, so another follows.
             self._due = len(self._ends) == PASS_STREAMS
         if not self._ends:
             return False

@@ -340,6 +340,7 @@ class StoreDb:
                 chain = link(chain, row[:CLOCK_US], own_id, reading, row[OCCURRED_US])
                 known[row[STREAM_ID]] = number, chain
                 numbers.append(number)
+                # NULL stands for a clock reading that equals `epoch_us`.
                 readings.append(None if reading == row[EPOCH_US] else reading)
                 links.append(chain)
                 place = number, row[VERSION] // BLOCK
@@ -369,6 +370,7 @@ class StoreDb:
         if head.deletion is not None:
             save_deletion(self.db.connection, number, head.version, chain, head.deletion)
             self.reclaimer.expiring |= not self.damaged and forget_oldest(self.db.connection, self.state)
+        # A soft delete at feature level 1 has no `deletion`, and its rows stay in the file.
         if head.deletion is not None or head.tombstoned:
             self._begin_to_reclaim(number, head)
 
@@ -495,6 +497,7 @@ class StoreDb:
                 (stream_id, head.version, head.visible_from, head.tombstoned, GENESIS, digest),
             )
             found = (self.db.connection.last_insert_rowid(), GENESIS)
+        # `flush` takes the hashes of the moved heads from this cache, so it must run before the cache is cleared.
         if len(self._streams) >= _CACHED_NAMES:
             self.flush()
             self._streams.clear()

@@ -216,6 +216,7 @@ class Writer:
     def _raise_file_level(self, level: int) -> None:
         self._commit()
         self._guarded(partial(self._engine.raise_file_level, level))
+        # `_guarded` recovers from a full disk without repeating the job, so only the level shows whether it worked.
         if self._unless_broken(lambda: self._engine.file_level) != level:
             raise DiskFull("the disk has no space to upgrade the databases: free some space, then try again")
 
@@ -277,6 +278,7 @@ class Writer:
 
     def _replay(self, index: int) -> None:
         self._engine.rollback()
+        # On JetStream the journal is written late, and may still lack the entries that were just rolled back.
         self._engine.write_ahead()
         applied = self._engine.oldest_applied
         records = self._journal.read(applied)

@@ -98,6 +98,8 @@ class Journal:
         """The segments from before a Raft snapshot, which are no longer part of the log, but are still on the disk."""
         self._spare_lock = threading.Lock()
         self._fd = -1
+        # `_salt` is the checksum of the current segment's header, and seeds those of its records. `_chain` is the
+        # checksum of the last record, which the next one repeats.
         self._salt = 0
         self._chain = 0
         self._capacity = 0
@@ -279,6 +281,7 @@ class Journal:
 
         Call this on the thread that appends. On a nearly full disk the new segment is small. Raises DiskFull, OSError.
         """
+        # A segment without entries can serve as the new one.
         if self._segments[-1].lowest != NO_INDEX:
             with self._spare_lock:
                 spare = self._segment_files.has_spare()
@@ -351,6 +354,7 @@ class Journal:
         )
         with self._spare_lock:
             self._start_segment(head, spare=self._segment_files.has_spare())
+        # `_begin_at` marks every listed segment as stale, so the new one is taken out meanwhile.
         started = self._segments.pop()
         self._begin_at(head)
         self._segments.append(started)
@@ -430,6 +434,7 @@ class Journal:
     def _adopt(self, path: Path, applied: Callable[[], int], *, last: bool) -> None:
         """Load an existing segment. The `last` one is opened for appending, after any torn record is cut off."""
         found = self._segment_files.scan(path, last=last, begin=partial(self._enter, path), take=self._take)
+        # The databases get only synced entries. If they are ahead, this is damage, and no write that a power cut tore.
         if found.torn and applied() > self.last_index:
             raise JournalCorrupt(f"{path}: the record at byte {found.end} was durable and is damaged")
         if last:

@@ -62,6 +62,7 @@ def update(
     streams: dict[int, _Stream] = {}
     for name, number, first, last, chain in _extents(connection, view, known):
         index = known[name]
+        # The index still fits the store if its last event has the same hash, and the time corrections are the same.
         is_current = index and index.high <= last and (index.chain, index.corrections) == (chain, corrections)
         if not (index and is_current and not _has_altered(index) and index.remove_before(first)):
             # A new index covers no versions. It begins at the stream's end, and grows backwards.
@@ -94,6 +95,7 @@ def _extents(
         ), (SELECT hex(e.chain) FROM event e WHERE e.stream = s.id AND e.version = j.value ->> 1)))
         FROM json_each(:streams) j CROSS JOIN stream s ON name = j.key WHERE NOT tombstoned
     """
+    # `view.hidden` has first readable versions that SQLite may not show yet. It is read up to position `view.base`.
     streams = {name: (view.hidden.get(name, 0), each.high if each else -1) for name, each in indexes.items()}
     rows = json.loads(scalar(connection, sql, streams=json.dumps(streams), base=view.base))
     return [
@@ -193,6 +195,7 @@ class _Reader:
             taken, positions = _window(self._connection, gaps, events)
             count = sum(map(len, taken.values()))
             *scanned, size = self._scan(taken, *positions)
+            # A scan that proves too large is dropped, and repeated with fewer events.
             if size <= SCAN_BYTES or events == 1:
                 self._add(taken, *scanned)
                 self._budget -= max(count, size / EVENT_BYTES) / SKIPPED
@@ -287,6 +290,7 @@ class _Reader:
             *read_columns(self._connection, columns, source, {"positions": json.dumps([*events])}),
             strict=True,
         ):
+            # By `columns`, a row has the position at 1, the version at 2 and the stream at 4. Rows sort by time.
             if row[2] in taken.get(row[4], ()):
                 kind = events[row[1]]
                 # An event without an outline may have any fields, so it forms a group of its own.

@@ -242,12 +242,14 @@ def latest(
         index = indexes[name].fields.copy() if tails[name] else indexes[name].fields
         for rows in (tails[name][at : at + _TAIL_STEP] for at in range(0, len(tails[name]), _TAIL_STEP)):
             index.add(_decoded(_of_row(row), row[DATA]) for row in rows)
+        # The mean interval is given only if the events cover more than `HOLD_US`, which is a little over a day.
         mean_us = (last_us - first_us) / max(1, version - index.first) if last_us - first_us > HOLD_US else 0
         recent = (_decoded(each, payloads[each.position]) for each in to_decode[name])
         fields = latest_fields(recent, index, needed.get(name, ()), mean_us, histories.get(name, ()))
         heard_us.extend(each.epoch_us for each in fields)
         if name in rolled_up:
             fields += _rolled_up(connection, view, name, fields, needed.get(name, ()))
+        # Roll-ups date the stream only if no reading does, and a device's reports only if nothing else does.
         time_us = max(heard_us or [each.epoch_us for each in fields] or [last_us])
         incomplete = _incomplete(indexes[name]._replace(fields=index), is_damaged=name in damaged)
         lost = sum(each.lost for each in newest[name]) or UNSET
@@ -362,6 +364,7 @@ def _next_version(connection: apsw.Connection, name: str, window: _Window, after
     # neither that event nor any older one can match.
     if earlier is None or earlier.recorded_us <= after_us:
         return None
+    # The time index skips the blocks of positions in which no event is late enough.
     ranges = time_index.candidate_ranges(
         connection, Span(after_us + 1), window.first_position, earlier.position, backward=True
     )

@@ -102,6 +102,7 @@ class RollUpReader:
         with closing(self._rows(name, since_us, until_us + 1, backward=backward)) as rows:
             # Rows of different interval lengths overlap, so the first row with a value may not have the outermost one.
             for row in rows:
+                # Rows come by their starts, and none is longer than `ROW_SPAN_US`, so no further one can move this end.
                 if ends and (row.start_us + ROW_SPAN_US < ends[1] if backward else row.start_us > ends[0]):
                     break
                 if ends and backward and row.end_us <= ends[1]:
@@ -125,6 +126,7 @@ class RollUpReader:
         most = max(1, STEP_ROWS // max(1, len(self._names)))
         for name in self._names:
             if (start_us := self._start_after(name, span.since_us, most)) is not None:
+                # End before the day on which the stream's share of rows is used up, but not before the next midnight.
                 day = max(start_us // _DAY_US, span.since_us // _DAY_US + 1)
                 until_us = min(until_us, day * _DAY_US - 1)
         self._span = Span(span.since_us, until_us)
@@ -141,6 +143,7 @@ class RollUpReader:
         reached_us = -FARTHEST_US
         with closing(self._rows(name, self._span.since_us, self._span.until_us + 1)) as rows:
             for row, following in pairwise(chain(rows, [None])):
+                # Only `following` can be None. This check is for the type checker.
                 if row is None:
                     break
                 while waiting and waiting[0][0] < row.start_us:

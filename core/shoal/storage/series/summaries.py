@@ -161,6 +161,7 @@ class StoreSummaries:
         """
         async with turn():
             first_view = view()
+            # `base` is the last position that is read from SQLite. Only the events up to there get summaries.
             if not first_view.base or not await self._readers.run(
                 is_large, first_view, query, min_timeout_ms=SERIES_STEP_MS
             ):
@@ -183,6 +184,7 @@ class StoreSummaries:
                 except _SummariesFullError:
                     return None
                 except SummariesLostError:
+                    # The cache was discarded. From now on every step counts, so that repeated failures end the loop.
                     deadline = 0
                 except Timeout:
                     break
@@ -211,6 +213,7 @@ class StoreSummaries:
                 began = time.monotonic()
                 head = self._head()
                 neighbours = self._is_one_of_many(query)
+                # `outline` is the cheapest query that needs the same chunks. Its result is not used.
                 if await self._step(view(), query.outline(), SERIES_STEP_MS, neighbours=neighbours) is None:
                     self._waiting.setdefault(key, (view, query))
                 else:
@@ -393,6 +396,7 @@ def _add_chunks(
         companions(connection, job.view, job.query, gap, neighbours=job.neighbours) if db.has_room() else ()
     ):
         other, chunks = _current_chunks(connection, db, job, query)
+        # All share one read, so the gap shrinks to the positions that each of them lacks.
         if other not in queries and (gaps := _gaps(chunks.values(), gap)) and gaps[0].start == gap.start:
             queries[other] = query
             gap = gaps[0]
@@ -417,6 +421,7 @@ def _current_chunks(
     # Drop cached summaries that cover events beyond the end of the store's database file. This happens when a power cut
     # loses the file's latest SQLite commits.
     obsolete = {number for number, chunk in chunks.items() if chunk.stop > view.base + 1}
+    # The count of removed events only grows, so a lower one means that the store has gone back in time.
     if current_changes.removed < cached_changes.removed or _is_other_timeline(connection, chunks):
         obsolete.update(chunks)
     else:

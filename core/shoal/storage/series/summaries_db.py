@@ -237,6 +237,7 @@ class SummariesDb:
             known = [
                 (self._used_ms.get(each, idle_ms), each) for (each,) in self._rows("SELECT id FROM series")
             ]
+            # With no series left, the default counts as in use, which ends the loop.
             used_ms, series = min(known, default=(idle_ms + 1, 0))
             if used_ms > idle_ms:
                 return False
@@ -349,6 +350,7 @@ class SummariesDb:
     def save_field_indexes(self, indexes: Mapping[str, FieldIndex]) -> None:
         """Store field indexes by key. Beyond a quarter of the size limit, the oldest of the others are evicted."""
         self._rows(
+            # A replaced row gets a new id, so ids give the order of saving. The key counts twice, for its index.
             "BEGIN; REPLACE INTO field_index SELECT NULL, key, unhex(value) FROM json_each(?); "
             "DELETE FROM field_index WHERE id IN (SELECT id FROM ("
             "SELECT id, sum(length(data) + 2 * length(key)) OVER (ORDER BY id DESC) AS bytes FROM field_index"

@@ -232,6 +232,7 @@ class Database:
     def is_displaced(self) -> bool:
         """Return whether the open file or its WAL has lost its name. Safe to call from any thread."""
         found = self._find_inodes()  # first, because the node closes a file before it removes it
+        # `_inodes` is None for a database that is closed or in memory.
         return self._inodes not in {None, found}
 
     def _find_inodes(self) -> tuple[object, object]:
@@ -350,6 +351,7 @@ def _set_up(connection: apsw.Connection, cache_bytes: int, *, read_only: bool) -
             connection.execute("PRAGMA auto_vacuum=INCREMENTAL")
         for pragma in (
             "journal_mode=WAL",
+            # A commit needs no sync, because shoal's journal keeps its entries until a checkpoint has synced them.
             "synchronous=NORMAL",
             "wal_autocheckpoint=0",
             "journal_size_limit=0",

@@ -122,8 +122,10 @@ def _skip(connection: apsw.Connection, scan: Scan, failed: Key) -> Key | None:
             found = connection.execute(f"{sql} LIMIT 1", arguments).fetchall()
         except UNREADABLE:
             return False
+        # Without a row here, the scan would continue from the shorter key, so that must be readable too.
         return bool(found) or len(key) == 1 or can_continue(key[:-1])
 
+    # Move the key's last value ever further, and bisect back once a read works. If none does, move the value before it.
     key: Key = failed or (0,)
     while key:
         *same, bad = key

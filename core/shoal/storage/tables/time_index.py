@@ -91,6 +91,7 @@ def add_blocks(connection: apsw.Connection, position: int) -> bool:
             "FROM event e WHERE e.position BETWEEN ? AND ?",
             (block, block * BLOCK, block * BLOCK + BLOCK - 1),
         )
+    # `first` is also the number of older blocks that were missing.
     return first > len(older)
 
 
@@ -134,6 +135,7 @@ def read_within(
     left_bytes = bounds.max_bytes
     for candidate in candidate_ranges(connection, span, bounds.low, bounds.high, backward=backward):
         low, high, whole = candidate
+        # Only the ranges whose events may fail the time filter count against `SCAN_POSITIONS`.
         if not whole:
             low, high = (max(low, high - left + 1), high) if backward else (low, min(high, low + left - 1))
             left -= high - low + 1

@@ -216,6 +216,7 @@ class IndexScans:
                 if self._sums.differ_at(index, entry[-1]):
                     same = " AND ".join(f"{value} = ?" for value in (*index.values, "e.position"))
                     sql = f"SELECT 1 FROM {index.tree.named('e')} {index.joins} WHERE {same}"  # noqa: S608 - constants
+                    # None would mean that the index cannot be read, which is no disagreement.
                     if self._look_up(sql, entry) == []:
                         self._disagrees(index, entry)
             return len(entries)

@@ -199,6 +199,7 @@ class StoreVerifier:
         }
         if first_roll_up:
             del parts["sums of roll-ups"], parts["lives of roll-ups"]
+            # A bookmark applies only to the part at which `_run` begins, so the roll-ups move to the front.
             self._at.part = "roll-ups"
             self._at.after = (first_roll_up - 1,)
             parts = {"roll-ups": parts["roll-ups"]} | parts
@@ -468,6 +469,7 @@ class StoreVerifier:
         )
         self._last_position = self._at.after[0] if self._at.after else 0
         backlog = self._look_up("SELECT * FROM related_backlog") if has_related(self._connection) else []
+        # The backlog says up to which position related ids are not indexed yet. If it is unreadable, expect none.
         check = partial(self._event, MAX_VERSION if backlog is None else unindexed_through(self._connection))
         # Stop at the events that were appended meanwhile. No append explains a row beyond the head, so check that.
         return Scan(
@@ -483,6 +485,7 @@ class StoreVerifier:
         try:
             intact = self._follows_chain(row)
             size = len(data) + len(metadata or b"")
+            # The first eight columns are those of `INDEXED`.
             self._at.sums.toggle_event(row[:8], unindexed)
         except _DAMAGED_VALUE:
             intact = False
@@ -510,6 +513,7 @@ class StoreVerifier:
             stream, version, (-1, GENESIS) if deleted_version is None else (deleted_version, deleted_hash)
         )
         self._last_of_stream[stream] = version, chain
+        # The preceding hash cannot be read, so nothing shows that this event was altered.
         if previous is None:
             return True
         if previous[0] != version - 1:
@@ -594,6 +598,7 @@ class StoreVerifier:
         def check(row: Sequence[Any]) -> int:
             number, name, kept = row
             for real, _, _ in self._look_up(sql, (number, 0, 0)) or ():
+                # The count has reached the query's limit, so it is made later, in several transactions.
                 if real == most:
                     large.append((number, name, kept, self._head()))
                 elif real != kept:

@@ -232,6 +232,7 @@ class Exporter:
         connection = self._connection(self._engine.file_of(name, created_index))
         had = there.get((name, created_index), StoreAt(name, created_index))
         row = connection.execute("SELECT * FROM event WHERE position = ?", (had.after,)).fetchone()
+        # A missing row contradicts nothing, because the event may have been removed since.
         after = had.after if row is None or mark_of(row) == had.mark else 0
         return StoreAt(name, created_index, after, size_bytes=file_bytes(connection))
 
@@ -250,6 +251,8 @@ class Exporter:
                 read, rows = _packed(found)
                 if not read:
                     return
+                # `unproven` is a quick check of the hashes, and `altered_events` examines only what that leaves in
+                # doubt.
                 if altered := altered_events(connection, unproven(connection, read, chains)):
                     self._stop_at(
                         Damage(
@@ -366,6 +369,7 @@ def committed_state(engine: Engine, *, anonymous: bool = False) -> TransferState
 def pin(connection: apsw.Connection) -> None:
     """Open a read transaction, so that the connection keeps seeing the database as it is now."""
     connection.execute("BEGIN")
+    # SQLite fixes what a transaction sees at its first read, and not at BEGIN.
     connection.execute("SELECT 1 FROM meta LIMIT 1").fetchall()
 
 

@@ -257,6 +257,7 @@ class Importer:
             incoming.replaces,
             old_stores,
         )
+        # This is the point of no return. Once the intent is on the disk, a restart completes the install.
         write_intent(self._files, self._layout, install)
         complete(self._files, self._layout, journal, install)
         return state.index, state.term
@@ -314,6 +315,7 @@ class Importer:
 def _is_continued(body: Body) -> bool:
     """Whether a chunk of a backup is still needed if an incremental backup follows."""
     if isinstance(body, Rows | TableEnd):
+        # These two carry the roll-ups, of which an increment has only the new ones.
         return body.table in (KEPT, ROWS)
     return not isinstance(body, End)
 

@@ -192,6 +192,7 @@ class Copy:
         with self._converting_errors():
             copied.raise_file_level(engine.file_level)
             self._apply_again(copied)
+            # This is the point of no return. Once the intent is on the disk, a restart completes the switch.
             write_intent(self._files, self._layout, self._planned)
         write_current(self._files, self._layout.root, self._planned.generation)
         engine.move_to(copied)
