@@ -41,6 +41,7 @@ def verify(message: bytes, signature: bytes, public_key: bytes) -> bool:
     # The first half of a valid signature encodes the point s * base - k * key. One double-and-add loop computes both
     # products.
     addends = (None, _BASE, negated_key, _add(_BASE, negated_key))
+    # This is the neutral element. `s` and `k` are below `_ORDER`, and so have at most 253 bits.
     point = (0, 1, 1, 0)
     for bit in range(252, -1, -1):
         point = _add(point, point)
@@ -69,6 +70,7 @@ def _decode(encoded: int) -> _Point | None:
     """Recover x from y and the sign bit. Return None if no point of the curve has this y."""
     odd, y = divmod(encoded, _SIGN)
     square = (y * y - 1) * pow(_D * y * y + 1, -1, _P) % _P
+    # If there is a square root, it is this power, or this power times the square root of -1.
     x = pow(square, (_P + 3) // 8, _P)
     if x * x % _P != square:
         x = x * pow(2, (_P - 1) // 4, _P) % _P

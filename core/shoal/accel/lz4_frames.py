@@ -40,6 +40,7 @@ class Compressor:
     """Writes one frame of independent 64 KiB blocks, with a checksum of the content."""
 
     def __init__(self) -> None:
+        # The second byte selects blocks of up to 64 KiB.
         descriptor = bytes([_VERSION | _INDEPENDENT | _CONTENT_CHECKSUM, 4 << 4])
         self._header = _u32(_MAGIC) + descriptor + bytes([_header_checksum(descriptor)])
         self._pending = bytearray()

@@ -40,6 +40,7 @@ class Xxh32:
             lane = start
             for word in words[index::4]:
                 lane = (lane + word * _P2) & _U32
+                # This rotates left by 13 bits. The next mask removes the bits beyond 32.
                 lane = (lane << 13 | lane >> 19) * _P1
             self._lanes[index] = lane & _U32
 
@@ -69,6 +70,7 @@ def xxh64(data: bytes, seed: int) -> int:
         for lane in lanes:
             value = (value ^ _round(0, lane)) * _Q1 + _Q4
     value += size
+    # `size & ~31` rounds down to a multiple of 32. The rest is read in words of 8 bytes, then of 4, then singly.
     for (word,) in iter_unpack("<Q", data[size & ~31 : size & ~7]):
         value = _rotate64(value ^ _round(0, word), 27) * _Q1 + _Q4
     for (word,) in iter_unpack("<I", data[size & ~7 : size & ~3]):

@@ -10,6 +10,7 @@ from struct import unpack_from
 
 _U64 = (1 << 64) - 1
 _U32 = (1 << 32) - 1
+# The specification fixes all constants, shifts and offsets into the secret. Note that `a + b & _U64` masks the sum.
 _P32_1 = 0x9E3779B1
 _P32_2 = 0x85EBCA77
 _P32_3 = 0xC2B2AE3D
@@ -104,6 +105,7 @@ def _long(raw: bytes, size: int, seed: int) -> int:
     keys = [unpack_from("<8Q", secret, 8 * stripe) for stripe in range(_STRIPES_PER_BLOCK)]
     scramble = unpack_from("<8Q", secret, _LAST)
     lanes = list(_START)
+    # Subtracting 1 leaves at least one byte for the last stripe, which has its own key and may overlap the one before.
     blocks = (size - 1) // _BLOCK
     for block in range(0, blocks * _BLOCK, _BLOCK):
         for stripe, key in enumerate(keys):

@@ -67,6 +67,7 @@ class HttpExchange:
         """The process and the event loop that own the connections. It is None until the first call."""
         self.short = timeouts.SHORT
         """The short limits that suit the link, judging by the latest connection."""
+        # This makes a forked child call `inherited`.
         own(self)
 
     def for_child(self) -> HttpExchange:
@@ -220,6 +221,7 @@ class HttpExchange:
             ):
                 if response.status != 200:
                     raise error_of(response.status, await response.read())
+                # The response has begun, so from now on only `silence_ms` applies.
                 beginning.reschedule(None)
                 yield response
         except aiohttp.ConnectionTimeoutError as error:
@@ -292,6 +294,7 @@ class HttpExchange:
             from shoal.system.resolver import Resolver
 
             keep_read_buffers_on_heap()
+            # Such a session checks by a request id that each response belongs to its request.
             self._session = paired_session(
                 # No connection limit, because live reads and long polls could occupy every connection indefinitely.
                 connector=aiohttp.TCPConnector(

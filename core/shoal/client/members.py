@@ -105,6 +105,7 @@ class MemberDiscovery:
                 raise copy(error) from error.__cause__  # each call sets the outcome of its own error
         chosen = self._chosen
         if chosen is None or not identity.accepts or identity.objection(chosen):
+            # The survey may take half of the timeout, converted to seconds.
             chosen = await self._choose(node, identity, min(SURVEY_S, timeout_ms / 2000))
         if why := identity.objection(chosen):
             raise Unreachable(f"{node.url} {why}", url=node.url)
@@ -192,6 +193,7 @@ class MemberDiscovery:
             await asyncio.wait([asking := self._ask(node)], timeout=limit_s)
             if not asking.done() or (identity := node.identity) is None:
                 continue
+            # An unexpected identity causes a new choice, and the node is skipped if it does not fit that either.
             differs = identity.cluster_id != (self.known_id or "") or self.objection(node)
             if differs and identity.objection(await self._choose(node, identity, SURVEY_S)):
                 continue

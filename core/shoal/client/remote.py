@@ -213,6 +213,7 @@ async def _fetch_series(
         began_ms = options.clock.monotonic_ms()
         found = await _series_body(transport, request)
         now_ms = options.clock.monotonic_ms()
+        # Settle for the sample if a pause and another request as slow as this one would pass the deadline.
         if not found.sampled or now_ms + SAMPLE_PAUSE_MS + (now_ms - began_ms) >= deadline_ms:
             return await _typed_series(found, query)
         await options.sleep(SAMPLE_PAUSE_MS / 1_000)

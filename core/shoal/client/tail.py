@@ -40,6 +40,7 @@ class RemoteTail:
         self._transport = transport
         self._head = head
         self._path = "/events" if stream_id is None else stream_path(stream_id)
+        # This is called only to refuse a filter with `until`.
         beginning_of(selection)
         self._since = selection.since
         self._params = _params(selection) if stream_id is None else time_params(selection.since, None)
@@ -111,6 +112,7 @@ class RemoteTail:
 
     def _notify(self, broken: ShoalError | None) -> None:
         """Call the `on_tail` callback when the connection is lost or restored, but not for each failed reconnect."""
+        # This is true if a lost connection is back, or a working one has broken.
         if self._lost is (broken is None):
             self._lost = broken is not None
             self._transport.options.on_tail(broken)
@@ -124,6 +126,7 @@ class RemoteTail:
                 return None
             self._caught_up = True
             return CaughtUp(position)
+        # The node ends the stream with an encoded error.
         if message.event == "end":
             raise error_of(500, message.data)
         if message.event != "message":
@@ -171,6 +174,7 @@ class _Start:
             raise error
         left_ms = self._deadline_ms - options.clock.monotonic_ms()
         pause_ms = options.pause_ms(error, rounds, left_ms) if rounds else 0
+        # Without an explicit timeout, each node gets one long attempt to connect, even beyond the deadline.
         may_be_slow = options.timeout_ms is None and not self._waited_for.issuperset(nodes)
         if pause_ms >= left_ms and not may_be_slow:
             raise error

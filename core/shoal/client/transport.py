@@ -98,6 +98,7 @@ class Options(msgspec.Struct, frozen=True):
     def counts_attempts(self, nodes: NodePool) -> bool:
         """Return whether a call ends after `retry.attempts` rounds. Otherwise only its time limit ends it."""
         may_be_misaddressed = self.timeout_ms is None and not nodes.were_reached
+        # `BRIEF` is set within `briefly`, whose caller wants only a few attempts.
         return self.is_retry_given or may_be_misaddressed or BRIEF.get()
 
     def pause_ms(self, error: ShoalError, rounds: int, left_ms: int) -> int:
@@ -123,6 +124,7 @@ class Request(NamedTuple):
 
     method: str
     path: str
+    # NONE is a read, KEYED a write that is safe to repeat, LEASED a pull, and ONCE a write that must not run twice.
     effect: Effect = Effect.NONE
     params: Mapping[str, str] = {}
     body: bytes | None = None
@@ -225,6 +227,7 @@ class HttpTransport:
             if self._required_history(request):
                 raise
             reply = await self.resume(request, began_ms, None)
+        # The first response within a span fixes the history for its other calls.
         if (span := SPAN.get()) and not span.history:
             span.history = reply.headers.get(HISTORY, "")
             span.allow_wait = self.appended.append
@@ -410,8 +413,11 @@ class HttpTransport:
         try:
             return await send(guarded, max(1, until_ms - now_ms()), self._connect_ms(), sending)
         except (Unauthorized, Forbidden, OtherHistory, NotFound) as error:
+            # These errors may come from another cluster's node, so the address is identified again. That is needless if
+            # it was known to refuse the token, or if something other than the store was not found.
             if not is_refused and (not isinstance(error, NotFound) or "store" in error.facts):
                 await self.members.admit(node, max(1, until_ms - now_ms()), again=True)
+            # If only the history that was added above was refused, the request is sent again without it.
             if outgoing.history or not isinstance(error, OtherHistory):
                 raise
         return await send(outgoing, max(1, until_ms - now_ms()), self._connect_ms(), sending)
@@ -530,6 +536,7 @@ class _Attempts:
         self._began_ms = now_ms = self._options.clock.monotonic_ms()
         busy = [each.node for each in self._open.values()]
         if node is None or node.avoid_until_ms > now_ms:
+            # Prefer a node that has not had the long timeout for connecting yet.
             if self._nodes.has_no_alternative and len(self._waited_for.union(busy)) < len(self._nodes):
                 busy += self._waited_for
             node = self._nodes.pick(now_ms, self._tried, busy, leader_first=self._leader_first)
@@ -637,6 +644,7 @@ class _Attempts:
         if not isinstance(error, Unreachable | Timeout):
             self._returned_error = error
         if awaits_election(error):
+            # Waiting for an election uses up time, but no attempts.
             self._attempt_count -= 1
             leader_id = error.facts.get("leader")
             self._nodes.without_leader(node, now_ms, leader_id if isinstance(leader_id, str) else None)

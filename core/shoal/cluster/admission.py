@@ -82,6 +82,7 @@ class Admission:
         committed = log.committed_configuration
         if newest is None or not self._is_of_own_history(newest):
             return latest, committed
+        # A position is the (term, index) of a log's last entry, which is the order in which Raft compares logs.
         if newest.position > (log.last_term, log.last_index):
             latest = newest.latest
         if self._committed[0] > log.committed_configuration_index:
@@ -137,6 +138,7 @@ class Admission:
         """
         if self._is_joining and self._newest is None and self._core().leader is None:
             return True  # like an empty node, this node knows nothing that is still certain
+        # A key is retired when it is replaced, or when its member is removed.
         if self._has_retired_key(seen):
             return False
         return bool(self._naming(seen)) or self._is_cut_off
@@ -169,6 +171,7 @@ class Admission:
         if self._is_joining:
             # The log does not say when this node was added, so only a current leader knows for certain.
             is_later = self._newest is None or announced.position > self._newest.position
+            # `leads_in` is the term in which the sender leads, or 0 if it does not lead.
             return Removal(sender) if is_later and announced.leads_in >= max(core.term, 1) else None
         log = core.log
         # Only a configuration that is committed after the one that lists this node proves a removal.
@@ -255,12 +258,12 @@ class Admission:
         """
         core = self._core()
         hello = seen.hello
+        # `hello.members` is the encoded announcement, and `hello.empty` says that the sender has no data yet.
         if hello.members or hello.empty or core.is_alone or self._naming(seen):
             return False
         if self._is_joining and hello.node_id == core.leader and self._newest is None:
-            return (
-                True  # the key may be retired at this point of the log only, because the node was added again
-            )
+            # The key may be retired at this point of the log only, because the node was added again.
+            return True
         is_needed = self._is_joining or self._is_cut_off or hello.node_id == core.leader
         return is_needed and not self._has_retired_key(seen)
 

@@ -251,6 +251,7 @@ class Bootstrap:
         return any((member.node_id, member.incarnation) == me for member in promise.members)
 
     def _is_initiator(self, promise: Promise) -> bool:
+        # The members are sorted by id, so the first is the initiator.
         return promise.members[0].node_id == self._own.node_id
 
     def _others(self, promise: Promise) -> list[str]:

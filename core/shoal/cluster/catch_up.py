@@ -198,6 +198,7 @@ class CatchUp:
             if self._taken == 0 or message.bounds:
                 self._bounds = message.bounds
             if self._taken == 0:
+                # The result is None unless the chunk lists this node as a witness, which needs no further chunks.
                 manifest = witness_receiver(
                     message.data, self._node.config.cluster_id, self._node.consensus.own
                 )
@@ -221,6 +222,7 @@ class CatchUp:
 
     def receive(self, sender: str, message: CopyMessage) -> None:
         """Handle a database transfer message from another node."""
+        # `CopyTaken` travels both ways. The second branch is for the incoming transfer, the third for outgoing ones.
         if isinstance(message, AskCopy):
             self._begin_sending(sender, message)
         elif message.transfer == self._transfer and sender == self.source:
@@ -293,6 +295,7 @@ class CatchUp:
             self._send(sending.node_id, CopyEnded(sending.ask.transfer, "a witness does not store databases"))
             return
         await self._send_all(sending, exporter, exporter.events())
+        # Tell the job that erases deleted data which entry the copy includes, so that it does not outrun the transfer.
         sending.index = self._node.engine.applied_index
         self._node.jobs.erasure.copy_is_sent(sending.index)
         await self._node.hold(exporter.hold)

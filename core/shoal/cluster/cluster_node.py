@@ -193,6 +193,7 @@ class ClusterNode(Others):
             )
             return cls(config, node, identity, tls_dir, enrols=enrols)
 
+        # `Node.open` calls `connected`, and keeps the result as its link to the other nodes.
         node = await Node.open(config, dependencies=dependencies, clock=clock, others=connected)
         return cast("ClusterNode", node.others())
 
@@ -404,6 +405,7 @@ class ClusterNode(Others):
                 self._bootstrap.stop()
             self._bootstrap.tick()
             leader = self._driver.leader
+            # A rebuilding node has no usable databases. One that `wants_copy` still works with damaged ones.
             if self._driver.core.rebuilding and leader is not None and leader != self._driver.own.node_id:
                 self._copies.fetch(leader)
             elif self.node.wants_copy():
@@ -460,6 +462,7 @@ class ClusterNode(Others):
                 failing = True
                 continue
             failing = False
+            # If only loopback addresses are left (`is_local`), the network is taken to be down.
             if current != previous and (previous.is_local or not current.is_local):
                 _log.info(
                     "the addresses of this node have changed to %s (previously %s)",

@@ -328,6 +328,7 @@ class Membership:
             return f"{member.node_id} cannot be reached: promote it when it runs again"
         # A few entries can be many megabytes. A node that has the entry which added it has all earlier ones.
         core = self._driver.core
+        # The first number of a follower is the index of the last entry that it is known to have.
         if core.followers()[member.node_id][0] < core.log.configuration_index:
             return (
                 f"{member.node_id} lacks the latest change of the members: promote it when it has caught up"
@@ -395,6 +396,7 @@ class Membership:
         hello = seen.hello
         # A member's latest hello may still be the one with which it joined, while it was empty.
         is_addable = hello.empty and not self.is_member(hello.node_id, hello.incarnation)
+        # The node would be refused, but it is not connected, so its hello may date from before its data was wiped.
         if not (is_addable or self.alive(hello.node_id)):
             seen = await self._rediscover(seen)
             hello = seen.hello

@@ -176,6 +176,7 @@ class ClusterMonitor:
         if not voters(members.configuration) or members.admission.is_outdated:
             return
         had_quorum, self._quorum = self._quorum, members.margin >= 0
+        # Only changes are reported. A quorum at the first check is not a change, but its absence is.
         if had_quorum is self._quorum or (had_quorum is None and self._quorum):
             return
         event = telemetry.CLUSTER_QUORUM_RESTORED if self._quorum else telemetry.CLUSTER_QUORUM_LOST
@@ -187,6 +188,7 @@ class ClusterMonitor:
         keys = self._removed_keys
         # Record removed members only if the history id is unchanged. A changed id means a forced recovery, which drops
         # members without a quorum's consent.
+        # The empty arguments stand for a cluster and a store, which do not matter for the comparison.
         if history_id(previous, "", 0) == history_id(current, "", 0):
             keys = keys | {member.key_hash for member in previous.members}
         self._removed_keys = {key for key in keys if is_retired(current, key)}
@@ -237,6 +239,8 @@ class ClusterMonitor:
             if node_id in tracked or node_id not in voters(core.configuration):
                 progress = tracked.get(node_id) or MemberProgress(now_ms)
                 progress.replicated(matched, core.log.commit, now_ms)
+                # A member stays tracked while it receives or checks a copy, and then until it has nearly all of the
+                # log.
                 if progress.step != "log" or core.log.commit - matched > CAUGHT_UP_ENTRIES:
                     self._copies.progress[node_id] = progress
 

@@ -178,6 +178,7 @@ class StaleMemberDetector:
         """
         if not self._members.is_member(seen.hello.node_id, seen.hello.incarnation):
             return None
+        # Only a process other than the one last recorded for this member can be a clone, or run from an old copy.
         if not self._processes.is_last(seen):
             if copied := self._objection_to_copy(seen):
                 return copied
@@ -237,6 +238,7 @@ class StaleMemberDetector:
         if self.objection(seen) is not None:
             return False
         self._hardware_changes.discard(seen.hello.node_id)
+        # The second case is an old copy that `objection` has let in, because there are at most two voters.
         if seen.hello.process.forgot or self._processes.objection(seen) is not None:
             self._driver.core.has_forgotten(seen.hello.node_id, self._now_ms())
         if self._members.is_member(seen.hello.node_id, seen.hello.incarnation):
@@ -479,6 +481,7 @@ class StaleMemberDetector:
         waits = not self._grace_over or bool(self.awaited())
         forgot = self.instance.forgot or self._later_boot is not None
         core.abstains = not core.is_alone and (forgot or self.instance.hardware.waits or waits)
+        # This is the least (term, index) that a candidate's log must have. Every log passes (0, 0).
         core.require_log(*self._longest_log() if self._before_crash else (0, 0))
         if self._members.admission.superseded_by:
             core.abstains = True

@@ -65,8 +65,10 @@ class TokenSync:
         self._committed = committed
         self._send = node.consensus.send_bulk
         self._file = TokenFile(node.config.data_dir)
+        # The record is saved beside `tokens.json`, and says which log entry and which token ids the file has seen.
         self._record: TokenRecord | None = None
         self._from_leader = SharedTokens()
+        # These are the last `TokensAt` received from each member, and the last one sent to each.
         self._others: dict[str, TokensAt] = {}
         self._sent: dict[str, TokensAt] = {}
         self._woken = asyncio.Event()
@@ -280,14 +282,15 @@ class TokenSync:
     async def _propose(self, found: Shared, shared: SharedTokens) -> None:
         """Propose the changes made in this node's local token file to the cluster. Raises ShoalError."""
         own = self._node.consensus.own.node_id
+        # `made` and `revoked` are the changes in this node's file that have not reached the cluster yet.
         made = found.made
         # A service makes its agent's token before the node has a name, so only this node knows whose it is.
         if self._committed().members:
             made = [tied_to(own, token) for token in made]
+        # The cluster's tokens have a size limit. Those that fit are proposed before the rest is reported.
         made = fitting(shared.tokens, made)
-        if (
-            self._committed().feature_level < TOKEN_CREATORS
-        ):  # a restore or a new member may have brought creators
+        # A restore or a new member may have brought tokens with `created_by`, which needs this feature level.
+        if self._committed().feature_level < TOKEN_CREATORS:
             made = [msgspec.structs.replace(token, created_by=msgspec.UNSET) for token in made]
         if made or found.revoked:
             await self._submit(ChangeTokens(made, list(found.revoked)))

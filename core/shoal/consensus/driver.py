@@ -87,6 +87,7 @@ class RaftDriver:
         self._failed = failed
         self._loop = asyncio.get_running_loop()
         self.peers: Peers = NoPeers()
+        # `take` gets committed entries. `changed` reports a new role, leader or configuration, or a full disk.
         self.take: Callable[[Sequence[Entry]], None] = lambda _: None
         self.accepts: Callable[[Sequence[Entry]], bool] = lambda _: True
         self.changed: Callable[[], None] = lambda: None
@@ -212,6 +213,7 @@ class RaftDriver:
             self._loop.call_soon(done, Superseded(0))
             return
         term = core.term
+        # This is true if the last command is of the current term, and lies beyond the commit index.
         if self._last_command > (term, core.log.commit):  # `read_start` relies on this.
             self._fail(ProtocolViolation("a command was proposed before the previous one was committed"))
             return
@@ -261,6 +263,7 @@ class RaftDriver:
 
     def _ask_read(self, read_id: int, confirmed: bool) -> None:  # noqa: FBT001 - a callback
         if self._stopped:
+            # The index -1 makes the read fail with NoLeader.
             self._reads.complete(read_id, -1)
             return
         self.core.read_index(read_id, self._clock.monotonic_ms(), confirmed=confirmed)
@@ -345,6 +348,7 @@ class RaftDriver:
         if outcome and not self._stopped:
             kind, index, term, data = configuration_record(Configuration(tuple(members)))
             entry = Entry(index, term, int(kind), data)
+            # The log begins and ends at index 1, with this configuration, and nothing is applied yet.
             start = LogStart(1, 0, self._log.terms, 1, [entry], self._log.configurations, 0)
             self._replace_core(start, random)
             self._process_ready()
@@ -437,6 +441,7 @@ class RaftDriver:
             self._proposals.dispatch(ready.committed, self.take)
         for state in ready.reads:
             self._reads.complete(state.read_id, state.index)
+        # The core asks for entries from the journal, in order to send them to these members.
         for node_id, index in ready.fetch:
             self._worker.submit(partial(self._reader.read, index), partial(self._fetched, node_id))
         if ready.behind is not None:
@@ -464,6 +469,7 @@ class RaftDriver:
         if ready.entries and telemetry.enabled(telemetry.JOURNAL_SYNCED):
             size = sum(len(entry.data) for entry in ready.entries)
             telemetry.emit(telemetry.JOURNAL_SYNCED, {"duration": outcome, "size_bytes": size}, {})
+        # These messages may be sent only now that the write is durable.
         for node_id, message in ready.after:
             self.peers.send(node_id, message)
         core.advance(ready, self._clock.monotonic_ms())

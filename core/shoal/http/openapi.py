@@ -275,6 +275,7 @@ _NOTHING: Final = {"type": "null"}
 
 
 def _query_parameters(struct: type[msgspec.Struct], limits: Limits) -> list[dict[str, Any]]:
+    # The second result has the definitions by class name. The first only refers to them.
     whole = msgspec.json.schema_components([struct])[1][struct.__name__]
     required = whole.get("required", ())
     return [

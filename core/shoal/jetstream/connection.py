@@ -273,6 +273,8 @@ class Connection:
         elif refusal := _refusal(server, error, text):
             if not self.was_opened:
                 # Give up after a whole round. If guests may have the log, `connect` needs to know at once.
+                # Once a server refuses again, as many refusals suffice as servers are configured. Until then, the
+                # discovered servers count too.
                 needed = self.settings.servers if server in self._refusals else self.client.servers
                 self._refusals[server] = refusal
                 is_unknown_key = self.client.key_is_optional and refusal.key == "nats.credentials_file"

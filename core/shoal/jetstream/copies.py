@@ -93,12 +93,14 @@ async def recorded_copies(connection: Connection) -> list[Copy]:
     copies = []
     parts: list[bytes] = []
     while message := await get_message(connection, names.stream, sequence + 1, f"{names.log}.copy"):
+        # A message is the pair (sequence number, body).
         follows = message[0] == sequence + 1
         sequence = message[0]
         record = decode(message[1])
         # A long record comes in parts with consecutive sequence numbers. An interrupted one is ignored.
         if record is None or (record.part and not (follows and record.part == len(parts))):
             continue
+        # Part 0 begins a new list, and any other part is appended.
         parts[record.part :] = [record.data]
         try:
             if len(parts) == record.parts:
@@ -160,6 +162,7 @@ class Survey(msgspec.Struct, frozen=True):
     @property
     def erased(self) -> int:
         """The entry up to which neither the log nor a copy holds anything that was hard-deleted or dropped."""
+        # A log that was never purged still has everything that was deleted.
         if self.log.first_seq <= 1:
             return 0
         return min(
@@ -307,6 +310,7 @@ class Copies:
         # The log holds what has grown since the previous copy, which is up to twice this share of its limit.
         if (needs_room and grown_bytes) or (limit is not None and 4 * grown_bytes >= limit):
             return True
+        # NATS may still hold data that this node has already erased from its databases.
         if found.erased < self._node.jobs.erasure.erased_index and self._now_s() >= self._pause_until_s:
             return True
         copy_bytes = found.copies[0].size if found.copies else 0

@@ -143,6 +143,7 @@ class JetStreamDriver:
         self._conflict = ""
         self._tail: Sequence[Entry] = ()
         """The end of the journal, for `has_returned`. It is set only if the stream was already lost at the start."""
+        # This estimates the stream's free space between two checks.
         self._room = Room()
         self._leader_full_until_ms = 0
         self._connection = connection
@@ -159,6 +160,7 @@ class JetStreamDriver:
         self._reads = ReadRequests(self._ask_read)
         self._subscriptions: list[Subscription] = []
         self._tasks = BackgroundTasks(self._fail)
+        # These are the requests to the leader for a read index. `_waiting` has the futures of `_commit`.
         self._asking: set[asyncio.Task[int]] = set()
         self._waiting: set[asyncio.Future[Proposed | BaseException]] = set()
         self._running = self._performing = self._barrier_scheduled = False
@@ -251,6 +253,7 @@ class JetStreamDriver:
         self._log.required = math.inf if conflict else required
         if conflict != self._conflict:
             self._conflict = conflict
+            # An empty step makes a leader with a conflict step down, and reports the change.
             self._step(lambda _now_ms: None)
 
     async def has_returned(self) -> bool:
@@ -349,6 +352,7 @@ class JetStreamDriver:
         """Propose one entry, and call `done` with the outcome."""
         size = len(payload) + MESSAGE_BYTES * (1 + len(payload) // self._log.part_bytes)
         if not self.serves:
+            # The term 0 says that the entry never reached the log.
             self._loop.call_soon(done, Superseded(0))
         elif (
             self._room.fits(size) or (use_reserve and self._room.fits_reserve(size)) or self.make_room is None
@@ -478,6 +482,7 @@ class JetStreamDriver:
 
     async def _check(self) -> int:
         """Check the stream as `StreamWatch.check` does, and note its free space."""
+        # The count is taken first, because entries that arrive during the check may be missing from its result.
         stored_bytes = self._room.stored_bytes
         first_sequence = await self._watch.check(self._log.replay)
         if not self._watch.is_missing:
@@ -649,6 +654,7 @@ class JetStreamDriver:
         messages and stops.
         """
         while (reconnects := self._client.stats["reconnects"]) != self._checked_reconnects:
+            # `_check` returns 0 if the stream or its latest messages seem to be missing.
             if not await self._check() and self._watch.problem is not None:
                 raise NoQuorum(self._watch.problem)
             self._checked_reconnects = reconnects

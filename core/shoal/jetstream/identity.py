@@ -108,6 +108,7 @@ class StreamWatch:
         names = self._connection.names
         first = tail[0].index
         following = await get_message(self._connection, names.stream, first + 1, f"{names.log}.entry")
+        # `following` is (index, body) or None. A message that is purged, or lies beyond `tail`, proves nothing.
         for index, body in ((first, await self._message(first)), following or (0, None)):
             if body is not None and index <= tail[-1].index and not yields(decode(body), tail[index - first]):
                 raise differs_at(index)
@@ -132,6 +133,7 @@ class StreamWatch:
         Raises LogLost once they have been missing for `MISSING_MS`, or at once if the node is `starting`. Raises
         Unavailable if NATS cannot respond.
         """
+        # The node reads on during the awaits below, so the stream is compared with its position from before them.
         then = _position(replay)
         reconnects = self._connection.client.stats["reconnects"]
         try:

@@ -191,7 +191,9 @@ class JetStreamLog:
         self._heartbeat: Heartbeat | None = None
         self._released_term = 0
         """The latest term that its leader has given up. Late heartbeats of that term show no leader."""
+        # These are the times of the last sign of a leader, of the last tick, and of this node's next heartbeat.
         self._leader_contact_ms = self._ticked_ms = self._heartbeat_ms = now_ms
+        # This is when the lease ends.
         self._lease_ms = -math.inf
         self._claim_ms = self._after_silence(now_ms) if replay.sequence else now_ms
         """When this node claims the next term, unless it hears from a leader first. An empty log needs no wait."""
@@ -325,6 +327,7 @@ class JetStreamLog:
         part, size = (0, self.part_bytes) if after is None else (after.record.part + 1, after.part_bytes)
         record = Record(
             proposal.kind,
+            # A claim already belongs to the term that it begins.
             self.replay.term + (proposal.kind == RecordKind.CLAIM),
             self._new_id(),
             self.replay.last_id,
@@ -363,6 +366,7 @@ class JetStreamLog:
         """Handle the failure of one attempt to publish."""
         if (write := self._in_flight(record_id)) is None:
             return
+        # The attempt stays open if NATS may have stored the message despite the error.
         write.open_attempts -= why not in {"server full", "unknown"}
         write.resend_ms = min(write.resend_ms, now_ms + RETRY_MS)
         self.refusal = reason
@@ -398,6 +402,7 @@ class JetStreamLog:
         """Handle a message from the JetStream stream. It may arrive late, early or twice. Raises LogLost."""
         replay = self.replay
         self.known = max(self.known, sequence)
+        # A repeat of the last message must match it, or else the stream has lost what this node has read.
         if sequence == replay.sequence:
             replay.compare_last(record)
         if sequence != replay.sequence + 1:

@@ -103,6 +103,7 @@ class Peers:
         self._clock = clock
         self._status = status
         self._accept = accept
+        # `_seen` has the addresses of processes as its keys, whereas `_alive` has the node ids as of the last tick.
         self._seen: dict[str, _Seen] = {}
         self._alive: set[str] = set()
         self._tunnels: dict[tuple[str, int], Tunnel] = {}

@@ -252,6 +252,7 @@ class JetStreamNode(Others):
             highest_index = max(
                 [self._driver.known_index, *(each.applied_index for each in self.peers.listed().values())]
             )
+            # A target is kept while this node has not reached it, so that its age measures the lag.
             if not self._applied < self._target[0] <= highest_index:
                 self._target = (highest_index, self.node.clock.monotonic_ms())
             await asyncio.sleep(TICK_S)
@@ -294,6 +295,7 @@ class JetStreamNode(Others):
         self._stranded = furthest(each for each in others.values() if each.lost)
         required = 0 if self._ahead is None else self._ahead.applied_index
         conflict = "" if self._stranded is None else describe_loss(self._stranded, self._cluster_id)
+        # The driver claims no term before it has read that many messages, and none at all during a conflict.
         self._driver.hold(required if self._has_called_roll else math.inf, conflict)
 
     def _loss(self) -> str:
@@ -437,6 +439,7 @@ class JetStreamNode(Others):
 
     def _conflict(self) -> str:
         """Return a message if another running node has this node's id, or else ""."""
+        # `peers` never lists this process, so an address for this node's id is that of another process.
         if self.address_of(self._id) is None:
             return ""
         return f"two running nodes have the id {self._id}. Start one of them with another --node-id and an empty cache"

@@ -67,6 +67,8 @@ class ShoalRecorder:
                     results = store.streams.append_many([*writes, *others]).results
                     break
                 except WrongExpectedVersion as error:
+                    # The conflict is in one of `others`, whose expected versions are the caller's, so a retry cannot
+                    # help.
                     if all(write.stream_id != error.stream_id for write in writes):
                         raise
                     # The next attempt reads the streams again, and raises IntegrityError if there is a conflict.
@@ -88,6 +90,7 @@ class ShoalRecorder:
         """
         first_version = events[0].originator_version
         last = None if assume_new and first_version <= 1 else _last_event(store, stream)
+        # The versions must follow the stream's last one without a gap. A new stream may begin at any version.
         for expected, event in enumerate(
             events, first_version if last is None else last.version + _offset(store, last) + 1
         ):
@@ -263,6 +266,7 @@ def _last_event(store: Store, stream: str) -> Event | None:
 def _offset(store: Store, last: Event) -> int:
     """Return by how much the library's versions exceed those of the stream that ends with `last`. Raises DataError."""
     survivor = last
+    # A lost event is a placeholder without the library's version, so the offset comes from an earlier event.
     while survivor.lost:
         earlier = (
             store.streams.read(last.stream_id, survivor.version - 1, _SEARCHED, "backward")

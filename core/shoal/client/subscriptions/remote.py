@@ -76,9 +76,8 @@ class _RetryDelay:
                 self._failures = 0
                 _log.warning("subscription %r: the consumer has reached a node again", self._name)
                 self._options.on_tail(None)
-                if (
-                    not self._has_started
-                ):  # The consumer that was active before the outage must be able to return first.
+                # The consumer that was active before the outage must be able to return first.
+                if not self._has_started:
                     await self._options.sleep(CLUSTER_KEEP_ALIVE_MS / 1000)
             self._has_started = True
             return
@@ -120,6 +119,7 @@ class RemoteSubscriptions(Subscriptions):
             joined = join_options(options, consumer=consumer, start_from=start_from, **named)
             return self.subscribe(type, selector, name, **{"any_selector": any_selector, **joined})
 
+        # The two `despite_` helpers accept an existing subscription that differs only in its selector or pool size.
         async def create(**given: Any) -> Subscription:
             creating = self._create_or_use(type, selector, name, start_from, given)
             return await (despite_selector(creating, self) if any_selector else creating)
@@ -334,6 +334,7 @@ class RemoteSubscriptions(Subscriptions):
                 # The limit keeps the retries of one request from outlasting the caller's timeout by much.
                 async with asyncio.timeout((left_ms + options.attempt_ms) / 1_000):
                     with one_history(span):
+                        # `briefly` gives up after a few attempts, which leaves further retries to this loop.
                         found = await briefly(partial(self._processed, name, position, slice_ms, stream_id))
                 if found.unknown_stream:
                     warn_of_unknown_stream(stream_id)

@@ -217,6 +217,7 @@ class Discovery:
     async def _restore_known(self) -> tuple[KnownPeer, ...]:
         saved = await asyncio.to_thread(load_peers, self._data_dir)
         self._known.restore(saved)
+        # Beacons from before a peer's last known boot are rejected, even after this node has restarted.
         self._peers.expect_boots({peer.node_id: peer.boot_counter for peer in saved})
         return saved
 

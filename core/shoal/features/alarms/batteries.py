@@ -71,6 +71,7 @@ class Batteries:
     def _device(self, stream_id: str) -> str:
         """Return a key that the streams of one device share. If no device is known, `a/b/c` has the key `a/b`."""
         if device := topic_of(stream_id).device:
+            # Cut the id after the device's name. The added slashes make the name match only at the start of a segment.
             return stream_id[: f"/{stream_id}".index(f"/{device}") + len(device)]
         return self._index.described(stream_id).device or stream_id.rpartition("/")[0] or stream_id
 
@@ -140,5 +141,6 @@ def _unless_recovered(low: LowBattery, percent: float | None, now_us: int) -> Lo
         return replace(low, fine_since_us=None)
     if percent is not None and low.percent is not None and percent - low.percent >= REPLACED_PERCENT:
         return None
+    # `min` keeps the start out of the future if the clock was set back.
     since_us = min(low.fine_since_us or now_us, now_us)
     return None if now_us - since_us >= RECOVERY_US else replace(low, fine_since_us=since_us)

@@ -116,6 +116,7 @@ class Overflow:
         if len(self._new) <= self._restored:
             self._new.clear()
         self._restored = 0
+        # Without new subjects, the only news is that an announced overflow has ended.
         if not self._new and (self.subjects or not self.announced):
             return None
         if now_ms - self._notified_ms >= FIRINGS_RESET_MS:
@@ -261,6 +262,7 @@ class Evaluator:
             latest = subject.latest
             lasted_ms = now_ms - subject.since_ms
             if latest.holds:
+                # No backlog has followed, so the event's age now counts towards the duration too.
                 if (unchanged_ms := now_ms - latest.at_ms) >= SETTLE_MS:
                     lasted_ms = max(lasted_ms, (latest.held_ms or 0) + latest.age_ms + unchanged_ms)
                 self._fire_if_due(subject, lasted_ms)
@@ -284,11 +286,13 @@ class Evaluator:
         if self._of_state:
             recent = [each for each in subject.fired_ms if latest.at_ms - each < STATE_WINDOW_MS]
             subject.fired_ms = (*recent, latest.at_ms)[-STATE_INCIDENTS:]
+            # The state is not flapping, so its incident gets the first of `RESOLVE_DELAYS_MS`, which is 0.
             if len(recent) < STATE_INCIDENTS:
                 subject.firings = 1
         self._changes.append(latest)
 
     def _end_if_due(self, subject: _Subject, false_ms: int) -> None:
+        # The slice picks the nth delay for the nth firing, and the last delay for all later ones.
         if subject.latest.subject in self._firing and false_ms >= RESOLVE_DELAYS_MS[: subject.firings][-1]:
             self._firing.remove(subject.latest.subject)
             self._changes.append(subject.latest)

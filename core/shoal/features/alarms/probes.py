@@ -294,6 +294,7 @@ class ProblemProbe(Probe[ProblemCondition]):
 
     def _ignored_kinds(self, *, is_cut_off: bool) -> list[str]:
         ignored: list[str] = [*_IGNORED_KINDS]
+        # This is true for up to `REDISCOVERY_MS` after the node has returned from an outage.
         if self._outages and self._outages.grace_left_ms(REDISCOVERY_MS, REDISCOVERY_MS):
             ignored += _STARTING_KINDS
         # The news that a target cannot be reached would reach it only when that is over.
@@ -301,6 +302,7 @@ class ProblemProbe(Probe[ProblemCondition]):
 
     def _may_recur(self, subject: str, found: Sequence[Finding]) -> bool:
         """Return whether this is an earlier leader's incident that cannot be called over yet."""
+        # The kind of finding is the first word after "LEVEL:".
         kind = subject.split(" ")[1]
         patience_ms = SLOW_REDISCOVERY_MS if kind in _SLOW_KINDS else REDISCOVERY_MS
         # Releases up to 0.5 had an incident for each symptom of a cause.

@@ -302,6 +302,7 @@ def _check_value(condition: ValueCondition, limits: Limits) -> None:
         raise InvalidRequest(
             "set `above` or `below` to a number, or set `equals` to a string", pointer="/condition"
         )
+    # A single bound is compared with itself, and passes.
     if bounds[0] > bounds[-1]:
         raise InvalidRequest(
             "`below` exceeds `above`, so every value would fire: swap them", pointer="/condition/below"

@@ -109,6 +109,7 @@ class RunningAlarm:
     def __init__(self, name: str, state: AlarmState, context: AlarmContext, schedule: Schedule) -> None:
         self.name = name
         self.state = state
+        # The schedule times reminders and mutes. It is passed on to the next instance when the rule changes.
         self.schedule = schedule
         sources, self._changed, self._save, self._stores_waits, self._queues, self._rules = context
         self._store = sources.store
@@ -270,6 +271,7 @@ class RunningAlarm:
     def state_with(self, rule: AlarmRule, defaults: Mapping[int, str]) -> AlarmState:
         """Return this alarm's state, adapted to the new `rule`. A changed condition ends all current incidents."""
         state = self.state.with_rule(rule, defaults)
+        # Only the copy is changed, so this alarm continues unharmed if the new state cannot be saved.
         if rule.condition != self.state.rule.condition:
             state.position = self._store.head
             state.pending = {}
@@ -340,6 +342,7 @@ class RunningAlarm:
             else:
                 self._survey_error = None
             surveyed.set()
+            # The pause grows with the survey's duration, which limits the share of time that surveys take.
             pause_s = min((self._clock.monotonic_ms() - began_ms) * PAUSE_FACTOR // 1_000, SURVEY_PAUSE_S)
             if was_scanned:
                 self._checked.set()

@@ -130,7 +130,7 @@ class SilenceProbe(EventProbe[SilentCondition]):
             self.warning = f"no stream matches {short(pattern)}"
             if self._unmatched_since_ms is None:
                 self._unmatched_since_ms = began_ms
-        # A stream with only a crash does not end the wait.
+        # A stream without a counted event, such as one with only a crash report, does not end the wait.
         elif has_counted_event or self._unmatched_since_ms is None:
             self._unmatched_since_ms = None
             if pattern not in versions:
@@ -173,14 +173,17 @@ class SilenceProbe(EventProbe[SilentCondition]):
             self._index = await self._store.descriptions.index()
         why = why_retired(self._index, stream_id, "silent", self._silences.__contains__)
         last = await last_event(self._store, stream_id) if why and self._condition.types else None
+        # A stream that still gets events of other types is in use, and so is not retired.
         sends_others = last and age_ms(last, self._clock.wall(), just_arrived=False) < self._for_ms
         return None if sends_others else why
 
     async def _input_to_blame(self, stream_id: str, silence: _Silence) -> str | None:
         """Return the input whose incident an overdue stream shares, until that has been connected for `for_ms`."""
         uptime = await uptime_behind(self._store, self._members, stream_id)
+        # `interrupted_ms` is the input's uptime at its last interruption, or None if it has had none.
         if uptime is None or uptime.interrupted_ms is None:
             return None
+        # `route` names what the sensor reports through, nearest first, such as a bridge and then its input.
         blamed = (each for each in uptime.route if each == uptime.disconnected or each in self._inputs)
         if (source := next(blamed, None)) is None:
             return None
@@ -234,18 +237,21 @@ class SilenceProbe(EventProbe[SilentCondition]):
 
         def take(event: Event) -> int | None:
             nonlocal newest, newest_us
+            # A device's report about itself, such as a crash, ends a silence only if the alarm names its type.
             counts = self._condition.types or event.event_type not in DEVICE_REPORTS
             if counts and (newest is None or time_of(event, now) > newest_us):
                 newest = event
                 newest_us = time_of(event, now)
             return newest_us
 
+        # This reads only versions above `silence.version`, and back to the time that `take` returns.
         await self._read_backward(stream_id, version, take, silence.version)
         if newest is None:
             if stream_id not in self._silences:
                 silence.age_ms = await self._stream_age_ms(stream_id)
         else:
             silence.timeline.follow_clock(newest_us, now.epoch_us)
+            # `add` returns whether the event is the newest so far.
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
                 # The event has come during the last pause, even if the clock has jumped since.
                 unnoticed_ms = min(self._quiet_pause_ms, max(0, now.epoch_us - newest.epoch_us) // 1_000)

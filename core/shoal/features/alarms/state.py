@@ -86,6 +86,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
 
     rule: AlarmRule
     position: int
+    # All targets share `outbox`, oldest notice first. With [a, b, c] and `waiting` [1, 3], target 0 lacks only c.
     waiting: list[int]
     outbox: list[Notice] = []
     firing: dict[str, Incident] = {}
@@ -163,6 +164,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         if notice.state == "firing" and (self.mutes_of(subject) or not self.targets):
             self.due.add(subject)
             return
+        # An all-clear is sent only for an incident whose beginning was notified.
         if notice.state == "firing" or subject not in self.untold:
             self.queue(notice)
         self.untold.discard(subject)
@@ -265,6 +267,7 @@ def upgrade_losses(store: str, alarms: dict[str, AlarmState]) -> None:
 
 def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:
     """Encode an alarm as two JSON documents: its state with secrets hidden, and its URLs in full."""
+    # The heartbeat's URL comes last, where `_with_urls` expects it.
     urls = (*alarm.rule.notify, alarm.rule.heartbeat) if alarm.rule.heartbeat else alarm.rule.notify
     public = replace(alarm, rule=_with_urls(alarm.rule, tuple(map(hide_secrets, urls))))
     public.defaults = {number: hide_secrets(url) for number, url in alarm.defaults.items()}

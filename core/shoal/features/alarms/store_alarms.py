@@ -83,11 +83,14 @@ class StoreAlarms:
         self._members = members
         self._clock = clock
         self._outages = outages
+        # The references are weak, so that a URL's queue disappears with the last alarm that uses it.
         self._queues: SharedQueues = WeakValueDictionary()
         self._on_failure = on_failure
         self._alarms: dict[str, RunningAlarm] = {}
         self._defaults: dict[int, str] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
+        # `write` needs the writer's `lock`, which must be held until memory has the same change. `save_changes` takes
+        # that lock itself, so requests call it first, to store what is dirty or has failed to be written.
         self._writer = CollectionWriter(self._collection, self._item)
         self._closed = False
 
@@ -243,8 +246,8 @@ class StoreAlarms:
         from shoal.features.alarms.state import AlarmState
 
         # Begin without targets, so that `with_rule` sets up a queue for each one.
-        untold = AlarmState(AlarmRule(rule.condition), self._store.head, [])
-        await self._replace(name, untold.with_rule(rule, self._defaults))
+        without_targets = AlarmState(AlarmRule(rule.condition), self._store.head, [])
+        await self._replace(name, without_targets.with_rule(rule, self._defaults))
 
     async def _replace(self, name: str, state: AlarmState | None) -> None:
         """Save an alarm's new state, or delete the alarm if `state` is None. Apply the change only after saving."""
@@ -266,6 +269,7 @@ class StoreAlarms:
             Sources(self._store, self._members, self._clock, self._fields, self._outages, self._is_reporting),
             partial(self._writer.changed, name),
             self._writer.save_changes,
+            # Waits may be stored from the feature level on at which each alarm has a separate document.
             lambda: self._collection.separate,
             self._queues,
             lambda: {each.name: each.state.rule for each in self._alarms.values()},

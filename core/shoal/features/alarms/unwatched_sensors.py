@@ -96,6 +96,7 @@ class UnwatchedSensors:
             pause_ms = min(2 * self._streams[name].pause_ms, LONGEST_PAUSE_MS)
             self._streams[name] = _Stream(now_ms + pause_ms, pause_ms)
             del self._due_ms[name]
+        # Streams that are still being indexed become due again. If the read fails, all of them do.
         unfinished = sorted(name for _, name in due)
         try:
             streams = await read_latest(self._store, unfinished, Scope())

@@ -61,6 +61,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         self._searched_deeply = {*self._unscanned, condition.stream}
         """The streams that are expected to have the field, so that a longer search for it pays."""
 
+        # This collects the signs that the alarm cannot work as meant, such as a misspelt field, for `warning`.
         self._doubts = Doubts()
         self._searched_for_text: set[str] = set()
         """The streams whose past was searched for the text of `equals`, and need not be searched again."""
@@ -136,6 +137,7 @@ class ValueProbe(EventProbe[ValueCondition]):
 
     async def _continue_scan(self) -> None:
         """Scan streams until none is left, or this poll's reads have added up to `SCAN_COST`."""
+        # The reads of the base class add to `_cost`.
         self._cost = 0
         while self.scanning and self._cost < SCAN_COST:
             if self._unscanned:
@@ -238,6 +240,7 @@ class ValueProbe(EventProbe[ValueCondition]):
                 return EARLIEST_US if remaining else None
             if not self._for_ms:
                 return timeline.latest.time_us
+            # `since_us` is when the condition began to hold, and `cleared_us` is the time of the last normal reading.
             long_enough = timeline.held_ms(timeline.latest.time_us) >= self._for_ms
             return timeline.since_us if long_enough else timeline.cleared_us
 
@@ -258,6 +261,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         stream_id = event.stream_id
         now = self._clock.wall()
         time_us = time_of(event, now)
+        # `epoch_us` is when the event arrived, so a live event is one that was not backdated.
         live = time_us >= event.epoch_us
         if stream_id not in self._timelines:
             # The past matters only for a duration, or if this event may not be the latest usable reading.
@@ -274,6 +278,7 @@ class ValueProbe(EventProbe[ValueCondition]):
             return
         held_ms = timeline.held_ms(time_us)
         since_us = timeline.since_us
+        # `add` returns whether the reading is the newest so far.
         if timeline.add(reading):
             self._doubts.late.pop(stream_id, None)
             self._observe(stream_id, reading, held_ms, age_ms(event, now, just_arrived=self._started))
@@ -307,6 +312,7 @@ class ValueProbe(EventProbe[ValueCondition]):
             return None
         stream_id = event.stream_id
         wording = self.sensors.wording(stream_id, event.event_type, value)
+        # The result is (whether the condition holds, message), or None if the value cannot be compared.
         compared = judge(self._condition, value, wording)
         problem = why_incomparable(value) if compared is None else None
         is_usable = compared is not None and self.sensors.accept(stream_id, value, time_us, wording)
@@ -318,6 +324,7 @@ class ValueProbe(EventProbe[ValueCondition]):
                 compared = None
                 problem = f"is {short(str(value))}, which is not usable: check the sensor"
         order = (time_us, event.position)
+        # A reading begins with its time and position, like `order`.
         is_latest = timeline.latest is None or timeline.latest[:2] < order
         self._doubts.note_value(stream_id, order, problem if is_latest else None)
         if compared is None:

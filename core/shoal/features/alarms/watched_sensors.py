@@ -300,6 +300,7 @@ class WatchedSensors:
         sensor = self._sensors.get(stream_id)
         if sensor is None or stream_id == self._condition.stream:
             return False
+        # A sensor is quiet if it was never surveyed, or was found overdue or stopped and has had no reading since.
         is_quiet = sensor.read_version is None or (
             sensor.version <= sensor.read_version and (sensor.is_overdue or sensor.fate is not None)
         )
@@ -513,6 +514,8 @@ class WatchedSensors:
         now_us = self._clock.wall().epoch_us
         if field is None or self._stays_silent(field, sensor.silent_us):
             return sensor.silent_us
+        # `silent_after_us` is the longest normal pause, and `silent_at_us` is when the field counts as silent. Both are
+        # None if any pause is normal.
         if field.silent_at_us is None or field.silent_after_us is None:
             sensor.awaited_ms = None
             return None
@@ -530,6 +533,7 @@ class WatchedSensors:
             limit_ms = limit_us // 1_000
             # `left_ms` is not positive here, so the silence has lasted `limit_ms - left_ms`.
             grace_ms = self._outages.grace_left_ms(limit_ms - left_ms, limit_ms) if self._outages else None
+            # `grace_ms` is None if no outage fell into the silence, and 0 if the grace for one is used up.
             left_ms = grace_ms or await self._input_grace_ms(
                 stream.stream_id, sensor, limit_ms, had_grace=grace_ms == 0
             )
@@ -558,6 +562,7 @@ class WatchedSensors:
         # After the grace for the node's outage, only the input's delay in connecting remains to be made up for.
         delay_ms = max(1, self._clock.monotonic_ms() - self._began_ms - uptime.total_ms)
         first_ms = min(limit_ms, delay_ms if had_grace else FIRST_CONNECTION_MS)
+        # An `awaited_ms` of 0 means that the input had never been connected before.
         until_ms = sensor.awaited_ms + limit_ms if sensor.awaited_ms else first_ms
         return until_ms - uptime.total_ms
 
@@ -581,6 +586,7 @@ class WatchedSensors:
     def _is_replaced(self, stream: ShownStream, sensor: _Sensor, successor: ShownStream | None) -> bool:
         """Whether the stream has got a successor or lost its description, and has had no event since."""
         name = stream.stream_id
+        # A description counts only if it says more than which stream this one continues.
         if is_described := replace(self._index.described(name), continues=None) != StreamDescription(name):
             self._announced.add(name)
         if name not in self._successors and (is_described or name not in self._announced):
@@ -614,4 +620,5 @@ def _silence(stream: ShownStream, field: ShownField | None) -> str:
     if field.epoch_us < since_us and (field.regular or field.unusable_since_us):
         what = f"has had no usable reading of {short(field.label)}"
         since_us = field.epoch_us
+    # The slice keeps the date, the hour and the minute.
     return f"{what} since {timestamp(since_us)[:16].replace('T', ' ')} UTC"

@@ -80,6 +80,7 @@ class Mask:
                 if anywhere or not (text[start - 1 : start].isalnum() or text[end : end + 1].isalnum()):
                     yield start, end
         end = 0
+        # Each match is extended as far as some form allows. One that ends no later than the previous one is skipped.
         for start in range(len(text) - _CUT_BYTES + 1):
             if text[start : start + _CUT_BYTES] in self._parts:
                 previous_end, end = end, max(end, start + _CUT_BYTES)
@@ -95,6 +96,7 @@ class Mask:
             return True
         if text.startswith(_ELLIPSES, end) or text.endswith(_ELLIPSES, 0, start):
             return True
+        # The beginning of a form is also revealing where the text, a quotation or a clause ends.
         return text[end : end + 1] in _ENDS and any(form.startswith(part) for form in self._forms)
 
 

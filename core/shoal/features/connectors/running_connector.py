@@ -193,6 +193,7 @@ class RunningConnector:
     async def view(self) -> Input | Output:
         """Return the connector's definition and status for API responses, with the URL's secrets hidden."""
         fields = asdict(self.definition) | {"url": hide_secrets(self.definition.url)}
+        # An input without topics of its own lists a stand-in for those that it discovers.
         if fields.get("topics") == ():
             fields["topics"] = (DISCOVERED,)
         view = Input if isinstance(self.definition, InputDefinition) else Output

@@ -131,6 +131,7 @@ class Fleet:
             contact.version = request.version
             if action == "hello":
                 self._record_report(name, request)
+            # The last report applies only while the device still uses the clock that it had at that `hello`.
             report = contact.report if contact.clock == request.clock else wire.Report()
             source = Uploader(name, device.streams, log, request, self._known_time_ms(), report)
             mark, extra, contradicted = await self._execute(action, source, device, key)
@@ -196,6 +197,7 @@ class Fleet:
         changes: dict[str, int | str] = {}
         if (offered := await self.releases.version(device.target)) > running:
             changes["offer"] = offered
+        # A salt marks a pending rotation, which is requested for as long as the device signs with its old key.
         if device.keys is not None and device.keys.salt and key == device.keys.key:
             changes["rotate"] = device.keys.salt.hex()
         return msgspec.json.encode(changes) if changes else b""

@@ -162,9 +162,8 @@ class Authenticator:
         """Return why the tokens cannot be read, in which case nobody gets in."""
         if self.stale:
             await self.refresh()
-            if (
-                not self._requires_token
-            ):  # A probe must not keep the node open after its first token was made.
+            # A probe must not keep the node open after its first token was made.
+            if not self._requires_token:
                 self._loaded_at = float("-inf")
         return self._refusal if isinstance(self._refusal, ConfigError) else None
 
@@ -233,10 +232,10 @@ class Authenticator:
     async def _load(self) -> None:
         began_at = self._now_s()
         try:
-            tokens, guards = await asyncio.to_thread(self._read)
+            tokens, requires_token = await asyncio.to_thread(self._read)
             revoked = set(self.revoked())
             self._tokens = [token for token in tokens if token.id not in revoked]
-            self._requires_token = guards or self._always_requires_token
+            self._requires_token = requires_token or self._always_requires_token
             self._refusal = None
         except ShoalError as error:
             if self._refusal is None:

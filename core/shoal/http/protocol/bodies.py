@@ -100,6 +100,7 @@ class BodyReader:
         raw = await self._as_sent(request, share, limit, _GZIP_RATIO if encoding == "gzip" else 1)
         if encoding == "gzip":
             raw = await self._inflated(raw, share, limit)
+        # Smaller bodies are not counted. `grow` waits for at least the needed memory, and `keep` returns any excess.
         if len(raw) > FREE_BYTES:
             needed = (
                 needed_bytes(raw)
@@ -211,6 +212,7 @@ def _needed_bytes(raw: bytes, content_type: str, max_events: int) -> int:
     """Estimate the memory for decoding and storing a body. In CBOR, every byte may be a value."""
     if content_type == CBOR:
         return (_COPIES + _VALUE_BYTES) * len(raw)
+    # The body is not parsed yet, so keys stand in for its events, and commas for its values.
     events = min(raw.count(b'"event_type"'), max_events)
     return stored_bytes(len(raw), events) + _VALUE_BYTES * raw.count(b",")
 

@@ -90,6 +90,7 @@ class MemoryBudget:
     def take(self, share: Share, size: int, *, incoming: bool = False) -> bool:
         """Resize `share` if that is possible without waiting, and return whether it was."""
         if size > share.size and not self._fits_reserve(share, size):
+            # An admitted share may pass the line if it would stand at its front anyway.
             is_first = not self._line or (share.admitted and self._line[0].place > (False, share.arrival))
             if not (is_first and self._fits(share, size, incoming=incoming)):
                 return False
@@ -158,6 +159,7 @@ class MemoryBudget:
             incoming and sum(each.size for each in others if each.incoming) + size > self._incoming_capacity
         ):
             return True
+        # If all other holders are waiting too, none would ever free memory, so this share may exceed the budget.
         return {waiter.share for waiter in self._line}.issuperset(others)
 
     def _grant(self) -> None:

@@ -182,8 +182,10 @@ class Connection(RequestLoop):
     def __init__(self, server: Connections) -> None:
         super().__init__(server, **_SETTINGS)
         self._server = server
+        # The base class counts `heads_received`. A request is in progress while this count is lower.
         self._responses = 0
         self._live = False
+        # This is when the wait for the current head began, or 0 while none is awaited.
         self._head_since = 0.0
         self._head_bytes = 0
         self._head_timer: asyncio.TimerHandle | None = None
@@ -230,6 +232,7 @@ class Connection(RequestLoop):
         factory many times before the first of those connections is counted as open.
         """
         if self._server.open >= self._server.limit:
+            # The new object takes over the transport.
             _Refusal(self._server, transport)
             return
         super().connection_made(transport)
@@ -266,6 +269,7 @@ class Connection(RequestLoop):
         """Send an encoded response, unless the client has disconnected."""
         self._responses += 1
         if close:
+            # The header goes right after the status line.
             response = response.replace(b"\r\n", b"\r\nConnection: close\r\n", 1)
         if self.transport is not None and not self.transport.is_closing():
             self.transport.write(response)

@@ -547,6 +547,7 @@ class Call:
         }
         if len(body) > pacing.LARGE_BYTES:
             if not self.reads.hold(len(body)):
+                # For a read, the service waits for this much memory, and then runs the handler again.
                 raise pacing.ResponseDropped(2 * len(body))
             return pacing.LargeResponse(body, described)
         return web.Response(body=body, headers=described)

@@ -86,6 +86,7 @@ Time = Annotated[
         },
     ),
 ]
+# This is the `Meta` of `Time`, by which `_time_fields` recognises such parameters.
 _TIME: Final = get_args(Time)[1]
 Since = Annotated[Time, Meta(description="Only events whose `clock_time` is this time or later.")]
 Until = Annotated[Time, Meta(description="Only events whose `clock_time` is this time or earlier.")]

@@ -29,6 +29,7 @@ class _Consumer:
         self.is_awaited = False
         """Whether a new leader keeps the turn for this consumer, which has not called it yet."""
         self.seen_ms = 0
+        # A grant records the events of one call. This is the latest one, and is `late` once a lease in it expires.
         self.grant = NO_GRANT
         self.last_activity = (0, 0)
         """The number of the call whose event it last acked, nacked or extended, and when it did."""

@@ -98,6 +98,7 @@ class Delivery:
         self._isolated: Item | None = None
         """The last event that was delivered alone. While it is leased, no other event is delivered."""
         self._extended = dict(extended or {})
+        # These items have cached their rows since the last `free_rows`.
         self._with_rows: list[Item] = []
         self._highest = 0
         """The highest position that was leased, apart from replays."""
@@ -276,6 +277,7 @@ class Delivery:
         for position, stream_id, failures in events:
             in_window = self._window.get(position)
             if in_window is None:
+                # The event's version is not known here, for which -1 stands.
                 item = Item(position, stream_id, -1, failures)
                 item.replay = True
                 item.maybe_poison = position <= self._maybe_poison_replays_through
@@ -319,8 +321,10 @@ class Delivery:
         self._events.ready_queues.begin_call()
         while len(taken) < count:
             item = self._events.ready_queues.first(consumer)
+            # `queued` marks a redelivery, which need not wait for a rescan unless the subscription is ordered.
             if item is None or (self.scanned < item.position <= rescan_end and (ordered or not item.queued)):
                 break  # The rescan may still find events that must be delivered before this one.
+            # A timeout or a lost consumer counts as a failure only now, at the redelivery. That may park the event.
             if item.pending_failure and self._events.count_failure(item):
                 continue
             if item.maybe_poison and self.in_flight and item.needs_isolation(self.options.max_retries):
@@ -376,6 +380,7 @@ class Delivery:
             self._events.ready_queues.add(item)
             self._events.ready_queues.hold(item)
         if leased:
+            # Only the first event's ack timeout runs. The others wait in `ahead` until the consumer reaches them.
             first = leased[0]
             first.grant.current = first
             first.reached = True
@@ -508,6 +513,7 @@ class Delivery:
         due_ms = now_ms + self.options.ack_timeout_ms
         for item in items:
             self._events.note_activity(item)
+        # An item with NO_GRANT was never leased by this leader, so a former leader's lease on it can be extended.
         lost = {item.position for item in items if item.state != LEASED and item.grant is not NO_GRANT}
         if lost:
             raise expired(lease for lease in leases if lease.position in lost)
@@ -537,6 +543,7 @@ class Delivery:
         self._events.now_ms = now_ms
         for item in items:
             self._events.note_activity(item)
+        # The states are noted first, because failing one event can change the later events of its stream.
         for item, state in sorted([(item, item.state) for item in items]):
             if action == "skip":
                 self._events.settle(item)
@@ -627,6 +634,7 @@ class Delivery:
         self._split_ranges()
         settlement = self._end_settlement(decided=False)
         park = {each.position: each for each in settlement.park}
+        # `before` has the state and the deadline that each event had before it was settled.
         for position, (state, due_ms) in sorted(settlement.before.items()):
             item = self._window.get(position)
             if item is not None:

@@ -42,6 +42,7 @@ class _Lane:
     __slots__ = ("holders", "new", "queue_name", "ready", "redeliveries", "size", "sort_key")
 
     def __init__(self) -> None:
+        # This is a heap. An item is marked `queued` while it is in here, and is then skipped in `new`.
         self.redeliveries: list[Item] = []
         self.new: deque[Item] = deque()
         self.holders: dict[str, int] = {}
@@ -226,6 +227,7 @@ class ReadyQueues:
         else:
             lane.new.append(item)
         self._count(lane, 1)
+        # Otherwise the item is behind all others of a lane that is already queued, so the lane's place is unchanged.
         if lane.sort_key is None or overtakes or item.after is not None:
             self._reposition(item, lane)
 
@@ -352,6 +354,7 @@ class ReadyQueues:
 
         That requires the stream's previous event, if any, to be either settled or part of the batch being leased.
         """
+        # `before` and `after` link the events of a stream in the window, but only in an ordered subscription.
         before = item.before
         return before is None or before.state == SETTLING or self._is_leased_in_this_call(before)
 

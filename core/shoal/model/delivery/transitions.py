@@ -63,6 +63,8 @@ class Transitions:
         self.ready_queues.lease(item)
         self._consumers.add_leases(grant.consumer, (item.position,))
         self.in_flight += 1
+        # A grant is the events of one pull or push connection. The consumer is taken to work on `current`, whose ack
+        # timeout runs. The events in `ahead` are not `reached` yet, and have no deadline.
         grant.ahead.append(item)
         if grant.current is None:
             self._start_next(grant)
@@ -83,6 +85,7 @@ class Transitions:
         if grant is NO_GRANT:
             return
         self._consumers.record_activity(grant, self.now_ms)
+        # A grant is `late` after a timeout, and `lapsed` has the events whose leases that timeout ended.
         if grant.late and self._consumers.is_known(grant.consumer):
             for each in grant.lapsed:
                 if each.state == READY and each.grant is grant and self.ready_queues.may_lease_again(each):
@@ -169,6 +172,7 @@ class Transitions:
         item.row = None
         if state == LEASED:
             self._unlease(item)
+            # The former state and deadline are kept for `restore`.
             self._changes.settle(item, LEASED, item.due_ms)
             self.ready_queues.unblock_next(item)
         else:

@@ -130,6 +130,7 @@ class InfluxApi:
         return response
 
     async def _authorize(self, request: web.BaseRequest, query: Mapping[str, str]) -> Access:
+        # `p` is the password parameter of InfluxDB 1.
         token = query.get("p") or _token_in(request.headers.get("Authorization", ""))
         try:
             return await self._context.authenticator.authorize("append", f"Bearer {token}" if token else None)
@@ -256,6 +257,7 @@ class InfluxApi:
                 if not (stored_events := await store.streams.versions_of(candidates)):
                     raise
                 for stream_id, event_id, version in stored_events:
+                    # `reuse_ids` is the last version that the stream's deletion removed.
                     if deleted and version <= error.facts["reuse_ids"]:
                         offset, _, _ = streams[stream_id].pop(cast("bytes", event_id))
                         points.refuse(offset, f"this point was deleted with the stream {stream_id!r}")
@@ -270,6 +272,7 @@ class InfluxApi:
 
 
 def _events(lines: Lines, known: Container[bytes | str]) -> list[ProposedEvent]:
+    # A line is (offset in the request, event, time in nanoseconds).
     return [line[1] for event_id, line in lines.items() if event_id not in known]
 
 

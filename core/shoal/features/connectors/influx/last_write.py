@@ -89,6 +89,8 @@ class _Comparison:
 
     def __init__(self, parts: Iterable[Mapping[str, Lines]]) -> None:
         self.moments: dict[_Key, _Moment] = {}
+        # Three indexes lead from a stored event to the moments: by its id if the request has the same point, by the
+        # millisecond in its id if it was removed, and otherwise by its stored time.
         self._by_point: dict[tuple[str, bytes], _Moment] = {}
         self._by_millisecond: dict[tuple[str, bytes], dict[int, _Moment]] = {}
         self._by_microsecond: dict[tuple[str, int], dict[int, _Moment]] = {}

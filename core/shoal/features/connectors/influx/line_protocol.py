@@ -50,6 +50,7 @@ _VALUE: Final = (
 )
 """A field's value. The four groups are a float, an integer, a string and true. False sets none of them."""
 _VALUE_END: Final = r"(?=[, \r\n]|\Z)"
+# `repeated(x)` matches x any number of times, without backtracking.
 _BETWEEN_POINTS: Final = r"[ \r\n]*+" + repeated(r"#[^\n]*+[ \r\n]*+")
 _SERIES: Final = r"[^ \n]*+" + repeated(r"(?<=\\) [^ \n]*+")
 """The measurement with its tags, up to the first space that is not escaped. `parse_series` validates it."""
@@ -140,6 +141,7 @@ def _fields(text: str, at: int, unit_ns: int) -> tuple[dict[str, Any], int | Non
             if isinf(value := float(number)):
                 raise ValueError(f"the field {key!r:.60} is too large for a float")
         elif integer is not None:
+            # The last character is `i` for a signed integer, or `u` for an unsigned one.
             value = int(integer[:-1])
             if not -_INT64 <= value < (_INT64 if integer[-1] == "i" else 2 * _INT64):
                 raise ValueError(f"the field {key!r:.60} is too large for an integer of 64 bits")

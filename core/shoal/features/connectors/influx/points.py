@@ -97,6 +97,7 @@ class Points:
         known: dict[str, _Series] = {}
         size = 0
         for offset, point in parsed:
+            # A part ends after every `events_per_append` lines, valid or not, and also below when it grows too large.
             if self._lines and not self._lines % limits.events_per_append:
                 yield part
                 part = {}
@@ -136,6 +137,7 @@ class Points:
                 time_us = time_ns // 1000
                 if 0 <= time_ns < _YEAR_NS:
                     self.dated_1970.add(stream_id)
+            # The second argument marks the id as the sender's own, because a retry would have the same one.
             event = TimedEvent(
                 event_id, time_ns is not None, event_type, data, None, metadata, None, None, time_us
             )

@@ -158,6 +158,7 @@ class Bridges:
         """Take the outages of a topic's bridge out of the input's uptime."""
         if (bridge := self._bridges.get(base := self.base_of(topic))) is None:
             return of_input
+        # `interrupted_ms` is the uptime at the last interruption. While the bridge is offline, the uptime stands still.
         total_ms, interrupted_ms, disconnected, route = of_input
         if bridge.due_ms is not None and bridge.due_ms <= total_ms:
             total_ms = interrupted_ms = bridge.due_ms - bridge.missed_ms

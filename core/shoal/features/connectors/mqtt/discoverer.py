@@ -96,6 +96,7 @@ def _read(catalogue: Catalogue, messages: Sequence[Message], topics: Sequence[st
     marked = []
     problems = {}
     for message, topic in zip(messages, topics, strict=True):
+        # Only the topics of descriptions have a limit. A payload is shorter than `size` if it was cut off on receipt.
         limit = description_limit(topic)
         if limit is not None and message.size > min(limit, len(message.payload)):
             problems[topic] = [
@@ -137,6 +138,7 @@ class Discoverer:
         self._catalogue = Catalogue({})
         self._renames = Renames({})
         self.filters = combined([*definition.topics, *STANDING])
+        # `settle` sets `_settled` for good. `begin_fetch` sets `_caught_up` for the current connection.
         self.is_due = self._settled = self._caught_up = False
         self.live: set[bytes] = set()
         self._named: list[str] = []
@@ -231,6 +233,7 @@ class Discoverer:
 
     def _note(self, message: Message, topic: str) -> None:
         """Record a message's topic as a source, as one with a new state, or as one that was passed over."""
+        # Without `shows_retain`, a new message lacks the flag `retained` even if its publisher has set it.
         may_be_retained = not message.retained and not message.shows_retain
         if description_limit(topic) is not None:
             _add(self._seen, topic)
@@ -350,6 +353,7 @@ class Discoverer:
 
     async def before_acknowledging(self, messages: Iterable[Message]) -> None:
         """Save the changes first if the broker would not send one of these descriptions again."""
+        # A message with a packet id gets acknowledged. After that, only a retained one can be fetched again.
         sent_only_once = (each for each in messages if each.packet_id and not (each.retained and each.size))
         if any(description_limit(_text(each.topic)) for each in sent_only_once):
             await self.save()
@@ -375,6 +379,7 @@ class Discoverer:
             refused = await self._context.store.descriptions.replace(self._context.name, saving)
             for topic, descriptions in saving.items():
                 self._refuse(self._not_kept, topic, refused.get(topic, ""))
+                # A description that has changed during the write stays unsaved.
                 if self._unsaved[topic] is descriptions:
                     del self._unsaved[topic]
         # This comes last, so that a removal that was interrupted is noticed again.

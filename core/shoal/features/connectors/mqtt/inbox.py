@@ -74,6 +74,7 @@ class Inbox:
         self._window = Window()
         self._waiting: list[Message] = []
         self._taken: list[Message] = []
+        # These belong to the messages of QoS 1 that are not acknowledged yet. A message of QoS 0 has the id 0.
         self._packet_ids: set[int] = set()
         self._bytes = 0
         self._due_at = 0.0

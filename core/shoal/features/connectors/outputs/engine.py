@@ -92,16 +92,19 @@ class Output:
         while True:
             self._history = self._store.history
             await self._place.prepare()
+            # At a new address, only the target can say where to continue, so `status` waits for the connection.
             if not self._place.awaits_target:
                 self._prepared.set()
             try:
                 async with self._connected() as (target, target_id):
                     keeper = target if isinstance(target, KeepsReceipts) else None
+                    # This is true if the target was restored or replaced, and so may lack what was sent ahead.
                     if await self._place.follow(target_id, keeper.first_receipts if keeper else {}):
                         self._sent_ahead = set()
                     self._prepared.set()
                     if keeper:
                         async with asyncio.timeout(SEND_S):
+                            # Shut out any other run that writes under this output's name.
                             await self._place.fence_off(keeper)
                     with self._store.output_progress.feed(self._context.name) as feed:
                         await self._send_all(feed, target, keeper)
@@ -196,6 +199,7 @@ class Output:
             self._failures = 0
             await place.note(keeper.last_receipt if keeper else {})
             if feed.is_replay(rows) and (accepted := {row[POSITION] for row in rows} - refused.keys()):
+                # Earlier receipts have passed over these parked events, so the ledger trusts them only up to there.
                 await place.next_round(min(accepted))
                 is_confirmed = False
             # Replayed events are parked already. Others are parked only if the target has shown that it works.

@@ -104,6 +104,7 @@ class Influxdb:
         If InfluxDB already has a field with a different type, the field is renamed and the points are sent again.
         """
         points, refused = await asyncio.to_thread(to_points, events)
+        # This is a stack of the groups of points that remain to be written.
         waiting = [points]
         conflicts = 0
         while waiting:
@@ -161,6 +162,7 @@ class Influxdb:
         elif reply.too_old:
             if count := await self._count_too_old(points):
                 return count
+        # If an empty write gets the same refusal, the point is not at fault.
         elif len(points) == 1 and await self._write(()) == reply:
             raise reply.wrong_setup()
         raise Refused(reply.reason)

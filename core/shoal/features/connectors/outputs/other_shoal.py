@@ -111,6 +111,7 @@ class OtherShoal:
             self.last_receipt = saved or self.last_receipt
             self._given = {**self._given, **saved}
         except Suspect as error:
+            # `Suspect` means that the token lacks a stream. The batch is halved until a single event shows which.
             if len(events) == 1 and len(self._denied) < DENIED_STREAMS:
                 self._denied[events[0].stream_id] = str(error)
             raise

@@ -246,6 +246,7 @@ async def _outcome(
     appending: Awaitable[AppendedMany], store: LocalStore, write: Write, path: str, *, skip_known: bool
 ) -> _Outcome:
     appended = (await appending).results[0]
+    # As a number, the result is the stream's version after the append.
     version = int(appended)
     first = appended.first_version
     duplicate = appended.duplicate
@@ -280,9 +281,9 @@ async def append_many(call: Call, query: AppendManyQuery) -> web.StreamResponse:
     raw = await call.body()
     content_type = call.request.headers.get("Content-Type")
     ids = context.event_ids(in_thread=len(raw) > LARGE_BYTES)
-    appended = await context.bodies.parse(_writes, raw, content_type, context.limits, ids, access)
+    parsed = await context.bodies.parse(_writes, raw, content_type, context.limits, ids, access)
     del raw
-    writes, condition, reuse_ids, skip_in_body = appended
+    writes, condition, reuse_ids, skip_in_body = parsed
     skip_known = bool(_given_once("skip_known", query.skip_known, skip_in_body))
     many = await call.store.streams.append_proposed(writes, condition, reuse_ids, skip_known=skip_known)
     results = [
@@ -450,6 +451,7 @@ def _new_event(sent: SentEvent | SentValue) -> NewEvent:
     elif data is UNSET:
         _refuse_data("an event needs either `data` or `data_base64`")
     elif declared is not None and not isinstance(data, bytes) and check_media_type(declared) is None:
+        # The declared type is JSON, which is what a value without a type is stored as.
         declared = None
     metadata = None if metadata is UNSET else metadata
     return NewEvent(sent.event_type, data, metadata, sent.tags, sent.event_id, declared, sent.occurred_at)

@@ -348,6 +348,7 @@ async def _series_of_streams(
     if coarse:
         times, lengths = zip(*coarse, strict=True)
         page = msgspec.structs.replace(page, rolled_up_until=max(times), roll_up_us=max(lengths))
+    # Other fields are suggested only if no stream has a value.
     if page_series or not (without_value or suggested):
         return page
     return msgspec.structs.replace(
@@ -440,6 +441,7 @@ async def _csv(
     table = CsvWriter(columns, bom=query.bom)
     # Without a row, the table could not show that events were lost.
     if lost and not rows:
+        # The time and the four values are empty, the count is 0, and nothing is sampled.
         table.add((query.stream, *[None] * 5, 0, False, *map({"lost": lost}.get, extra_columns)))
     # Grafana splits a table into one line for each stream only if the rows are sorted by time.
     for start_us in sorted(rows):

@@ -119,6 +119,7 @@ class Catalogue:
 
     def stores(self, topic: str, payload: bytes) -> bool:
         """Whether a message, which `read` has seen, is to be stored."""
+        # A topic is admitted if it matches a named wildcard, each of which takes only a limited number of topics.
         if topic in self._named or self._named.has_admitted(topic):
             return True
         if topic not in self._sources or description_limit(topic) is not None:
@@ -166,6 +167,7 @@ class Catalogue:
         if parsed is None:
             return []
         self._replace(source, sorted(parsed.descriptions, key=lambda each: each.stream))
+        # A measurement may have described such a topic already, with a device that was only guessed.
         for topic in _topics(parsed.descriptions):
             if topic in self._sources:
                 self._replace(topic, [self._unless_named(each) for each in self._sources[topic]])

@@ -178,11 +178,11 @@ def _values(
         or entity.get("enabled_by_default") in (False, "false")
         or platform in _SETTINGS
     )
-    usual = entity.get("value_template") if _EXTRAS.get(platform) is _THERMOSTAT else None
+    default_template = entity.get("value_template") if _EXTRAS.get(platform) is _THERMOSTAT else None
     values = [
         (
             f"{each.prefix}_topic",
-            entity.get(f"{each.prefix}_template", usual),
+            entity.get(f"{each.prefix}_template", default_template),
             _extra(each, entity),
         )
         for each in _EXTRAS.get(platform, ())

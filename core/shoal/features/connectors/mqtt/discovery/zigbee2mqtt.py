@@ -122,6 +122,7 @@ def _fields(exposes: Any, steps: FieldPath, kind: Any, depth: int) -> Iterator[t
     for expose in map(as_object, as_list(exposes) if depth else ()):
         key = expose.get("property")
         access = expose.get("access")
+        # `steps` is the path of the enclosing object, so `path` equals it if the expose names no property.
         path = (*steps, key) if type(key) is str and key else steps
         if "features" in expose:
             # Only a composite puts its features into an object of their own.
