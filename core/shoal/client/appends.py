@@ -39,7 +39,9 @@ class Appends:
         self._transport = transport
         self._now_ms = transport.options.clock.monotonic_ms
         self._slots = asyncio.Semaphore(MAX_CONCURRENT_APPENDS)
+        # This has the last channel to each URL. One that was refused stays for a while, so that no other is tried.
         self._channels: dict[str, Channel] = {}
+        # This is the channel that `_channel` returned last.
         self._latest: Channel | None = None
 
     async def send(
@@ -59,6 +61,7 @@ class Appends:
             if encoded is None or len(encoded) > APPEND_BYTES:
                 return await self._resume(_request(write, reuse_ids, skip_known=skip_known), began_ms, None)
             channel = self._channel(now_ms)
+            # There is an objection if the node belongs to another cluster, or refuses a token that others accept.
             if transport.members.objection(channel.node):
                 channel.close()
             # If this append builds on earlier calls, `span_history` is the history id that they saw, and otherwise "".
@@ -67,15 +70,18 @@ class Appends:
                     _request(write, reuse_ids, skip_known=skip_known), began_ms, channel.node
                 )
             left_ms = began_ms + transport.options.call_ms() - now_ms
+            # The result is one of four things: `Stored` for a success, None if the node has not applied the append, an
+            # error, or a future if the node has not responded in time. All but the first continue in `_resume`.
             progress = await channel.send(encoded, now_ms, min(transport.options.attempt_ms, left_ms))
             if isinstance(progress, Stored):
                 transport.record_history(channel.history)
                 return progress
             request = _request(write, reuse_ids, skip_known=skip_known)
-            # None means that the node has not applied the append, so the first request does not count as a retry.
+            # Nothing has happened at the node, so the first request does not count as a retry.
             if progress is None:
                 return await self._resume(request, began_ms, channel.node)
             if isinstance(progress, ShoalError):
+                # The transport decides whether the error allows a retry, and takes it in the form of a failed attempt.
                 futures.fail(failed := asyncio.Future[Response](), progress)
                 return await self._resume(request, began_ms, Attempt(channel.node, failed))
             # The node is slow, and `progress` is a future for its outcome. The retries race against that future.
@@ -100,6 +106,7 @@ class Appends:
 
     def _channel(self, now_ms: int) -> Channel:
         """Pick the node for the next append, and return its channel."""
+        # `gathering` is a frame that has not been sent yet, and that this append can still join.
         if self._latest is not None and self._latest.gathering is not None:
             return self._latest  # appends that begin together stay in order, even if no leader is known
         transport = self._transport
@@ -110,6 +117,7 @@ class Appends:
             if channel is not None:
                 channel.close()
             self._channels = {url: each for url, each in self._channels.items() if not _is_over(each, now_ms)}
+            # A channel on trial accepts no appends until it has connected, so another refusal delays none of them.
             channel = self._channels[node.url] = transport.open_channel(
                 node, on_trial=bool(channel and channel.refused)
             )
@@ -119,6 +127,7 @@ class Appends:
     async def _resume(
         self, request: Request, began_ms: int, first: Attempt | Endpoint | None
     ) -> wire.AppendedResponse:
+        # `first` is the attempt that was made on the channel, or else the node to try first, or None for any node.
         return wire.decode(
             (await self._transport.resume(request, began_ms, first)).body, wire.AppendedResponse
         )

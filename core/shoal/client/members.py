@@ -82,6 +82,7 @@ class MemberDiscovery:
         self._due_ms = self._allowed_ms = now_ms()
         self._refreshing: asyncio.Task[None] | None = None
         self._closed = False
+        # These are the requests for `GET /v1/cluster`, at most one for each address. `_ask` drops the finished ones.
         self._asking: dict[Endpoint, asyncio.Task[_Cluster | ShoalError]] = {}
         self._chosen: Identity | None = None
         """The cluster that is in use now, or None before the first choice."""
@@ -96,6 +97,7 @@ class MemberDiscovery:
         """Raise Unavailable if `node` is of another cluster or refuses the token, and another address is better."""
         if len(self._nodes) == 1:
             return
+        # With `again`, a remembered identity is not trusted, because another node may have taken the address.
         if (identity := node.identity) is None or again:
             await self._wait([asking := self._ask(node)], timeout_ms / 1000)
             if not asking.done():
@@ -112,6 +114,7 @@ class MemberDiscovery:
 
     async def _choose(self, node: Endpoint, own: Identity, limit_s: float) -> Identity:
         """Ask the addresses other than `node`, until further responses could not change the choice."""
+        # `own` is the identity that `node` has already given, so `asked` is empty if there is only one address.
         asked = {each: self._ask(each) for each in self._nodes if each is not node}
         now_s = asyncio.get_running_loop().time
         until_s = now_s() + limit_s
@@ -122,13 +125,17 @@ class MemberDiscovery:
             best = choose_cluster(identities, self.known_id)
             has_majority = 2 * identities.count(best) > len(self._nodes)
             is_known = best.cluster_id == self.known_id
-            # A majority for another cluster is not enough, because a silent address may still have the known one.
+            # The silent addresses need not be awaited in two cases:
+            # - The best cluster is the known one, and it accepts the token or is at a majority of the addresses.
+            # - No cluster is known yet, and the best one is at a majority of the addresses.
+            # If another cluster is known, a majority is not enough, because a silent address may still have that one.
             is_sure = (best.accepts or has_majority) if is_known else (has_majority and not self.known_id)
             waiting = [task for task in asked.values() if not task.done()]
             if is_sure or not waiting or now_s() >= until_s:
                 break
             await self._wait(waiting, until_s - now_s())
-        # A client with only one address follows whichever cluster accepts it there. Others keep their first choice.
+        # A cluster that accepts the token becomes the known one if none is known yet, or if there was no other address
+        # to ask. A client with several addresses thus keeps its first choice.
         if best.accepts and not (self.known_id and asked):
             self.known_id = best.cluster_id or None
         if self.known_id not in {None, best.cluster_id} and len(identities) < len(self._nodes):

@@ -156,6 +156,7 @@ class HttpTransport:
         self.seen_position = 0
         self.history = ""
         """The history id of the first response. It never changes, as the program may hold positions from then."""
+        # This is the history id of the latest response. It differs from `history` only once the store's id has changed.
         self.latest_history = ""
         self.appended = deque[int](maxlen=4_096)
         """The positions of this client's recent appends. Like `seen_position`, they belong to `latest_history`."""
@@ -230,6 +231,7 @@ class HttpTransport:
         # The first response within a span fixes the history for its other calls.
         if (span := SPAN.get()) and not span.history:
             span.history = reply.headers.get(HISTORY, "")
+            # Through this, a decision adds the positions that it has read, so that `wait_for` knows their history.
             span.allow_wait = self.appended.append
         return reply
 
@@ -298,6 +300,7 @@ class HttpTransport:
         reads = request.effect is Effect.NONE and not request.of_node
         # Without a history, a restored node would wait in vain for `seen_position`.
         history = self._required_history(request) or (self.latest_history if reads else "")
+        # `COPYING` is set during reads whose events are copied elsewhere. The node then checks their hashes.
         return HttpRequest(
             request.method,
             request.path if request.of_node else f"{self._path}{request.path}",
@@ -480,20 +483,27 @@ class _Attempts:
             "leader",
             "linearizable",
         }
+        # By default, the deadline is 30 s away and the last 25 s are grace. Plain failures are thus retried for 5 s,
+        # whereas a slow node gets all 30 s. With an explicit `timeout_ms`, there is no grace.
         self._deadline_ms = began_ms + options.call_ms(request.default_ms)
         self._grace_ms = options.call_ms(request.default_ms) - options.retry_ms
         """The last part of the time limit, which is only for nodes that may be slow."""
         self._waited_for: set[Endpoint] = set()
         """The nodes that were tried while there was no alternative, and so got the long timeout for connecting."""
+        # This becomes true when an attempt fails after it has obtained a connection.
         self._has_connected = False
         self._began_ms = began_ms
         """When the latest attempt began."""
+        # `_attempt_count` is limited by the retry policy, and leaves out attempts that failed during an election.
+        # `_failures` counts every failed attempt, and determines the length of the pauses.
         self._attempt_count = 0
         self._failures = 0
         self._tried: set[Endpoint] = set()
+        # An attempt is here from its start until its failure is handled. There are several only after hedging.
         self._open: dict[asyncio.Future[Response], _InFlight] = {}
         self._unknown = False
         """Whether an attempt that has failed may have been applied all the same."""
+        # This is the latest error other than Unreachable and Timeout, which `_best_error` may prefer to report.
         self._returned_error: ShoalError | None = None
 
     async def run(self, picked: Endpoint | None = None) -> Response:
@@ -518,6 +528,7 @@ class _Attempts:
                 self._mark_unresponsive()
                 self._start()
             while True:
+                # There are three cases: it is time to hedge (None), an attempt has succeeded, or one has failed.
                 ended = await self._wait_for_attempt()
                 if ended is None:
                     self._mark_unresponsive()
@@ -618,6 +629,8 @@ class _Attempts:
             return False  # The leader is still serving another copy of this pull.
         pause_ms = self._pause_ms(error, now_ms)
         exhausted = self._exhausted(pause_ms)
+        # The call fails if the client is closed, if the error allows no retry, or if no further attempt may begin and
+        # none is left in flight.
         if self._closed() or not may_repeat(error, self._effect) or (exhausted and not self._open):
             best = self._best_error(error)
             # Other attempts are about to be cancelled. If any of them has connected, it may have been applied, so the
@@ -628,6 +641,7 @@ class _Attempts:
         self._unknown |= error.outcome == "unknown"
         if not exhausted:
             await self._pause(pause_ms)
+        # An attempt that has ended during the pause is looked at first, because it may have succeeded.
         return not exhausted and not any(future.done() for future in self._open)
 
     def _best_error(self, error: ShoalError) -> ShoalError:

@@ -3,6 +3,10 @@
 A node that is catching up has an outdated configuration in its log, which may not list the leader. Every hello message
 therefore announces the sender's configuration, and a node judges its peers by the newest one that it can believe.
 Announcements decide only who may connect. Votes and quorums always follow the log.
+
+Suppose that A is switched off while D joins and becomes the leader. When A returns, its log does not list D. A accepts
+D as soon as a member that A knows has announced the new configuration. If no such member is left, A believes D itself
+once it is *cut off*, which means that it has had no leader for `LEADERLESS_TIMEOUTS` election timeouts.
 """
 
 from __future__ import annotations
@@ -51,7 +55,10 @@ class Admission:
         """The believed announcement that lists this node and has the most up-to-date log."""
         self._committed = (0, Configuration())
         """The latest committed configuration in those announcements, with its index."""
+        # `hear` sets this from an announcement, and `observe` discards it as soon as this node has a leader.
         self._removal: Removal | None = None
+        # This is true for good once a committed configuration in this node's log has listed it. It tells a node that
+        # was removed from one that has not joined yet.
         self._was_member = False
         self._now_ms = 0
         self._leaderless_since_ms: int | None = None
@@ -121,6 +128,8 @@ class Admission:
         announced = decode_announcement(seen.hello.members)
         if announced is None or not announced.latest.lists(seen.hello.node_id, seen.hello.incarnation):
             return  # a node that is itself joining knows nothing new
+        # `latest` is the sender's configuration in force, which may still be discarded, unlike its `committed` one.
+        # `is_alone` means that this node is the only voter in its own log.
         if self._core().is_alone:
             self._check_sole_voter(seen, announced)
         elif not self._believes(seen):
@@ -213,6 +222,8 @@ class Admission:
             return Refusal(
                 NOT_KNOWN, f"{self._own.node_id} runs from an old copy of its data: see its status"
             )
+        # `naming` is empty for a non-member. NOT_A_MEMBER is a definite refusal, whereas NOT_KNOWN allows that this
+        # node's list of members may be outdated. A leader that accepts proposals (`serves`) is certain of its list.
         naming = self._naming(seen)
         if not naming and self.members() and not self.is_guest(seen):
             if seen.hello.empty or self._has_retired_key(seen):
@@ -264,6 +275,7 @@ class Admission:
         if self._is_joining and hello.node_id == core.leader and self._newest is None:
             # The key may be retired at this point of the log only, because the node was added again.
             return True
+        # A guest is needed if this node's log may not know the leader, or if this node already follows that guest.
         is_needed = self._is_joining or self._is_cut_off or hello.node_id == core.leader
         return is_needed and not self._has_retired_key(seen)
 

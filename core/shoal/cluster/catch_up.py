@@ -92,6 +92,7 @@ class _Sending:
     def __init__(self, node_id: str, ask: AskCopy) -> None:
         self.node_id = node_id
         self.ask = ask
+        # These count the chunks that were sent, and those that the receiver has acknowledged.
         self.sent = 0
         self.taken = 0
         self.index: int | None = None
@@ -111,22 +112,29 @@ class CatchUp:
     def __init__(self, node: Node, forks: Forks, send: Send, arrived: Callable[[], None]) -> None:
         self._node = node
         self._forks = forks
+        # The bounds are the ids of the first and the last entry of each term in the sender's log. They are held here
+        # until the copy is complete, and then go to `Forks`, which has no log entries to learn them from.
         self._bounds: Sequence[EntryId] = ()
         self._send = send
         self._arrived = arrived
         self._loop = asyncio.get_running_loop()
         self._sending: dict[str, tuple[_Sending, asyncio.Task[None]]] = {}
         self._receiving: asyncio.Task[None] | None = None
+        # `receive` queues the messages of the incoming transfer here for `_receive_copy`. Each attempt has a new queue.
         self._chunks: asyncio.Queue[CopyChunk | CopyTaken | CopyEnded] = asyncio.Queue()
         # These are the random id of the incoming transfer, and the number of its chunks that were imported.
         self._transfer = self._taken = 0
+        # The importer's thread sets `_has_worked` through `_step`, and `tick` clears it when it tells the sender.
         self._has_worked = self._closing = False
         self.source = ""
         """The node that this node is getting a copy from, if any."""
         self.progress: dict[str, MemberProgress] = {}
         """The members that are catching up. The monitor adds those that need no copy, and removes all."""
         self._worker: Worker | None = None
+        # The importer outlives an interrupted attempt. When its copy is complete, the node takes it over, and this is
+        # None again.
         self._importer: Importer | None = None
+        # These are the number of fetches that `repair_from` has started, and the earliest time for the next one.
         self._repairs = 0
         self._repair_at_s = 0.0
 
@@ -213,6 +221,7 @@ class CatchUp:
 
     def _step(self) -> bool:
         """Note that the importer is still working. This is a progress handler of SQLite, in which False continues."""
+        # Closing interrupts only an unfinished copy. A complete one must still be installed while the node closes.
         if self._closing and self._importer is not None:
             raise ShuttingDown("the node is closing")
         self._has_worked = True
@@ -300,6 +309,7 @@ class CatchUp:
         self._node.jobs.erasure.copy_is_sent(sending.index)
         await self._node.hold(exporter.hold)
         await self._send_all(sending, exporter, exporter.rest())
+        # Everything is sent, so the cluster's status now shows that the receiver is verifying its copy.
         progress.step = "check"
 
     async def _send_all(self, sending: _Sending, exporter: Exporter, chunks: Iterator[bytes]) -> None:

@@ -4,6 +4,10 @@ Each hello names the sender's last committed entry and its *proofs*: the incarna
 it. Two members of different histories refuse each other permanently, so neither overwrites the other. The leader of the
 side with a quorum then lists the other side as retired in its configuration, which also informs the members that join
 later. See `shoal.node.forks`.
+
+Suppose that A and B are put back to old images of their cards while C is off, and then commit new entries. C returns
+with other committed entries at the same indexes. A and B still have a quorum, so they retire C, which is then
+*outside*.
 """
 
 from __future__ import annotations
@@ -35,17 +39,22 @@ class ForkedMembers:
         hello = seen.hello
         own = self._driver.own
         announced = decode_announcement(hello.members)
+        # A sender is compared only if it lists this node as a member, or at least comes from the same cluster's past.
         if announced is None or not (
             announced.latest.lists(own.node_id, own.incarnation) or self._is_kin(announced)
         ):
             return
-        # Only a committed list counts, because a leader without a quorum may propose one before it steps down.
+        # In the first case, the sender's side has already retired this node, so all its other unretired members have
+        # forked from this one. Only a committed list counts, because a leader without a quorum may propose one before
+        # it steps down. In the second case, the hello proves only that its sender has forked.
         if is_retired(theirs := announced.committed, own.incarnation):
             others = (each.incarnation for each in theirs.members)
             self._note(hello.node_id, [each for each in others if not is_retired(theirs, each)])
         elif self._members.is_member(hello.node_id, hello.incarnation) and self._proves_fork(announced):
             self._note(hello.node_id, [hello.incarnation])
 
+    # `mark_of` gives a configuration's random value, which a recovery replaces. It is unrelated to `announced.mark`,
+    # which is the sender's last committed entry.
     def _is_kin(self, announced: Announcement) -> bool:
         """Return whether a node that does not list this one may have been rolled back to before this one joined.
 
@@ -95,9 +104,11 @@ class ForkedMembers:
         committed = self._driver.core.log.committed_configuration
         forked = [each for each in configuration.members if self._forks.has_forked(each.incarnation)]
         others = sorted(each.node_id for each in forked)
+        # Either there is no fork, or this side has committed the retirement of the other, and so has the quorum.
         if not others or any(is_retired(committed, each.incarnation) for each in forked):
             return others, []
         own_side = sorted(each.node_id for each in configuration.members if each not in forked)
+        # If this side has enough voters for a quorum, the fork is undecided. Otherwise this side can never win.
         return ([], others) if has_quorum(configuration, own_side) else (own_side, [])
 
     @property

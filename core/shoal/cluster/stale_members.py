@@ -102,12 +102,16 @@ class StaleMemberDetector:
         self._now_ms = node.dependencies.clock.monotonic_ms
         self._members = members
         self._transport = transport
+        # This has the last accepted process of each member: its run id, boot number and hardware. `remember` records a
+        # peer's, and `keep` this node's own. Its `objection` refuses a boot number that does not follow the known one.
         self._processes = MemberProcesses()
+        # This is what is on the disk. `tick` saves again when the processes or the connected voters differ from it.
         self._saved = StartsRecord()
         self._grace_over = False
         self._timers: list[asyncio.TimerHandle] = []
         self._before_crash: tuple[str, ...] = ()
         """The voters that were connected before a crash, for as long as they are given time to return."""
+        # The last vote request of each candidate waits here until `update_vote_eligibility` finds the wait over.
         self._deferred_votes: dict[str, AskVote] = {}
         self._work: asyncio.Task[None] | None = None
         self._first_seen_ticks: dict[bytes, int] = {}
@@ -117,6 +121,7 @@ class StaleMemberDetector:
         self._copied = ""
         """The message with which a peer last refused this node as a clone, or ""."""
         self._copied_ms = 0
+        # This has the hellos of the other members that were refused because they have moved to different hardware.
         self._hardware_changes = HardwareChanges(self._now_ms)
         self._accepted: tuple[bytes, ...] = ()
         """The digests of the hardware on which an operator has last accepted this node."""
@@ -134,6 +139,7 @@ class StaleMemberDetector:
         data_dir = self._node.config.data_dir
         self._saved = await run_job(helper, partial(load_record, data_dir))
         self._processes.restore(self._saved.processes)
+        # An orderly stop saves an empty `connected`, so any names in it show that the last run has crashed.
         self._before_crash = self._saved.connected
         boot = await run_job(helper, partial(next_boot, data_dir))
         self._record_start(boot, self._saved.starts, forgot=self._saved.forgot)
@@ -154,6 +160,7 @@ class StaleMemberDetector:
         """
         own = self._driver.own
         self._accepted = self._saved.accepted
+        # A board may have several serial numbers. Two sets of their digests mean the same board if they share any one.
         hardware_digests = digests(serials, own.incarnation)
         self._update_hardware(
             digests=hardware_digests, accepted=not set(hardware_digests).isdisjoint(self._accepted)
@@ -205,6 +212,7 @@ class StaleMemberDetector:
         if instance.boot == 0 or other is None:
             self._first_seen_ticks.pop(instance.run, None)
             return None
+        # These are the transport's tick at the older process's last message, and the address of that process.
         last_message, address = other
         if len(self._first_seen_ticks) >= DUPLICATES_MAX:
             self._first_seen_ticks.clear()
@@ -232,6 +240,7 @@ class StaleMemberDetector:
         """Handle a node's hello. Return False if the node must not be treated as the member that it claims to be."""
         own_hardware = self.instance.hardware
         accepts = seen.hello.process.hardware.accepts
+        # This is true if the move is not accepted yet, and the peer says that an operator accepts this very hardware.
         was_accepted = not (own_hardware.accepted or set(accepts).isdisjoint(own_hardware.digests))
         if was_accepted and self._is_known(seen.hello.node_id):
             self._start(self._accept_own)
@@ -338,6 +347,8 @@ class StaleMemberDetector:
         """
         is_this_node = node_id == self._members.own_id
         seen = self._hardware_changes.find(node_id) or self._members.discovered.get(node_id)
+        # A move is known if it is accepted already, or if it still waits. For this node, `waits` shows the latter, and
+        # for another member, its entry in `_hardware_changes` does.
         hardware = (
             self.instance.hardware
             if is_this_node
@@ -370,6 +381,7 @@ class StaleMemberDetector:
 
     async def _clear_data_loss(self) -> None:
         """Clear this node's data-loss flag once the node is a learner and has caught up with the commit index."""
+        # The leader confirms this index with a quorum, so it covers every committed entry that this node has lost.
         index = await self._driver.read_index(confirmed=True)
         if self._driver.commit_index < index or not self._may_rejoin():
             return

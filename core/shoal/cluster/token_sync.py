@@ -2,6 +2,10 @@
 
 `shoal tokens` edits the file on one node, which proposes the change to the replicated log. Every node then updates its
 own file; a witness gets the tokens from the leader. Authentication reads only the local file, so it needs no leader.
+
+The tokens are in three places: the cluster's in `node.shared_tokens`, this node's in the file, and the ids at the last
+merge in a `TokenRecord`. If an id is in the record but no longer in the file, that token was revoked here. Each pass of
+`_synchronise` merges the three, tells the other members how far the file has come, and proposes the local changes.
 """
 
 from __future__ import annotations
@@ -67,10 +71,12 @@ class TokenSync:
         self._file = TokenFile(node.config.data_dir)
         # The record is saved beside `tokens.json`, and says which log entry and which token ids the file has seen.
         self._record: TokenRecord | None = None
+        # On a node that applies no log entries, the newest `TokensReport` stands in for `node.shared_tokens`.
         self._from_leader = SharedTokens()
         # These are the last `TokensAt` received from each member, and the last one sent to each.
         self._others: dict[str, TokensAt] = {}
         self._sent: dict[str, TokensAt] = {}
+        # `_woken` starts the next pass of `run` early. `_written` is set after each merge, for `_until_written`.
         self._woken = asyncio.Event()
         self._written = asyncio.Event()
         self._in_doubt = False
@@ -228,6 +234,7 @@ class TokenSync:
             await self._share(_remember)
             return
         shared = await self._cluster_tokens(self._record.index)
+        # The cluster's tokens are those as of the entry `shared.index`. The record notes which members still lack it.
         waits_for = self.behind(shared.index)
         found = None
         # Skip the merge if the cluster's tokens are older than this node's `tokens.json`. That happens while the log is
@@ -249,6 +256,8 @@ class TokenSync:
         return record
 
     async def _share(self, step: Callable[[Sequence[Token] | None, TokenRecord], Shared]) -> Shared:
+        # Under the file's lock, `step` gets the file's tokens (None without a file) and the previous record. It returns
+        # the new tokens (None to leave the file alone) and the new record, which `share` then stores.
         found = await asyncio.to_thread(self._file.share, step)
         self._record = found.record
         self.is_current = True
@@ -331,6 +340,8 @@ class TokenSync:
         for node_id in self._other_ids():
             if self._sent.get(node_id) != message and self._send(node_id, message):
                 self._sent[node_id] = message
+            # Only a member that applies no log entries has a `reported_index`. It gets a report if its last is
+            # outdated.
             other = self._others.get(node_id)
             if (
                 self._node.leads

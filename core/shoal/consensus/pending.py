@@ -31,9 +31,11 @@ class Proposals:
         if not self._pending:
             take(entries)
             return
+        # These entries wait for `take`. They are passed on before each own command, which keeps the order of the log.
         foreign: list[Entry] = []
         for entry in entries:
             term, done = self._pending.pop(entry.index, (0, None))
+            # An entry is this node's proposal only if both its index and its term match.
             if done is not None and term == entry.term and entry.kind == Kind.NORMAL:
                 if foreign:
                     take(foreign)
@@ -41,6 +43,8 @@ class Proposals:
                 done(Proposed(entry.index, entry.term))
                 continue
             foreign.append(entry)
+            # Either this node's change of the configuration is committed, or another leader's entry has taken the index
+            # of a proposal.
             if done is not None:
                 done(Proposed(entry.index, entry.term) if term == entry.term else Superseded(entry.term))
             self._supersede_before(entry.term)
@@ -62,6 +66,8 @@ class ReadRequests:
     def __init__(self, ask: Callable[[int, bool], None]) -> None:
         self._ask = ask
         self._loop = asyncio.get_running_loop()
+        # Throughout this class, `confirmed` means that a read needs a quorum's confirmation, not that it has one. Reads
+        # wait in `_gathering` by that flag, and then in `_asked` by the id of their request.
         self._gathering: dict[bool, list[asyncio.Future[int]]] = {}
         self._asked: dict[int, list[asyncio.Future[int]]] = {}
         self._last_id = 0

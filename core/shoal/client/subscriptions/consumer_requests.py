@@ -61,16 +61,21 @@ class ConsumerRequests:
 
     def __init__(self, transport: HttpTransport) -> None:
         self._transport = transport
+        # The keys are (subscription, consumer). An entry exists for as long as that consumer's `keep_alive` runs.
         self._running: dict[tuple[str, str], _Known] = {}
+        # Every pull id of this client begins with `_id`, and `_in_flight` has those whose responses are awaited.
         self._id = uuid4().hex
         self._in_flight: set[str] = set()
+        # Until this time, a pull that this client has given up may still be open at the leader. It matters only if a
+        # refusal does not name the open pull.
         self._abandoned_until_ms = 0
 
     async def pull(self, name: str, fields: dict[str, Any]) -> list[Delivered]:
         """Make one pull with the body `fields`. Raises AlreadyExists only if another consumer has the same name."""
         body = wire.plain_body(fields)
         wait_ms = max(0, fields["wait_ms"])
-        # With the key, a repeat gets the events of the lost response, which `ack_through` would otherwise cover unseen.
+        # Retries repeat this pull id, so that the leader sends the events of a lost response again. Otherwise a later
+        # `ack_through` would acknowledge events that the consumer has never seen.
         key = f"{self._id}-{uuid4().hex}"
         path = f"/subscriptions/{path_segment(name)}/pull"
         known = self._running.get((name, str(fields["consumer"]))) or _Known()
@@ -127,6 +132,7 @@ class ConsumerRequests:
         transport = self._transport
         path = f"/subscriptions/{path_segment(name)}/attend"
         known = self._running[name, consumer] = _Known(is_unique)
+        # This is the active consumer according to the last poll that waited. Only a change of it causes a warning.
         logged = consumer
 
         async def poll(wait_ms: int) -> None:
@@ -151,8 +157,10 @@ class ConsumerRequests:
             logged = active if wait_ms and active else logged
 
         async def until_overlap(wait_ms: int) -> None:
+            # Start a poll, and return when it ends or is about to end. The timeout does not cancel the poll.
             await asyncio.wait([polls.create_task(poll(wait_ms))], timeout=(wait_ms - OVERLAP_MS) / 1_000)
 
+        # This sends the short polls of `CLUSTER_KEEP_ALIVE_MS` beside the long ones, whenever several nodes are known.
         async def follow_the_leader() -> None:
             while True:
                 await transport.members.wait_for_refresh()

@@ -40,7 +40,9 @@ class EventProbe(Probe[C]):
         self._page = min(PAGE, self._store.limits.page_events)
         system = (stream or "").startswith(SYSTEM_PREFIX)
         self._selection = EventFilter(types=types, stream_pattern=stream, system=system)
+        # A subclass sets this after its first poll. From then on, the events that it reads have just arrived.
         self._started = False
+        # `_read_backward` adds up its work here, in the unit of `READ_COST`. A subclass with a budget resets it.
         self._cost = 0
 
     async def _list_page(self, after: str | None) -> StreamsPage:
@@ -74,10 +76,13 @@ class EventProbe(Probe[C]):
         `take` returns a timestamp that says how far back to read, or None to stop.
         """
         types = self._selection.types
+        # The read has two cursors: the version `start` while it reads the stream, and the store's `position` once it
+        # has switched to the index of types. `since` lets the store leave out events that are too old for `take`.
         since = None
         position = None
         count = min(FIRST_PAGE, self._page)
         read = 0
+        # All alarms of a store share the lock `reading`, so that only one page of events is in memory at a time.
         while read < REPLAYED_EVENTS:
             async with self._fields.reading:
                 if types and read >= PAGE:
@@ -100,13 +105,17 @@ class EventProbe(Probe[C]):
                     if event.lost or (types and event.event_type not in types):
                         continue
                     since_us = take(event)
-                    # Stop once we have read as far back as the callback `take` asked for.
+                    # `epoch_us` is when the event arrived, and no event counts as having happened after that. So once
+                    # an event has arrived by `since_us`, none of the earlier ones can be newer than that time.
                     if since_us is None or event.epoch_us <= since_us:
                         return
+                    # `EARLIEST_US` means no bound. The margin is needed because an event that arrives within
+                    # `UNDELAYED_US` of its timestamp counts with its time of arrival.
                     if since_us > EARLIEST_US + UNDELAYED_US:
                         since = timestamp(since_us - UNDELAYED_US)
                 count = min(4 * count, self._page)
                 read = read + len(events)
+                # Free the page before the lock is released.
                 events = []
             if done:
                 return

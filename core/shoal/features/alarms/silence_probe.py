@@ -72,19 +72,25 @@ class SilenceProbe(EventProbe[SilentCondition]):
         super().__init__(condition, state, sources, condition.stream, condition.types)
         # Pass a duration of 0, because this probe itself waits for `for_ms` before it reports a silent stream.
         self.evaluator = Evaluator(0, state.firing, overflow=state.overflow)
+        # This has the version at which each inherited incident began, until `_check` has first read that stream.
         self._fired_at = {name: incident.version for name, incident in state.firing.items()}
         # A stream's incident has a version. Any other incident is about an input, or about the pattern itself.
         shared = {name for name, version in self._fired_at.items() if version is None} - {condition.stream}
         self._inputs: dict[str, str | None] = dict.fromkeys(shared)
         """Maps each input with an incident to one of its overdue streams, or to None if the incident was restored."""
+        # This is when the first poll had checked all streams.
         self._scanned_ms = 0
         self._index = DescriptionIndex((), {})
         self._retired: set[str] = set()
         self._silences: dict[str, _Silence] = {}
+        # These are the versions of the matching streams, or None before the first poll and while too many match.
         self._versions: dict[str, int] | None = None
         self._listed_at: tuple[int, int] | None = None
         """The store's head and its count of deletions when `_versions` was listed."""
+        # This is the result of `_quiet_ms` at the last poll, and so limits how long ago a new event can have come.
         self._quiet_pause_ms = 0
+        # The wait for a first event begins when the pattern matches no stream, and ends (None) when an event counts. It
+        # is saved under the pattern's name, so that the next leader continues it.
         self._unmatched_since_ms = self._stored_since_ms.get(condition.stream)
         self._what = short(f"{' or '.join(condition.types)} event" if condition.types else "event")
 
@@ -120,6 +126,7 @@ class SilenceProbe(EventProbe[SilentCondition]):
         if not self._started:
             self._scanned_ms = self._now_ms()
         await self._report_overdue(began_ms)
+        # A timeline has a `latest` reading once `_check` has found an event of the kind that ends a silence.
         has_counted_event = any(each.timeline.latest for each in self._silences.values())
         self.warning = (
             None if has_counted_event else f"{short(pattern)} has had no {self._what} that this alarm counts"
@@ -135,6 +142,8 @@ class SilenceProbe(EventProbe[SilentCondition]):
             self._unmatched_since_ms = None
             if pattern not in versions:
                 self._observe_now(pattern, "matches streams now", holds=False)
+        # If the wait for a first event has run out, the alarm fires for the pattern, or for the streams that have
+        # appeared without a counted event. Those streams need no report if the alarm already holds for something.
         since_ms = self._unmatched_since_ms
         is_reported = versions and self.evaluator.holding
         if since_ms is not None and not is_reported and self._is_overdue(began_ms - since_ms):
@@ -248,8 +257,10 @@ class SilenceProbe(EventProbe[SilentCondition]):
         await self._read_backward(stream_id, version, take, silence.version)
         if newest is None:
             if stream_id not in self._silences:
+                # A new stream without a counted event has been silent since its first event.
                 silence.age_ms = await self._stream_age_ms(stream_id)
         else:
+            # If the clock was set back, the timeline moves back too, so that the new event does not look outdated.
             silence.timeline.follow_clock(newest_us, now.epoch_us)
             # `add` returns whether the event is the newest so far.
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):

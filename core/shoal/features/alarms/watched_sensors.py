@@ -139,8 +139,11 @@ class WatchedSensors:
         self._path = field_path(condition.field, "field")
         self._names = names_of(condition)
         self._sources = sources
+        # `_index.layers(name)` gives what was announced about a stream, and then what its owner has overridden. The
+        # store replaces the index when either changes, so `is` tells whether this one is current.
         self._index = DescriptionIndex((), {})
         self._namesakes = namesakes_of(self._store)
+        # A qualifier is the part of a stream's id that tells it apart from other streams with the same title.
         self._qualifiers = dict[str, str]()
         self._successors: dict[str, list[str]] = {}
         self._wordings: dict[tuple[object, ...], Wording] = {}
@@ -158,6 +161,7 @@ class WatchedSensors:
         self.batteries = Batteries(self._store.name, self._namesakes, low)
         self.unwatched = UnwatchedSensors(condition, sources)
         self._deletes = self._store.deletes
+        # `_follow_descriptions` adds the streams whose descriptions have changed, and `reworded` takes them out.
         self._reworded: set[str] = set()
         self._outages = sources.outages
         self._began_ms = self._clock.monotonic_ms()
@@ -237,6 +241,8 @@ class WatchedSensors:
         """Note that a stream has had an event."""
         self.unwatched.heard(stream_id)
         if (sensor := self._sensors.get(stream_id)) is not None:
+            # A lost sensor is read again at once, because it may be back. One whose field is known can wait for a
+            # batch.
             pause_ms = max(sensor.pause_ms, BATCH_MS) if sensor.field else sensor.pause_ms
             sensor.due_ms = min(sensor.due_ms, sensor.read_ms + (0 if sensor.loss else pause_ms))
 
@@ -279,9 +285,11 @@ class WatchedSensors:
         return True
 
     def _is_probe_failure(self, stream_id: str, field: ShownField, value: object) -> bool:
+        # If the owner has set a range of `valid` values, only that range decides.
         if value != PROBE_FAILURE or self._index.field_override(stream_id, self._path).valid:
             return False
         description = self._index.described(stream_id).fields.get(field.field)
+        # `BARE` is the field name `value`, which says nothing. The stream's id may then reveal a temperature.
         name = stream_id if field.field == BARE and not (field.unit or field.diagnostic) else field.field
         return bool(
             _TEMPERATURE.search(f"{name} {field.label} {field.unit} {description and description.quantity}")
@@ -290,12 +298,14 @@ class WatchedSensors:
     def why_retired(self, stream_id: str) -> str | None:
         """Return why the incident of a stream ends although its last reading meets the condition."""
         sensor = self._sensors.get(stream_id)
+        # A reading after the last survey shows that the sensor is in use, whatever its `fate` was.
         if sensor is None or sensor.fate is None or sensor.version > (sensor.read_version or 0):
             return None
         return why_retired(self._index, stream_id, sensor.fate, self._has_field)
 
     def may_be_retired(self, stream_id: str, *, scanning: bool) -> bool:
         """Whether a stream's past readings must begin no incident, because it has not shown that it is in use."""
+        # A scan may not have reached the successor yet, so any successor that matches the pattern counts meanwhile.
         is_watched = self._matches if scanning else self._has_field
         sensor = self._sensors.get(stream_id)
         if sensor is None or stream_id == self._condition.stream:
@@ -310,6 +320,7 @@ class WatchedSensors:
         return stream_id in self._sensors and self._sensors[stream_id].has_field
 
     def _sieve(self, stream_id: str) -> Sieve:
+        # A sieve has the owner's range of valid values, and the periods whose readings are ignored.
         return self._index.sieve(stream_id, self._path) or Sieve()
 
     def wording(self, stream_id: str, event_type: str, value: object) -> Wording:
@@ -428,6 +439,7 @@ class WatchedSensors:
     def _judge_battery(self, name: str, sensor: _Sensor, streams: dict[str, ShownStream]) -> None:
         stream = streams.get(name)
         field = sensor.field
+        # "indexing" means that the node is still reading the stream's older events, so the field may yet appear.
         if stream and stream.incomplete == "indexing" and not field:
             return
         is_retired = stream and (
@@ -453,9 +465,11 @@ class WatchedSensors:
             return await self._without_events(name, sensor)
         types = self._condition.types
         fields = [f for f in stream.fields if f.field in self._names and (not types or f.type in types)]
+        # A stream has one `ShownField` for each name and event type, and its `epoch_us` is the time of its value.
         old_field = sensor.field
         new_field = max(fields, key=lambda each: each.epoch_us, default=None)
         if new_field and self._is_probe_failure(name, new_field, new_field.value):
+            # The survey takes this value for a reading, so date the field back to the last one that was usable.
             sensor.usable_us = sensor.usable_us or sensor.silent_us or new_field.epoch_us
             new_field = _unusable_since(new_field, sensor.usable_us)
         if (old_field and (old_field.label, old_field.unit)) != (
@@ -491,6 +505,8 @@ class WatchedSensors:
         pause_us = field.silent_after_us if field else None
         is_overdue = pause_us is not None and self._clock.wall().epoch_us >= stream.epoch_us + pause_us
         is_overdue |= stream.incomplete == "indexing"  # its pace is not known yet
+        # There are three cases: the stream is still in use but may be silent, it has lost its description, or it has a
+        # successor. A silent field gives a `fate` only if the whole stream is overdue too.
         if not self._is_replaced(stream, sensor, streams.get(successor_ids[0]) if successor_ids else None):
             sensor.silent_us = await self._silent_since_us(stream, sensor)
             if sensor.silent_us is not None:
@@ -529,6 +545,7 @@ class WatchedSensors:
         if (left_ms := (max([field.silent_at_us, *ends_us]) - now_us) // 1_000) > 0:
             sensor.awaited_ms = None
         elif sensor.silent_us is None:  # only a new loss is put off
+            # `unusable_since_us` is set if only unusable values have followed, and `regular` means a steady pace.
             limit_us = SHORTEST_US if field.unusable_since_us and not field.regular else field.silent_after_us
             limit_ms = limit_us // 1_000
             # `left_ms` is not positive here, so the silence has lasted `limit_ms - left_ms`.
@@ -544,9 +561,11 @@ class WatchedSensors:
 
     def _stays_silent(self, field: ShownField, silent_us: int | None) -> bool:
         """Whether a reported silence lasts, whatever the field's pace seems to be by now."""
+        # The alarm compares numbers, so a field that has only text cannot end a silence.
         if field.kind == "text" and self._condition.equals is None:
             return silent_us is not None
-        # A door need not move to be found again: any message of its device will do.
+        # A state, or a number that is `resting` (as at 0), need not be repeated. A door thus need not move to be found
+        # again: any message of its device will do. Any other field stays silent until it has a newer usable reading.
         can_rest = (field.kind != "number" or field.resting) and not field.unusable_since_us
         return field.epoch_us == silent_us and not can_rest
 
@@ -589,6 +608,7 @@ class WatchedSensors:
         # A description counts only if it says more than which stream this one continues.
         if is_described := replace(self._index.described(name), continues=None) != StreamDescription(name):
             self._announced.add(name)
+        # Nothing has replaced a stream that has no successor, and either still has a description or never had one.
         if name not in self._successors and (is_described or name not in self._announced):
             sensor.replaced_us = None
             return False

@@ -35,9 +35,11 @@ def judge(condition: ValueCondition, value: object, wording: Wording) -> tuple[b
         return None
     holds, text = compared
     if condition.equals is not None:
+        # The keys of `words` are texts, so the number 1.0 must become the state "1".
         state = text.removesuffix(".0")
         wanted_states = _states_called(condition.equals, field)
-        # A sensor may send the word itself, although it has announced another text for that state.
+        # If `equals` is a word such as "open", the state behind it meets the condition too. So does the word itself,
+        # which a sensor may send although it has announced another text for that state.
         holds = holds or bool(
             wanted_states and field.words and _is_called(state, field.words, condition.equals)
         )
@@ -67,9 +69,15 @@ def mismatch(condition: ValueCondition, value: object, wording: Wording) -> str 
     name, field, _ = wording
     wanted = condition.equals
     words = field.words or {}
+    # `equals` is the word for one of the field's states, so the condition can be met.
     if wanted is not None and _states_called(wanted, field):
         return None
     type_can_match = condition.can_match_type_of(value)
+    # `field.states` has the stored texts that the field is known to take. There are three kinds of warning:
+    # - Those states lack `equals`. They are offered instead if the value is a text, or if they have words and no value
+    #   of this type could match.
+    # - No states are known, but the value looks like one (`state_in`), so `equals` may be misspelt.
+    # - The value is a boolean or a number, and no value of that type can meet the condition.
     is_unknown = wanted is not None and wanted not in (field.states or ())
     if field.states and is_unknown and (isinstance(value, str) or (words and not type_can_match)):
         choices = (

@@ -88,6 +88,7 @@ class Connections(web.Server):
         self.skipping = 0
         """How many connections are dropping a refused body."""
         self._in_flight = 0
+        # This is None until `drain` begins. From then on, each response closes its connection.
         self._drained: asyncio.Event | None = None
 
     async def drain(self, timeout_s: float) -> None:
@@ -189,13 +190,18 @@ class Connection(RequestLoop):
         self._head_since = 0.0
         self._head_bytes = 0
         self._head_timer: asyncio.TimerHandle | None = None
+        # A handler can learn of a disconnect in two ways: it awaits `_lost`, or its task is the `_cancellable_task`.
         self._lost: asyncio.Future[None] | None = None
+        # This timer runs while the send buffer is full, except in a live response. It aborts the connection if the
+        # buffer has not shrunk within `stall_s`.
         self._stall_timer: asyncio.TimerHandle | None = None
         self._cancellable_task: asyncio.Task[Any] | None = None
         self._writable: asyncio.Event | None = None
+        # This is the refused body that `skip` is dropping, if any.
         self._skipped: StreamReader | None = None
         self._plain: asyncio.Transport | None = None
         """A transport without TLS, which has no time limit for closing. aiohttp forgets it when it begins to close."""
+        # This is true once no further request will be served. The stall timer then runs until the connection is lost.
         self._has_ended = False
 
     async def start(self) -> None:
@@ -247,6 +253,8 @@ class Connection(RequestLoop):
             if self._skipped is not None and data:
                 self._drop_received(self._skipped)
             return
+        # No request is in progress, so the data belongs to the next head. If parsing it completes that head,
+        # `heads_received` rises and the wait ends. Otherwise the bytes count towards the head's limit.
         if self._head_bytes > _HEAD_BYTES:
             self.force_close()
             return
@@ -315,6 +323,7 @@ class Connection(RequestLoop):
         Gives up if the client pauses, or has sent more than `max_bytes`.
         """
         self._skipped = body
+        # This is the body's size at the previous pass. If it has not grown since, the client has paused.
         received = -1
         self._server.skipping += 1
         try:

@@ -1,4 +1,9 @@
-"""Charges reads and large responses to the memory budget, and sends such responses in parts."""
+"""Charges reads and large responses to the memory budget, and sends such responses in parts.
+
+Before a read, the storage calls `try_reserve`, and if need be `reserve`, which enlarge the request's *share* of the
+budget for the largest possible result. After the read, it calls `finished`. The handler encodes the rows, and calls
+`hold` to keep just the size of a large response. `LargeResponse.send` then writes that at the client's pace.
+"""
 
 from __future__ import annotations
 
@@ -39,6 +44,7 @@ class ChargedReads:
     """
 
     def __init__(self, share: Share, limits: Limits) -> None:
+        # A handler that sends many pages sets this, and the storage then shortens each page to this size.
         self.page_bytes: int | None = None
         self.patient = False
         """Whether reads wait without a time limit, because the response has begun and cannot be refused any more."""
@@ -46,6 +52,7 @@ class ChargedReads:
         self._limits = limits
         self._before = 0
         """The size of the share before the read, to which `_give_back` shrinks it again."""
+        # This is the call of `_give_back` that `finished` has scheduled. `hold` or a further read cancels it.
         self._giving_back: asyncio.Handle | None = None
 
     def needed_bytes(self, max_bytes: int | None, max_rows: int | None) -> int:
@@ -55,6 +62,7 @@ class ChargedReads:
         return 2 * (size if max_rows is None else min(size, max_rows * limits.event_bytes))
 
     def try_reserve(self, max_bytes: int | None, max_rows: int | None) -> bool:
+        # If the share still includes the previous read, `_before` stays the size from before that read.
         if not self._keep_reserved():
             self._before = self._share.size
         if self._share.try_grow(self.needed_bytes(max_bytes, max_rows)):

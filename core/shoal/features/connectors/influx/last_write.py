@@ -3,6 +3,10 @@
 An append skips every point whose id is taken. That is right for a retry, but wrong for a value that *returns*, as in
 open, closed, open. So the streams in which something was skipped are compared with the store afterwards, and new points
 cost no read. A returning point is appended at the end of its request, because a later line may still overwrite it.
+
+For example, three requests write `open`, `closed` and `open` for one series and time, which together are a *moment*.
+The third is skipped, because it has the id of the first. `Returns.compare` finds that the moment's last stored point is
+another one, and `Returns.parts` then yields the third point under a new id.
 """
 
 from __future__ import annotations
@@ -18,6 +22,8 @@ from shoal.features.connectors.influx.points import Line, Lines, Points, point_i
 from shoal.store.common.ports import IdRow
 from shoal.store.streams.streams import LocalStreams
 
+# A point's id has 16 bytes: its millisecond, followed by a hash of its series, its exact time and its fields. A point
+# that is stored again differs only in the last four bytes.
 _TIME: Final = 6
 """How many bytes of a point's id hold its millisecond."""
 _POINT: Final = 12
@@ -79,6 +85,7 @@ class _Moment:
 
     def is_stored_last(self) -> bool:
         """Return whether the store already ends with what the lines say, so that none must be appended again."""
+        # The last line must be the last stored point. With several lines, each field must also end with its new value.
         return self.lines[-1][1].event_id[:_POINT] == self.last_point and all(
             value == self.values[name] for name, (_, value) in self.stored.items()
         )
@@ -108,6 +115,8 @@ class _Comparison:
 
     def see(self, rows: Iterable[IdRow]) -> None:
         """Assign stored events to the moments to which they belong."""
+        # A row is a point of this request, a removed point (without data), or another point of the same microsecond.
+        # `removed` keeps the (version, id) of the last removed point for each stream and millisecond.
         removed: dict[tuple[str, bytes], tuple[int, bytes]] = {}
         others: list[tuple[str, bytes, int, int, bytes]] = []
         size = 0
@@ -137,6 +146,7 @@ class _Comparison:
         """Assign points that the request does not have. They come last, when their versions rule out most moments."""
         for stream_id, event_id, version, time_us, data in rows:
             for time_ns, moment in self._by_microsecond[stream_id, time_us].items():
+                # For a single line, only the last stored point matters. For several, an earlier one may set a field.
                 matters = version > moment.last_version or len(moment.lines) > 1
                 # An event keeps only microseconds, but its id shows whether it has exactly this time.
                 if matters and point_id(stream_id.encode(), time_ns, data)[:_POINT] == event_id[:_POINT]:
@@ -168,11 +178,14 @@ class Returns:
 
     async def compare(self, streams: LocalStreams, part: Mapping[str, Lines], skipped: set[str]) -> None:
         """Find the returning points of a part that was just appended. `skipped` names the streams that may have any."""
+        # A stream with due points is compared too, because this part may have overwritten them.
         doubtful = {name: lines for name, lines in part.items() if name in skipped or self._due.get(name)}
         if doubtful:
             comparison = await asyncio.to_thread(self._comparison, doubtful)
             if not comparison.moments:
                 return
+            # Both visits call `see` in another thread: first with the last events of the streams, and then with all
+            # events whose ids begin with a millisecond that is still undecided.
             await streams.visit_last_ids(doubtful.keys(), comparison.see)
             if wanted := comparison.undecided():
                 await streams.visit_ids_beginning(wanted, comparison.see)

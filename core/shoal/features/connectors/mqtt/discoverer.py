@@ -88,6 +88,7 @@ class _Read(NamedTuple):
     messages: list[Message]
     problems: dict[str, list[str]]
     changes: Changes
+    # These are the catalogue's filters and its numbers of devices and topics. Each is None if it cannot have changed.
     filters: list[str] | None
     counts: tuple[int, int] | None
 
@@ -138,13 +139,15 @@ class Discoverer:
         self._catalogue = Catalogue({})
         self._renames = Renames({})
         self.filters = combined([*definition.topics, *STANDING])
-        # `settle` sets `_settled` for good. `begin_fetch` sets `_caught_up` for the current connection.
+        # `_settled` is true for good once all retained messages have been read, so that finding nothing is worth a
+        # warning. `_caught_up` is true once this connection has emptied the broker's queue, so that messages are new.
         self.is_due = self._settled = self._caught_up = False
         self.live: set[bytes] = set()
         self._named: list[str] = []
         """The filters that the descriptions ask for, without those that the input excludes."""
         self._counts = (0, 0)
         """The numbers of devices and of topics."""
+        # These are the changed descriptions by their source, until they are stored. An empty list removes a source.
         self._unsaved: dict[str, list[StreamDescription]] = {}
         self._refused: dict[str, str] = {}
         self._not_kept: dict[str, str] = {}
@@ -159,6 +162,8 @@ class Discoverer:
         """The sources that have had a message since `begin_fetch`."""
         self._asked: set[str] = set()
         """The sources for which this connection has requested a fetch, to learn whether they are retained."""
+        # A topic whose retained state may have been skipped waits in `_passed_over` until a description names it. It
+        # then moves to `_to_fetch`, which the input empties through `take_to_fetch`.
         self._passed_over: set[str] = set()
         self._to_fetch: set[str] = set()
         self._has_zigbee_list = False
@@ -210,7 +215,8 @@ class Discoverer:
             self._note(message, topic)
             if message.size and not message.discovered and self._needs_zigbee_list(topic):
                 _add(self._unannounced, topic)
-            # With MQTT 3.1.1, a new filter also replays the topics that it shares with others.
+            # A replayed message is a retained one that a subscription has caused. With MQTT 3.1.1, a new filter also
+            # replays the topics that it shares with others, and those may already have had a newer message.
             old = message.replayed and not message.shows_retain and message.topic in self.live
             marked.append(message._replace(outdated=True) if old else message)
             if message.discovered and topic not in result.problems:
@@ -233,7 +239,8 @@ class Discoverer:
 
     def _note(self, message: Message, topic: str) -> None:
         """Record a message's topic as a source, as one with a new state, or as one that was passed over."""
-        # Without `shows_retain`, a new message lacks the flag `retained` even if its publisher has set it.
+        # Without `shows_retain`, a new message lacks the flag `retained` even if its publisher has set it. Only the
+        # topics of descriptions have a `description_limit`, and a message with a `size` of 0 removes a description.
         may_be_retained = not message.retained and not message.shows_retain
         if description_limit(topic) is not None:
             _add(self._seen, topic)
@@ -242,6 +249,7 @@ class Discoverer:
                 self._mark(topic, retained=message.retained and message.size > 0)
             elif topic not in self._retained and _add(self._asked, topic):
                 self._to_fetch.add(topic)  # With MQTT 3.1.1, only a fetch shows whether it is retained.
+        # This state is stored, because a description or the input's own definition names its topic.
         elif message.discovered or self._mapping.is_own_topic(topic):
             if self._caught_up and not message.replayed:
                 _add(self.live, message.topic)

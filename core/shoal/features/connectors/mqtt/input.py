@@ -92,6 +92,9 @@ class MqttInput:
         self._inbox: Inbox | None = None
         self._denied: dict[str, str] = {}
         """Maps each filter that the broker has denied to the reason."""
+        # `_short_connections` counts the connections in a row that the broker has ended before `STABLE_MS`.
+        # `_interrupted_fetches` counts the fetches in a row that tried a second connection and did not finish.
+        # `_uncounted` is the number of stored events that the status does not show yet.
         self._short_connections = self._interrupted_fetches = self._uncounted = 0
         self._one_connection = self._crowded = False
         """Whether fetches must use the input's own connection, and whether many retained messages came that way."""
@@ -123,6 +126,7 @@ class MqttInput:
         mapping = self._mapping
 
         def streams(base: str | None) -> list[str]:
+            # `base` is the base topic of a Zigbee2MQTT bridge, or None for everything behind the input.
             topics = [*self._own_filters, *(self._discoverer.topics() if self._discoverer else ())]
             topics += [f"{base}/#"] if base and mapping.is_own_topic(f"{base}/+") else []
             behind = (each for each in topics if base in (None, bridges.base_of(each)))
@@ -171,6 +175,7 @@ class MqttInput:
 
         Raises ExchangeFailed, OSError.
         """
+        # With `session_present`, the broker says that it still has this client's subscriptions and queued messages.
         session = await self._recorder.connected(
             self._filters, resumed=link.client.session_present, is_version_5=link.is_version_5
         )
@@ -184,6 +189,8 @@ class MqttInput:
         reading = asyncio.create_task(self._read(link, session, inbox))
         storing = asyncio.create_task(self._store(link, inbox))
         try:
+            # A failed `reading` closes the inbox, which ends `storing`. Its error is raised only after the rest is
+            # stored.
             await asyncio.wait([storing])
             storing.result()
             await reading
@@ -253,6 +260,7 @@ class MqttInput:
             while True:
                 while discoverer is not None and discoverer.is_due:
                     await self._follow(receiver, discoverer)
+                # `waits` has what is known about the state of each bridge, which the next leader needs too.
                 if session.bridges != self.bridges.waits:
                     with suppress(Unavailable):  # It is tried again, and must not end the connection.
                         await self._recorder.change_session(bridges=(waits := dict(self.bridges.waits)))
@@ -272,6 +280,8 @@ class MqttInput:
     async def _subscribe(self, link: Link, receiver: Receiver, session: SavedSession) -> None:
         """Bring the session's subscriptions up to date, and store what has changed since the last connection."""
         discoverer = self._discoverer
+        # `session.subscribed` has the filters that the broker has granted. `session.filters` also has former ones,
+        # which the broker may still have, and which `keep_only` ends below.
         subscribed = {*(session.subscribed or ())}
         if discoverer is not None:
             discoverer.connected(session.began_ms or 0, resumed=link.client.session_present)
@@ -286,6 +296,8 @@ class MqttInput:
         if discoverer is not None:
             self._recorder.unsubscribed(self._filters)
             discoverer.begin_fetch()
+        # The session has got every message of QoS 1 if its last fetch was completed, no filter is new, and the broker's
+        # queue was too short to have overflowed.
         missed_nothing = session.fetched and not new_filters and receiver.had_short_backlog
         await self._fetch_retained(receiver, self._filters, missed_nothing=missed_nothing)
 
@@ -299,6 +311,7 @@ class MqttInput:
             await self._fetch_retained(receiver, asked, missed_nothing=False, newer=())
             discoverer.fetched(receiver.retained)
             if gone := {*asked} & {*discoverer.missing()}:
+                # Make up the empty messages that would have removed these descriptions.
                 await discoverer.read([Message(topic.encode(), b"", 0) for topic in gone])
         discoverer.is_due = True
 
@@ -377,6 +390,8 @@ class MqttInput:
                 await self._discoverer.before_acknowledging(batch)
             link.acknowledge(batch)
             if self._gather_ms:
+                # This ping shows which messages the acknowledgements release, so the inbox can estimate the broker's
+                # window.
                 link.mark()
             link.flush()
             inbox.done()

@@ -104,6 +104,7 @@ async def without_known(
     `changes` were saved with the previous batch. A message that cannot be stored is paired with None. With
     `sparing`, messages that are known not to be retained cause no further changes, which would have to be written.
     """
+    # The changes are missing, or belong to an earlier input with this name. A new generation voids the table too.
     if not changes.generation.startswith(f"{context.id}/"):
         changes = Topics(f"{context.id}/{secrets.token_hex(4)}")
     table, changes = await _load(context, changes, sparing=sparing)
@@ -122,7 +123,8 @@ async def without_known(
     for key, (message, mapped) in zip(keys, messages, strict=True):
         last = changed.get(key) or table.get(key)
         if mapped is None:
-            # The broker may now retain this message, so what was known about the topic no longer holds.
+            # This message is not stored, but the broker may now retain it. So both digests are forgotten, except that
+            # an empty message keeps `stored`. A topic without an entry gets none.
             updated = last and Last(last.stored if not message.size else "")
         else:
             content = short_digest(mapped.event.data)
@@ -134,15 +136,19 @@ async def without_known(
                 is_old = is_known(message, content, last, resumed=resumed)
             if not is_old:
                 kept.append((message, mapped))
+            # The rest works out the topic's new entry. Only a message with the flag replaces what the broker retains.
             retained = content if message.retained else last.retained_digest if last else ""
             if sparing and message.shows_retain and content != retained:
+                # This content cannot be replayed. With a constant in its place, further readings change no entry.
                 content = _NOT_RETAINED
             stored = last.stored if is_old and last else content
+            # The retained digest is unknown without `shows_retain`, and is abbreviated if it equals the stored one.
             updated = Last(
                 stored, "" if not message.shows_retain else _AS_STORED if retained == stored else retained
             )
         if updated and updated != last:
             changed[key] = updated
+    # Each batch saves all changes again. `_load` weighs these needless repeats against the cost of writing the table.
     repeated = sum(changed[key] == last for key, last in changes.last.items())
     return kept, Topics(changes.generation, changed, changes.repeated + repeated)
 

@@ -79,6 +79,7 @@ def _request(link: Link, filters: Sequence[str], options: SubscribeOptions, ids:
 async def _denied(
     link: Link, requests: Requests, receive: Callable[[], Awaitable[object]], qos: int
 ) -> dict[str, str]:
+    # `link.granted` collects the broker's responses. Each has a code for each filter: the granted QoS, or a failure.
     while requests.keys() - link.granted.keys():
         await receive()
     return {
@@ -118,6 +119,9 @@ class Receiver:
         self._put = put
         self._inbox = inbox
         self._shows_retain = shows_retain
+        # A broker may send a message once for each filter that it matches. MQTT 5's subscription ids let the recorder
+        # recognise such copies. Only overlapping filters need ids, unless filters are `changing`, and may overlap
+        # later.
         has_ids = link.is_version_5 and getattr(
             link.client.broker_limits, "SubscriptionIdentifierAvailable", True
         )
@@ -129,6 +133,7 @@ class Receiver:
         self.retained: set[bytes] = set()
         self._replaying = self._missed_nothing = False
         """`_replaying` is true from a subscription that replays retained messages until the end of `catch_up`."""
+        # This counts all messages on the input's own connection.
         self._received = 0
         self.crowded = False
         # The topics that have had a new message, which is at least as new as the retained one. Until `catch_up` has
@@ -249,6 +254,7 @@ class Receiver:
                 is_only_connection = False
         except _FetchFailed:
             pass  # The broker may allow only one connection, so use that one.
+        # What is left is replayed: all filters without a second connection, and otherwise those from `_fetch`.
         if filters:
             received_before = self._received
             await self.subscribe(filters, replay=True)
@@ -262,6 +268,7 @@ class Receiver:
         self, other: Link, filters: Sequence[str], done: Callable[[], Awaitable[None]], *, first: bool
     ) -> Sequence[str]:
         """Pass on the retained messages from `other`. Return the filters to subscribe to again on the own link."""
+        # `first` marks a fetch without `newer`, as after connecting. Only such a fetch returns any filters.
         fetched: list[Message] = []
 
         async def receive() -> None:
@@ -269,6 +276,8 @@ class Receiver:
             if sum(len(each.payload) + len(each.topic) for each in fetched) > _HELD_BYTES:
                 raise ExchangeFailed("too many retained messages arrived at once")
 
+        # This fills `fetched` until the broker has responded to a ping, or until it has more than `FEW_RETAINED`
+        # messages. If it stays empty, the broker has nothing more to send for now.
         async def read(after_s: float = 0) -> None:
             await asyncio.sleep(after_s)
             if not other.awaits_pong:
@@ -284,6 +293,7 @@ class Receiver:
         # A broker may lose subscriptions in a crash. With MQTT 3.1.1, subscribing again replays the retained messages,
         # so it is done only for the filters that match none.
         unmatched = {*filters} if first and not self._link.is_version_5 else set()
+        # The second pass catches the messages of a broker that looks them up in the background.
         for after_s in (0, LINGER_S):
             await self._meanwhile(read(after_s))
             while fetched:

@@ -1,4 +1,9 @@
-"""Recognises messages that a broker sends again because it did not receive their acknowledgements."""
+"""Recognises messages that a broker sends again because it did not receive their acknowledgements.
+
+Suppose that the messages with the packet ids 7 and 8 are stored, and the node loses power before it acknowledges them.
+`recent` was saved with their events, so the next connection skips both when they come again. In doubt, a message is
+stored twice rather than lost. For each batch, call `begin_batch`, `is_repeat` for every message, and then `end_batch`.
+"""
 
 from __future__ import annotations
 
@@ -47,13 +52,18 @@ class Redeliveries:
         """Maps the packet id of each recent message to the digest of its content, oldest first."""
         self._only_repeats = True
         """True until the first new message arrives on this connection."""
+        # This is the packet id of the last new message, or 0 if none is known.
         self._last_id = next(reversed(self.recent), 0)
         self._doubtful: str | None = None
         """The digest of a resent message with id 1, for as long as equal messages follow it."""
+        # These count the new messages of the latest batches. The last is the current one, and `stored` counts as one
+        # too.
         self._batch_sizes = deque([len(stored), 0], maxlen=_BATCHES)
 
     def begin_batch(self, messages: Sequence[Message]) -> None:
         """Look for a reused id in the whole batch, because it shows that the messages before it may be new too."""
+        # If a remembered id comes back without DUP or with other content, the broker has begun at 1 again. `_REUSED`
+        # then makes the message with id 1 count as new, and with it all later ones.
         if self._only_repeats and 1 in self.recent:
             known = (each for each in messages if each.packet_id in self.recent)
             if not all(map(self._matches, known)):
@@ -65,10 +75,12 @@ class Redeliveries:
     def is_repeat(self, message: Message) -> bool:
         """Return whether the message was handled before, and otherwise remember it."""
         packet_id = message.packet_id
+        # A message of QoS 0 has no id, and is never sent again.
         if not packet_id:
             return False
         content = _content(message)
         if self._only_repeats and self._matches(message):
+            # A match is a repeat, unless it has the id 1 or continues a row of equal messages that began with that id.
             self._doubtful = content if packet_id == 1 or content == self._doubtful else None
             return self._doubtful is None
         # If the id has not risen, the broker has begun to count again, and the remembered ids mean nothing any more.
@@ -88,7 +100,8 @@ class Redeliveries:
         `in_flight` is the number of the latest messages for which the broker may still await an acknowledgement.
         """
         if self._batch_sizes[-1]:
-            # If the ids began at 1 and none was reused (`_REUSED` is falsy), keep up to `_OPENING_MESSAGES`.
+            # Nothing is forgotten while `recent` still has a real digest for id 1 (`_REUSED` is falsy), and at most
+            # `_OPENING_MESSAGES` entries. Otherwise it keeps the latest batches, or the messages in flight if more.
             if not self.recent.get(1) or len(self.recent) > _OPENING_MESSAGES:
                 kept = max(sum(self._batch_sizes), min(in_flight, _MOST_IN_FLIGHT))
                 self.recent = dict([*self.recent.items()][-kept:])

@@ -104,12 +104,16 @@ class Influxdb:
         If InfluxDB already has a field with a different type, the field is renamed and the points are sent again.
         """
         points, refused = await asyncio.to_thread(to_points, events)
-        # This is a stack of the groups of points that remain to be written.
+        # This is a stack of the groups of points that remain to be written. A refusal has one of three results:
+        # - A field has another type in InfluxDB. It is renamed, and the group is sent again.
+        # - The oldest points are at fault. They enter `refused` by their positions, and the others are sent again.
+        # - The culprit is unknown. `Refused` then makes the caller halve the batch, or park a single event.
         waiting = [points]
         conflicts = 0
         while waiting:
             if not (points := waiting.pop()) or (reply := await self._refusal_of(points)) is None:
                 continue
+            # A conflict is (field name, measurement, refused type).
             if conflict := reply.conflict():
                 conflicts += 1
                 if conflicts > (_MAX_CONFLICTS if len(events) > 1 else _MAX_CONFLICTS_OF_EVENT):
@@ -129,6 +133,7 @@ class Influxdb:
         self, points: list[Point], name: str, measurement: str | None, kind: str
     ) -> list[list[Point]]:
         """Rename a field that has another type in InfluxDB. Return the groups of points to send again, or none."""
+        # InfluxDB 3 does not name the measurement, so the candidates are halved until only one is left.
         if measurement is None:
             suspects = await asyncio.to_thread(measurements_with, points, name, kind)
             if len(suspects) != 1:
@@ -159,6 +164,7 @@ class Influxdb:
                 oldest = await self._refusal_of(points[:count])
                 if oldest and oldest.dropped == count and not oldest.conflict():
                     return count
+        # InfluxDB blames the age of some points, but gives no count.
         elif reply.too_old:
             if count := await self._count_too_old(points):
                 return count
@@ -183,6 +189,7 @@ class Influxdb:
         reply = await self._write(points)
         if reply.status == HTTPStatus.NO_CONTENT:
             return None
+        # `failure` gives Refused if the points are at fault, and otherwise Outage or WrongSetup.
         if isinstance(failure := reply.failure(), Refused):
             return reply
         raise failure

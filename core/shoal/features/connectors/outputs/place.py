@@ -51,6 +51,11 @@ class Place:
         self._name = context.name
         self._progress = context.store.output_progress
         head = context.store.head
+        # These fields of `Saved` carry the logic here:
+        # - `after` is the position at which the subscription began, and `restart` asks for a new subscription.
+        # - `since` is where the output was when it was last told to start "now". `rewound` goes back no further.
+        # - `target_id` identifies the target, and changes whenever that may have lost events. It is None if no target
+        #   is recorded, and "" after a change of address if a target without a receipt is to get all events again.
         initial = Saved(head if definition.start == "now" else 0, head, restart=True)
         self.saved = msgspec.json.decode(context.saved, type=Saved | None) or initial
         self.warnings = TargetWarnings(self.saved.warnings, context.activity, context.clock)
@@ -58,6 +63,7 @@ class Place:
         """The receipts that the target has last confirmed. If it later has older ones, its disk went back."""
         self.owed: dict[str, Entry] = {}
         """The receipts of former names, which are raised to their limits once the target is refilled."""
+        # `inherited` is the store's head when this node began to lead. No former leader can have sent a later event.
         sent = max(self._progress.inherited, self.reached)  # not the head, to which clients may have added
         self._ended = {token: sent for token, end in self.saved.ledger.runs.items() if end is None}
         """The fencing token of the run before this one, with the last position that it can have sent."""
@@ -110,14 +116,19 @@ class Place:
         if any(ledger.ahead.get(name, 0) < position for name, position in self.saved.ledger.ahead.items()):
             self.warnings.add(_LOST_AT_BOTH_ENDS)
         await self._save(replace(self.saved, ledger=ledger))
+        # Nothing was lost if the target has the same id or none at all, and its receipts have not gone back.
         if target_id in (None, self.saved.target_id) and not is_behind(receipts, self._given):
             return False
+        # The target needs nothing up to this position. It is None if the target has no receipt that applies.
         held_through = self.saved.ledger.held(receipts, self.reached)
         # No target was recorded, so this one replaces none.
         if held_through is None and self.saved.target_id is None:
             await self._save(replace(self.saved, target_id=target_id))
             return False
+        # The parked events after that position will be sent again, so the earlier receipts must not cover them.
         await self.next_round(await self._progress.first_parked(self._name, held_through or 0))
+        # A target with a new id is owed the receipts that once reached further than it does now. The output writes them
+        # again when it has caught up, because this store's backups know only those names.
         entries = self.saved.ledger.entries if target_id != self.saved.target_id else ()
         self.owed = {each.receipt_id: each for each in entries if (each.limit or 0) > (held_through or 0)}
         what = (
