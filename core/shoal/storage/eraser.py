@@ -1,5 +1,10 @@
 """Removes what is left of hard-deleted streams and dropped stores from a node's files, except from the journal."""
 
+# After a hard delete, SQLite removes the stream's rows, but their bytes stay in the unused parts of its pages. So
+# `step` waits until the rows are gone, and then runs a `Sweep`, which overwrites all unused bytes of the file with
+# zeros. The data may also be in files that were *set aside*: the damaged databases that recovery has quarantined, and
+# payloads that were too large for a row.
+
 from __future__ import annotations
 
 from contextlib import suppress
@@ -21,6 +26,7 @@ from shoal.storage.tables.oversized import placeholder
 from shoal.system.node_files import ERASED
 from shoal.types import MAX_VERSION
 
+# "working" asks for another step. "blocked" means that damage, a copy of the databases or a long read is in the way.
 Progress = Literal["working", "blocked", "done"]
 
 
@@ -113,7 +119,9 @@ class Eraser:
                 return "working"
             if database.shrinking and not store.reclaiming:
                 return "working"  # pages that are about to be released need no zeros
-            # A sweep checks each page against the pointer map, which a file that cannot shrink lacks.
+            # Zeros in the wrong place would destroy events. A sweep guards against that with SQLite's pointer map,
+            # which records the role of each page. A file that cannot shrink has no such map, so it is checked in full
+            # first. So is a small file, for which that costs little.
             if not database.can_shrink or database.size_bytes <= CHECKED_BYTES:
                 database.connection.release_memory()
                 if (damage := check_file(database.connection, name, every_page=True)) is not None:

@@ -11,6 +11,17 @@ db/INSTALL                intent record for switching to that generation
 db/quarantine-1/          a damaged generation, kept for inspection
 """
 
+# An ordinary start goes from `recover` through `open_storage` to `open_databases`, which replays the entries that
+# SQLite had not committed. What happens to damaged databases depends on where else their data is:
+#
+# - If the journal still begins at entry 1, they are quarantined and rebuilt from it.
+# - If the directory only caches a log in JetStream, it can be quarantined as a whole and filled again.
+# - If another voter has databases, the node works with its damage until a copy arrives. If it cannot, it quarantines
+#   its databases and starts *bare*, with empty ones into which nothing is replayed. A witness always starts bare.
+# - Otherwise the node works with its damage, or refuses to start if that would be unsafe.
+#
+# Damage is unsafe if it is *misleading*, which means that it gives wrong results without an error.
+
 from __future__ import annotations
 
 import logging
@@ -278,6 +289,7 @@ def open_storage(
     floor_bytes: int,
 ) -> Opened:
     """Recover the whole data directory. Raises StorageError or a subclass."""
+    # This is the content of `db/INSTALL`. If there is one, a switch to another generation was interrupted.
     install = pending_install(files, layout)
     generation = current_generation(files, layout) if install is None else install.generation
     directory = layout.directory(generation)
@@ -445,6 +457,7 @@ def open_databases(
             cached = (layout.data_dir / CACHE).exists()
             # A member works with its damage until a copy has arrived, unless the damage has stopped it.
             waits = needs_copy_to_repair(journal) and not (directory / SUSPECT).exists()
+            # Without `keeps_damage`, any damage raises DatabaseCorrupt, upon which the callers replace the databases.
             keeps_damage = not cached and (waits or not can_repair(journal))
             _check(engine, keeps_damage=keeps_damage)
             _require_fit(journal, engine)

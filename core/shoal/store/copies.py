@@ -5,6 +5,10 @@ that was already appended to its stream. An *echo* is one of this store's own ev
 added to its stream id on the way.
 """
 
+# For example, a barn sends its stream "door" to a central store with the prefix "barn/", and that store sends
+# everything back with the prefix "all/". The barn receives "all/barn/door", and `_origins` finds "door" behind the
+# barn's own prefix. If "door" has an event with the same id, time and content, the received one is an echo.
+
 from __future__ import annotations
 
 from collections import defaultdict
@@ -113,6 +117,7 @@ class LocalCopies:
             except (EventIdReused, EventDeleted, StreamTombstoned):
                 sent = len(copies)
                 copies = await context.read_applied(_missing, context.queries, copies, prefixes, refused)
+                # Nothing was left out, so another attempt would fail in the same way.
                 if len(copies) == sent:
                     raise
         return refused
@@ -125,6 +130,8 @@ class LocalCopies:
     async def _submit_with_receipt(
         self, copies: Sequence[Copy], receipt_id: str, progress: Progress, given: Mapping[str, Progress]
     ) -> None:
+        # `given` has the receipts that the sender got from this store earlier. The document is loaded before they are
+        # compared, so if another request saves it in between, the save below fails and the comparison is repeated.
         document = await self._document_of(receipt_id)  # first, so that only one of two rivals is saved
         if is_behind(await self.receipts([*given]), given):
             raise Unavailable("the store was rolled back, or the sender was copied: ask for the receipts")
@@ -163,6 +170,7 @@ def _missing(
                 refused[place] = f"the target has deleted the stream {stream_id!r} permanently"
             elif head is not None and stored is not None:
                 left_out.add(place)
+                # A known event is skipped in silence, unless the stored one is still readable and has other content.
                 if stored.version >= head.visible_from and not _same_content(event, stored):
                     refused[place] = (
                         f"the target has another event with the id {unpack(event.event_id)!r} in {stream_id!r}: "

@@ -4,6 +4,14 @@ A document is stored as a stream snapshot under an id that begins with `PRIVATE_
 snapshot's metadata, which backups leave out.
 """
 
+# There are two independent ways to keep a write from overwriting a newer one:
+#
+# - Only the leader writes a `PrivateDocument`. The snapshot's version stands for that leader, and stays the same for
+#   all its saves. If an old leader's save at version 5 arrives after the new leader's at 12, `load` still takes 12.
+#   `PrivateCollection` builds a map of items on such documents, and `CollectionWriter` repeats its failed saves.
+# - Any node writes `RevisedDocuments`. The snapshot's version counts the saves. If two callers load revision 5 and both
+#   save revision 6, the second is refused, and `update` lets it begin again.
+
 from __future__ import annotations
 
 import asyncio
@@ -41,6 +49,7 @@ class PrivateDocument:
         self._context = context
         self._id = PRIVATE_PREFIX + name
         self._term = context.leadership.term
+        # `load` sets the version under which this leader saves, and lists the earlier ones, which `save` deletes.
         self._version = 0
         self._outdated: list[int] = []
 
@@ -108,6 +117,8 @@ class PrivateCollection:
         self._separate_from = separate_from
         self._shared = document(name)
         self._shared_items: dict[str, Item] = {}
+        # `_slots` has the loaded documents by their numbers, and `_slot_of` has the number for each item's name. Slots
+        # are used without gaps, so `load` can stop at the first that was never saved.
         self._slots: list[PrivateDocument] = []
         self._slot_of: dict[str, int] = {}
         self._first_free: int | None = None

@@ -13,6 +13,12 @@ The timer calls `_poll`, which on the leader starts `enforce`. From time to time
 policy, so that `findings` has recent notes to return. The timer is set again only when both have ended.
 """
 
+# For example, a policy keeps 100,000 events, and a stream has 100,400. A plan shows a surplus of 400, but `enforce`
+# waits until it is 1,000. From 500 on the stream is *nearly due*, and is shortened if enough other events go anyway.
+#
+# Throughout, `before_us` is the time before which events have expired. It is None if the policy has no age limit, or if
+# the clock is not trusted (`steady_us`). `NearLimits` preselects the streams, so that a round need not read them all.
+
 from __future__ import annotations
 
 import asyncio
@@ -235,6 +241,7 @@ class LocalRetention(Retention):
         self._loop = context.loop
         self._evaluation: asyncio.Task[None] | None = None
         self._job = f"the retention of store {context.name!r}"
+        # These are the duration of the last `enforce`, and the loop's times for the next review and the next trials.
         self._took_s = self._review_at_s = self._trials_at_s = 0.0
         self._near = NearLimits(context)
         self._tried: dict[str, dict[str, Finding]] = {}
@@ -317,6 +324,7 @@ class LocalRetention(Retention):
         """Keep and return a plan's findings. A partial plan leaves the holds that the last review has found."""
         name = planned.plan.name
         findings = planned.findings
+        # `at_least` means that the plan has examined only some of the streams.
         if planned.plan.at_least:
             known_holds = {each.subject: each for each in self._noted.get(name, ()) if each.kind == _HELD}
             findings = [
@@ -402,7 +410,9 @@ class LocalRetention(Retention):
         self, policy: RetentionPolicy, before_us: int | None, most: int, *, amounts: bool
     ) -> tuple[builtins.list[StreamInfo], bool]:
         """Return up to `most` streams that may get a note or add to the `amounts`, and whether there may be more."""
+        # For a plan, one event beyond a limit is enough, and a stream counts even if its snapshot keeps that event.
         beyond = await self._near.beyond(policy, before_us, lambda _: 1, lambda _: True, most)
+        # In a *misdated* stream, an expired event follows one that has not expired.
         misdated = [] if before_us is None else await self._near.misdated(policy.pattern, before_us, most)
         # None means that the candidates could not be narrowed down, so every matching stream is one.
         if beyond is None or misdated is None:
@@ -517,6 +527,8 @@ class LocalRetention(Retention):
             end = recent = last if first_recent is None else min(last, first_recent)
         if policy.max_count is not None:
             end = max(end, last + 1 - policy.max_count)
+        # A stream's snapshot can hold back the removal by age and by count. The limit on bytes is applied afterwards,
+        # so no snapshot holds that back.
         if end > 0 and end > (first := (await live_head(context, stream_id)).visible_from):
             snapshot = await context.read_applied(context.queries.covering_snapshot, stream_id, last)
             end = end_limited_by_snapshot(snapshot, first, end, last)

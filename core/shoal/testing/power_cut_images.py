@@ -4,6 +4,13 @@ An image contains everything that was synced before the cut. A random seed decid
 speed, each image overwrites the files of the previous image in place.
 """
 
+# A *cut* is the number of log entries before the power fails, and a *node* is the id of a file or directory. After
+# those entries, a `DiskState` has what is durable and what is not:
+#
+# - `tree` maps each directory to its durable names and their nodes, so a node that is no key of it is a file. `changes`
+#   has the unsynced creations, removals and renames, which `make` applies to a tree.
+# - `contents` has each file's durable bytes, and `unsynced` its later writes and changes of size.
+
 from __future__ import annotations
 
 import os

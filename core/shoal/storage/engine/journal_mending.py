@@ -4,6 +4,10 @@ One new segment takes over the later entries, and only then are the old segments
 the journal is still damaged, and is mended in the same way.
 """
 
+# For example, the journal has entries 1 to 900, and the record of entry 300 is damaged. Its `Remains` are the unbroken
+# entries after the last damage, here from 301 (`whole_from`) to 900 (`last_index`). If the databases have applied entry
+# 850, nothing is lost, and the new segment gets 851 to 900. If they end at 250, the journal cannot be mended.
+
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -34,6 +38,7 @@ def mend_journal(files: Files, segments: SegmentFiles, open_engine: Callable[[Id
     paths = segments.paths()
     for path in paths:
         remains.add(files.read(path), last=path == paths[-1])
+    # `head` is the header of the last segment, from which the new one takes the node's identity and its number.
     if remains.head is None:
         return False
     try:
@@ -67,7 +72,8 @@ def _continues(engine: Engine, remains: Remains) -> bool:
         return False
     if engine.newest_applied <= remains.last_index:
         return True
-    # The damage is at the end, so it must consist of exactly the entries that only the databases have.
+    # The databases are ahead of the last readable entry, so the damage is at the journal's end. `torn_records` counts
+    # the records that begin there. They must be exactly the entries that only the databases have.
     return applied == engine.newest_applied == remains.last_index + remains.torn_records
 
 

@@ -2,8 +2,24 @@
 
 Streams that are written in turn share their pages. Removing one stream after the other would write a page again for
 each of its rows. The rows of cuts and soft deletes therefore *wait* for those of other streams, and one *pass* then
-removes them all. Readers see neither kind. The table `reclaim` lists their streams, so a restart loses nothing.
+removes them all. Readers no longer see these rows. The table `reclaim` *lists* their streams, so that a restart
+continues the work.
 """
+
+# A *cut* removes a stream's oldest events, and a *soft delete* all of them. Both only raise `Head.visible_from`, the
+# first readable version. A *hard delete* sets `Head.tombstoned`, and its rows never wait, because they must be erased.
+# A `stream` here is the stream's row id.
+#
+# For example, retention cuts the streams of 100 sensors, one after the other:
+#
+# 1. `add` lists each stream, and counts its rows in `waiting`.
+# 2. When the wait is over, the writer calls `stop_waiting`, which clears `waiting` and sets `_due`.
+# 3. The next `step` begins a pass. It puts the listed streams into `_ends`, clears `_due` and sets `expiring`.
+# 4. Each step removes some rows. When none are left, the streams leave `_ends` and the list.
+# 5. Further steps remove the expired ids of removed events, and clear `expiring` when they are done.
+#
+# If `add` lists a hard-deleted stream, it abandons the current pass and sets `_erasing`. That flag stays set until no
+# such stream is listed. The abandoned pass then begins again, because `add` has also set `_due`.
 
 from __future__ import annotations
 
@@ -50,6 +66,7 @@ class Waiting:
     by_stream: dict[int, int] = field(default_factory=dict)
     low: int = MAX_VERSION
     high: int = 0
+    # Only `left_ms` sets these: the time of its first call, when it last saw `rows` change, and `rows` at that time.
     _first_ms: int | None = None
     _last_ms: int = 0
     _timed_rows: int = 0
@@ -114,15 +131,22 @@ class Reclaimer:
     def add(self, stream: int, head: Head, state: StoreState, step_rows: int) -> None:
         """Take over the rows that a cut or a delete has just hidden. A few adjacent rows are removed at once."""
         end = head.version + 1 if head.tombstoned else head.visible_from
-        found = self._extent(stream, 0, end)
-        if found is None or found[0] <= step_rows:
-            rows, low, high = found or (0, 1, 0)
-            # Rows count as adjacent if they take about half of their range of positions, or more.
+        extent = self._extent(stream, 0, end)
+        # The extent is the number of hidden rows, and their first and last position. More rows than fit into one step
+        # are always left to a pass.
+        if extent is None or extent[0] <= step_rows:
+            # Without rows, the positions from 1 to 0 form an empty range, which counts as adjacent below.
+            rows, low, high = extent or (0, 1, 0)
+            # The rows are removed at once in three cases:
+            # - The stream is hard-deleted.
+            # - The rows are adjacent, which means that they take about half of their range of positions, or more.
+            # - The store is so small that all events it ever had (`state.position`) would fit into one step.
             if head.tombstoned or high - low < 2 * rows + 1 or state.position <= step_rows:
                 if not head.tombstoned:
                     save_ids(self._connection, stream, head, state, end - 1)
                 self._remove("stream=? AND version < ?", stream, end)
-                # `forget_deletion` removes a batch of the stream's remembered ids, and returns whether more may remain.
+                # The stream is finished, unless it is hard-deleted and has more remembered ids than the one batch that
+                # `forget_deletion` removes. In that case it is listed below, and a pass removes the rest.
                 if not (head.tombstoned and forget_deletion(self._connection, stream)):
                     self._unlist(stream)
                     return
@@ -131,9 +155,10 @@ class Reclaimer:
             self._due |= bool(self._ends)
             self._erasing = True
             self._ends = {}
-        elif (found := self._extent(stream, self._ends.get(stream, 0), end)) is not None:
+        elif (extent := self._extent(stream, self._ends.get(stream, 0), end)) is not None:
+            # These are the hidden rows that the current pass, if there is one, will not reach.
             self.waiting = self.waiting or Waiting()
-            self.waiting.add(stream, *found)
+            self.waiting.add(stream, *extent)
             if self.waiting.is_complete:
                 self.stop_waiting()
 
@@ -173,6 +198,7 @@ class Reclaimer:
             "SELECT s.id, iif(s.tombstoned, s.version + 1, s.visible_from) FROM reclaim r "
             "CROSS JOIN stream s ON s.id = r.stream WHERE s.tombstoned >= ? LIMIT ?"
         )
+        # The first argument is 1 to select only hard-deleted streams, and 0 to select all listed ones.
         if self._erasing:
             self._ends = dict(self._connection.execute(sql, (1, PASS_STREAMS)))
             self._erasing = bool(self._ends)

@@ -4,6 +4,16 @@ Everything here runs on the writer thread, or without concurrency during recover
 because apsw must reacquire the GIL after every statement, which is slow while the event loop is busy.
 """
 
+# For example, `apply` gets 100 appends to one stream. It inserts their events at once, but only notes the stream's new
+# head and the counts of types, tags and bytes. `flush` writes each of those once, before a commit or a read. The
+# store's position and other `_STATE` values likewise wait in the dictionary `db.meta`, until `commit` writes them.
+#
+# Rows refer to streams, types and tags by row ids, which are called `number` here. An event's `chain` is a hash of the
+# event and of its predecessor's hash in the same stream.
+#
+# A delete, or a *cut* of a stream's oldest events, hides the events by changing the stream's head. The `Reclaimer`
+# removes their rows. `Head.deletion` says how long their ids are remembered, so that late retries are recognised.
+
 from __future__ import annotations
 
 from collections import Counter
@@ -265,6 +275,7 @@ class StoreDb:
         if not changes:
             return
         for change in changes:
+            # `freed` lists the deleted events whose ids the new rows reuse. Their rows must go first.
             if change.freed:
                 self._free(change.freed)
         rows = [*flatten.from_iterable(change.rows for change in changes)]
@@ -299,6 +310,7 @@ class StoreDb:
         Stream and type names are replaced by their numeric ids. Working column by column is much faster than row by
         row.
         """
+        # The order is that of `shoal.model.rows.Row`. `optional` has the first four of `_OPTIONAL_COLUMNS`.
         _, versions, positions, ids, types, epochs, data, *optional, _, occurred = zip(*rows, strict=True)
         streams, readings, links = self._extend_streams(changes)
         kinds = {name: self._type(name) for name in dict.fromkeys(types)}
@@ -335,6 +347,7 @@ class StoreDb:
         links: list[bytes] = []
         for change in changes:
             reading = change.reading_us
+            # `own_id` says that the client chose the event's id. `reading` is the leader's estimate of the real time.
             for row, own_id in zip(change.rows, change.own):  # noqa: B905 - equal lengths; `strict` is slow
                 number, chain = known[row[STREAM_ID]]
                 chain = link(chain, row[:CLOCK_US], own_id, reading, row[OCCURRED_US])
@@ -401,6 +414,7 @@ class StoreDb:
         last: list[Any] = execute(
             "SELECT position, chain FROM event WHERE stream=? AND version=?", (number, head.visible_from - 1)
         ).fetchall()
+        # `last` has at most one row, the last event that is cut. The stream's hash chain continues from its hash.
         for position, chain in last:
             if head.deletion is not None:
                 save_deletion(self.db.connection, number, head.visible_from - 1, chain, head.deletion)

@@ -7,6 +7,11 @@ The writer also vacuums, which returns disk space to the file system in small st
 - The WALs are truncated after a period without appends.
 """
 
+# The vacuum alternates between the two threads. On the writer thread, `_continue_vacuum` looks for work after each
+# commit, and asks the event loop to set a timer. That timer queues `_step`, which removes some rows or commits, and
+# ends in `_continue_vacuum` again. A commit is itself a step, because `Engine.commit` also removes rows, releases pages
+# and extends indexes.
+
 from __future__ import annotations
 
 import asyncio
@@ -93,15 +98,19 @@ class Writer:
         self._repairs_itself = repairs_itself
         self._taken = 0
         """Counts the queued rows. Only the event loop changes it, and only the writer thread changes `_done`."""
+        # This is the last log entry that `apply` has queued.
         self._last_index = 0
         self._vacuumed_index = 0
         """What `_last_index` was when the vacuum last planned a step. A difference shows that entries are arriving."""
         self._done = 0
+        # Only the event loop touches the timers. `_timer` commits at the end of the commit interval, `_vacuum_timer`
+        # starts the next step or the truncation of the WALs, and `_wait_timer` ends the wait of deleted rows.
         self._timer: asyncio.TimerHandle | None = None
         self._vacuum_timer: asyncio.TimerHandle | None = None
         self._wait_timer: asyncio.TimerHandle | None = None
         self._steps = 0
         self._disk_is_full = False
+        # This is the error from which `_guarded` could not recover. Once it is set, nothing more is written.
         self._broken: BaseException | None = None
         self._stopped = False
         worker.submit(self._continue_vacuum)  # resume any vacuum that a restart interrupted
@@ -302,7 +311,9 @@ class Writer:
         for store in self._engine.sound_stores:
             if (waiting := store.reclaimer.waiting) is not None:
                 left = waiting.left_ms(self._now_ms())
-                # A file that is about to be compacted should not take its deleted rows along.
+                # The wait ends when its time is up, when the disk is full, or when the file is about to be compacted.
+                # The last applies to a largely free file that cannot shrink in place, whose copy should not take the
+                # deleted rows along.
                 if left <= 0 or self._disk_is_full or (not store.db.can_shrink and store.db.has_much_free):
                     store.reclaimer.stop_waiting()
                 else:

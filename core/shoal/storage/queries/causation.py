@@ -1,5 +1,15 @@
 """The database queries that find an event's causes and effects, for causation chains and graphs."""
 
+# To find the effects of the event "a", `related` looks for events with the causation id "a" in their metadata. They can
+# lie in three consecutive ranges of positions:
+#
+# 1. Up to `_unindexed`, the events are in SQLite, but the background has not yet added them to the index `related`.
+# 2. From there up to `_base`, they are in that index.
+# 3. After `_base`, they are in the tail in memory.
+#
+# `_not_indexed` serves the first and the third range. Each statement runs through a function with `@reads`, which
+# declares the events on which it depends. A store with altered events refuses any other statement.
+
 from __future__ import annotations
 
 import json

@@ -1,5 +1,13 @@
 """Queries for the events of all streams, in order of position."""
 
+# A read returns its rows and `reached`, the position up to which it has searched. A page may be short or empty although
+# more events match, and the caller then continues beyond `reached`. `event_rows` narrows the search in three layers:
+#
+# 1. With a range of time, `read_within` skips the positions that the time index rules out.
+# 2. `_page_from_places` skips those where the wanted streams have no events. `Places` has one range that must be
+#    `scanned`, and lists single positions before and after it.
+# 3. `_page_from_range` runs the SQL, with one *branch* for each range of an index that the types and tags need.
+
 from __future__ import annotations
 
 import json
@@ -74,6 +82,7 @@ def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Boun
     )
     if not has_placeholders(connection):
         return rows, reached
+    # Add only the placeholders among the positions that this page has covered.
     part = bounds.through(reached)
     return page_of(merged(rows, placeholders(connection, selection, part), part), part)
 
@@ -107,6 +116,8 @@ def _page_from_range(
 
     `listed` has the only positions that can match, if they are known.
     """
+    # A filter on streams may reject any number of rows, so the range is shortened. `items_of` is None if there is no
+    # filter on types or tags, and `scope_of` has the patterns of streams to which the caller's token is limited.
     if listed is None and items_of(selection) is None:
         if selection.stream_pattern is not None or scope_of(selection):
             bounds = bounds.first(SCAN_ROWS)

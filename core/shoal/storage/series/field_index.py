@@ -15,6 +15,13 @@ the following until no gap is left, or its budget is spent:
 4. `_add_newest` decodes only the newest few events of each remaining kind, and adds them to the indexes.
 """
 
+# For example, a sensor sends its temperature every minute, and its battery level once a week. The index keeps the
+# battery level among the latest values, without a search through the week's events for each request.
+#
+# An index covers the versions from `low` to `high`, and its `first` is the stream's first readable version. If a stream
+# has versions 0 to 999 and its index covers 600 to 949, the gaps are 950 up to 999, and then 599 down to 0. A gap is a
+# `range`, whose step of 1 or -1 gives its direction.
+
 from __future__ import annotations
 
 import json
@@ -154,6 +161,7 @@ def _window(
     ]
     source = "json_each(:gaps) j"
     arguments = {"gaps": json.dumps(probes), "step": step}
+    # These are the positions of versions (1), (2) and (4) of all probes, without those that have no row.
     starts, ends, beyond = (
         [*filter(None, each)] for each in read_columns(connection, columns, source, arguments)
     )
@@ -166,6 +174,7 @@ def _window(
         f"(SELECT e.version {of_gap} BETWEEN {between} AND :step * e.position >= :stop "
         f"ORDER BY e.version {'ASC' if step > 0 else 'DESC'} LIMIT 1)"
     )
+    # For each gap, this is its first version outside the range, or None if the whole gap lies inside.
     (stops,) = read_columns(connection, [column], source, arguments | {"stop": stop})
     taken = {
         number: range(gap.start, gap.stop if at is None else at, step)
@@ -181,11 +190,16 @@ class _Reader:
     def __init__(self, connection: apsw.Connection, streams: Mapping[int, _Stream], budget: float) -> None:
         self._connection = connection
         self._streams = streams
+        # The budget is the work that is left, where decoding one event of up to `EVENT_BYTES` counts as 1.
         self._budget = budget
+        # These are SQL expressions. The first is an event's own time. The second, by which values are ordered, is the
+        # same but never later than the event's arrival.
         self._own_us = happened_at(connection)
         self._time_us = f"min({self._own_us}, {CLOCK_US})"
         self._settled: dict[tuple[int, Hashable], float] = {}
         """Caches `FieldIndex.settled_until_us`, by origin (see `_scan`) and either outline or shape."""
+        # This counts each stream's scanned events and decoded KiB. It tells the caller whether an index is worth
+        # saving.
         self.costs: Counter[str] = Counter()
 
     def read(self) -> None:
@@ -242,6 +256,8 @@ class _Reader:
         if altered_ranges():
             texts = [b"" if is_altered(at) else text for at, text in zip(positions, texts, strict=True)]
         is_forward = next(iter(taken.values())).step > 0
+        # A kind is decoded in three cases: the scan goes forwards, the kind has no outline (`kind[1]` is empty) and so
+        # may have any fields, or the kind is not settled.
         wanted = {
             kind
             for kind in dict.fromkeys(zip(origins, texts, strict=True))

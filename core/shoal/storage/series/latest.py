@@ -86,6 +86,8 @@ _TAIL_STEP: Final = 256
 class _Event(NamedTuple):
     """An event without its payload. It sorts like `Sample`, whose first four fields it shares."""
 
+    # `own_us` is when the event says that it happened. `clock_us` is the same, but never later than the event's
+    # arrival, so that an event which is dated in the future does not stay the newest.
     clock_us: int
     position: int
     version: int
@@ -193,6 +195,7 @@ def latest(
     for row in view.tail:
         tails[row[STREAM_ID]].append(row)
     newest = {name: nlargest(RECENT_EVENTS, map(_of_row, tails[name])) for name in names}
+    # A stream has no window if all its readable events are still in the tail.
     windows = _windows(connection, view, dict.fromkeys(names, (MAX_VERSION, EARLIEST_US)), RECENT_EVENTS)
     sampled = _search(connection, view, windows, newest)
     damaged = _with_altered(connection, view)
@@ -233,6 +236,7 @@ def latest(
     rolled_up = roll_ups.with_roll_ups(
         connection, view.roll_ups, [n for n in heads if indexes[n].is_complete]
     )
+    # A stream with fewer than `RECENT_EVENTS` has no earlier times, and those of a damaged stream may be wrong.
     times_to_extend = {
         name: heads[name][-1] for name in heads if len(newest[name]) == RECENT_EVENTS and name not in damaged
     }
@@ -263,6 +267,8 @@ def _incomplete(indexed: Indexed, *, is_damaged: bool) -> Incomplete | UnsetType
         return "damaged"
     if not indexed.is_complete:
         return "indexing"
+    # `overflow` is the last version with a field for which the index had no room. It matters only while that version is
+    # readable, which is from `first` on.
     return "too_many_fields" if indexed.fields.overflow >= indexed.fields.first else UNSET
 
 
@@ -306,6 +312,8 @@ def _histories(
     tails: Mapping[str, list[Row]],
 ) -> dict[str, Times]:
     """Extend the times of each stream's newest events by as many earlier ones as it takes to recognise a radio."""
+    # The times of a stream's events show whether it comes over a radio that loses packets (shoal.model.series.radio).
+    # `heard` has them newest first. `packets_to_judge` says how many are needed in all, or 0 if these will do.
     counts = {name: count for name, times_us in heard.items() if (count := packets_to_judge((*times_us,)))}
     if not counts:
         return {}
@@ -341,6 +349,8 @@ def _search(
     """
     searched = size = RECENT_EVENTS
     while True:
+        # For each stream that may have newer events, this has the version at which to continue, and the time that an
+        # event needs to get into `newest`.
         pending: dict[str, tuple[int, int]] = {}
         for name, window in windows.items():
             newest[name] = nlargest(RECENT_EVENTS, [*newest[name], *window.events])

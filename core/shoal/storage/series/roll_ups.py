@@ -4,6 +4,14 @@ The rows of a stream hold exactly its versions below the first readable one. Tha
 same transaction, and the version in the `StoreMemory.hidden()` that was taken together with `pending`.
 """
 
+# For example, retention has just rolled up and removed a stream's first 1,000 events, and SQLite has not committed that
+# yet. Readers already skip those events, so they must get the new rows from `pending`. It maps a stream id to its
+# changes, as pairs of a log index and a change, where None stands for a delete of the stream.
+#
+# A *row* in the table `roll_up` covers consecutive intervals of one stream, for at most `ROW_SPAN_US`. Its key is its
+# start and the length of its intervals. The table `rolled_up` counts the rows of each life of a stream. `LIFE` is SQL
+# for the present life, and so excludes the rows from before a delete.
+
 from __future__ import annotations
 
 import heapq
@@ -132,6 +140,7 @@ def _changes(
     is_deleted = False
     changed: dict[RollUpKey, RollUpRow | None] = {}
     if stream_id in pending:
+        # SQLite may have committed some of the changes since `pending` was taken. Those are skipped.
         applied = connection.execute("SELECT value FROM meta WHERE key = 'applied_index'").get or 0
         for change in (change for index, change in pending[stream_id] if index > applied):
             if change is None:

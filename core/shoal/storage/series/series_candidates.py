@@ -4,6 +4,16 @@ If the candidate events fit within `EXACT_ROWS` and `EXACT_BYTES`, all are used.
 event positions is exchanged with SQLite as a single JSON value, to avoid acquiring the GIL for each row.
 """
 
+# A *candidate* is an event that the indexes cannot rule out. The caller still filters the candidates with `matching`.
+# `candidates` narrows the query's time to ranges of positions, and then tries three ways in turn:
+#
+# 1. If the caller's token is limited to some streams, it lists the events of those (`OwnStreams`).
+# 2. It lists the events of the query's stream or of its event type, whichever are fewer (`_IndexPart`).
+# 3. If those are too many, it samples the same index. It adds the newest event, so that a chart ends with that value.
+#
+# A *key* is a version in the index of streams, and a position in the index of types. `LISTED` is SQL for the events `e`
+# whose positions are in the JSON array `:positions`.
+
 from __future__ import annotations
 
 import json

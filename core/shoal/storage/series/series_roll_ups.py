@@ -9,6 +9,15 @@ series is read in *steps*, each of which covers a part of its time. For one step
 4. `completed` adds to the timeline's series what was counted on the way.
 """
 
+# For example, a chart has one point for each day, and retention has kept hourly roll-ups. `parts` then merges the hours
+# that one row has of a day into one `RolledUp`. These terms come from `shoal.model.series`:
+#
+# - A *run* is what an increase or a time mean needs of consecutive readings. Unlike a minimum, it depends on their
+#   order.
+# - A *sieve* takes out the readings that the owner has declared invalid or ignored.
+# - An interval's *opening* has only the readings that are dated exactly at its start. The timeline asks for it if the
+#   requested range ends at that moment.
+
 from __future__ import annotations
 
 import heapq
@@ -81,6 +90,8 @@ class RollUpReader:
             self._names = _readable(roll_ups.streams(connection, view.roll_ups), view.scope)
         else:
             self._names = _readable([query.stream_id], view.scope)
+        # `parts` fills these: the streams that had values, the numbers of lost and of sifted-out events, and the last
+        # row that lacked the field.
         self._found_in: set[str] = set()
         self._lost = self._ignored = 0
         self._without_field: RollUp | None = None
@@ -150,6 +161,8 @@ class RollUpReader:
                     yield heapq.heappop(waiting)[2]
                 reader = Reader(_decodable(row))
                 self._lost += sum(n for start_us, n in reader.lost().items() if self._touches(start_us, row))
+                # A row is alone if all earlier rows have ended by its start (`reached_us`), if it ends before the next
+                # row and the series' first remaining event (`others_us`), and if no ignored period begins within it.
                 others_us = min(timeline.events_from_us, following.start_us if following else FARTHEST_US)
                 is_alone = reached_us <= row.start_us and row.end_us <= others_us
                 is_alone &= not any(row.start_us <= each < row.end_us for each in timeline.ignored_from_us)
@@ -198,7 +211,8 @@ class RollUpReader:
         start = 0
         while start < len(starts_us):
             stop = start + 1
-            # Merge what lies within one point at once. Runs cannot if other readings may lie in between.
+            # Merge all intervals that end within the same point of the series. If the query needs runs, that is allowed
+            # only in a row that is alone, because other readings could belong between the intervals.
             if (is_alone or not query.needs_runs) and self._span.has(starts_us[start]):
                 end_us = timeline.around(starts_us[start]).until_us + 1
                 stop = bisect_right(starts_us, end_us - length_us, stop)

@@ -8,6 +8,17 @@ The rows of deleted events are removed gradually. These tables keep what is stil
 A file at feature level 1 has none of these tables, so it keeps the rows of soft-deleted events.
 """
 
+# For example, retention removes versions 0 to 99 of a stream, and a client then retries the append of version 99.
+#
+# - `deleted_id` has the ids of the removed events, so the retry is recognised.
+# - `deletion` has one row for the stream, with version 99, its hash, and a `Deletion`.
+# - `removed` has the last removed position of each type and tag, for append conditions.
+#
+# Ids expire with time, and as the store removes further ids. A `Deletion` therefore has the time of the removal
+# (`epoch_us`) and the store's count of removed ids just after it (`total`). `known_from` is the first version whose id
+# was remembered then, and `first_known` computes the first that is remembered now. `recreated_from` is None after a
+# delete. After a removal of only the oldest events, it is the first version since the stream's last delete.
+
 from __future__ import annotations
 
 import itertools
@@ -212,6 +223,7 @@ def forget_oldest(connection: apsw.Connection, state: StoreState) -> bool:
         return False
     if _forget_ids_of(connection, stream):
         return True
+    # The row stays for its hash. With `known_from` beyond `version`, the query above no longer selects it.
     nothing_known = Deletion(deletion.epoch_us, deletion.total, version + 1, deletion.recreated_from)
     save_deletion(connection, stream, version, chain, nothing_known)
     return False

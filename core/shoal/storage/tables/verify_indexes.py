@@ -6,6 +6,15 @@ checksum does not return to zero are compared entry by entry. That comparison al
 events between the two readings also leaves a checksum behind.
 """
 
+# For example, the index of types lacks the event at position 70. The scan of the events XORs the hash of that entry
+# into the checksum of its range (`toggle_event`), and the scan of the index (`summing`) never takes it out again. In
+# that range, `surplus` then looks up the event of each entry, and `missing` the entries of each event, which finds it.
+#
+# A `Scan` only describes such a reading, and `StoreVerifier` runs it. It has a `Tree` (a table or one of its indexes,
+# called `e` in SQL), the columns that sort the tree, the columns to read, and a function that checks one row. That
+# function may return how many further rows its work counts as. `ends` stops the scan at a key. A method returns None in
+# place of a scan if there is nothing to check.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Iterator, Sequence
@@ -188,11 +197,13 @@ class IndexScans:
         """Take the entries of an index out of the checksums."""
 
         def check(entry: Sequence[Any]) -> None:
+            # An entry ends with its position. No checksum covers one outside the store, so it is compared at once.
             if not 0 < entry[-1] <= stored_head:
                 self._compare_entry(index, entry)
             self._sums.toggle(index, entry)
 
         scan = self._of(index, check)
+        # SQLite has compared this index already, so the scan only opens it, and ends at its first entry.
         if scan and self._sums.checked_by_sqlite and index.tree.by:
             return scan._replace(ends=lambda _: True)  # SQLite does not notice that a whole index is missing
         return scan

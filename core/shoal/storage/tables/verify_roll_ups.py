@@ -3,6 +3,10 @@
 A *life* of a stream lasts until the stream is deleted. `rolled_up` has the number and the checksum of each life's rows.
 """
 
+# `StoreVerifier` runs each `Scan` in *slices*, with one transaction for each, and calls its `check` for every row.
+# `look_up` returns [] if there is no such row, and None if damage prevents the query. None proves nothing, so the
+# checks report no problem for it.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
@@ -42,6 +46,7 @@ class RollUpScans:
         """Check the digest of each row, and that the index leads to it."""
 
         def check(row: Sequence[Any]) -> int:
+            # The fields are the stream's row id, the life, `start_us`, `interval_us`, `end_us` and the data.
             rowid, *fields, digest = row
             sql = f"SELECT rowid {_ENTRIES} AND start_us = ?3 AND interval_us = ?4 AND end_us = ?5"
             if row_digest(fields) != digest:
@@ -59,6 +64,7 @@ class RollUpScans:
         """
 
         def check(row: Sequence[Any]) -> None:
+            # The key has the four `columns` below, and its first two name the life.
             *key, digest = row
             beyond = f"SELECT 1 {_ENTRIES} AND (start_us, interval_us) {{}} (?3, ?4) LIMIT 1"
             recorded = self._look_up(f"SELECT * FROM rolled_up WHERE {_OF_LIFE}", key[:2])  # noqa: S608 - a constant
@@ -87,6 +93,7 @@ class RollUpScans:
         return self._if_present(Scan(_LIVES, ("stream", "life"), "stream, life, count", check))
 
     def _compare(self, stream: int, recorded: list[Any]) -> None:
+        # A row of `rolled_up` has the stream, the life, the count and the checksum.
         count, checksum = recorded[0][2:] if recorded else (0, NO_CHECKSUM)
         if count != self._count:
             self._problem(stream, f"it has {self._count} rows of roll-ups, but {count} were stored")

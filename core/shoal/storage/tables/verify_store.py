@@ -15,6 +15,11 @@ Each problem has an `Effect`. What is *unreadable* only fails the reads that mee
 to readers. What is *misleading* could give wrong results without an error, so the store must not be used.
 """
 
+# An event's column `chain` is a hash (`link`) of its content and of the previous event's hash in the same stream.
+# Version 0 follows `GENESIS`. If earlier events were removed, the table `deletion` has the version and the hash of the
+# last of them. A variable `head` is the store's last position. A scan's `check` may return a number, which says how
+# many further rows of the slice a large row counts as.
+
 from __future__ import annotations
 
 import json
@@ -308,6 +313,8 @@ class StoreVerifier:
     def _bad_tree(self, tree: Tree, what: str, unreadable: tuple[Key, Key | None] | None) -> None:
         effect = MISLEADS if unreadable is None else FAILS
         if unreadable is not None and tree == EVENTS:
+            # The two keys are the positions after which the unreadable rows begin, and at which they end. Without one,
+            # the damage reaches that end of the table.
             (before,) = unreadable[0] or (0,)
             (last,) = unreadable[1] or (self._head(),)
             effect = Effect("unreadable", (before + 1, max(before + 1, last)))
@@ -457,6 +464,7 @@ class StoreVerifier:
 
     def _events(self) -> Scan:
         times = has_times(self._connection)
+        # `first_head` is the last position when the verification began, and `head` is the last one in this slice.
         first_head = self._at.sums.head
         head = self._head()
         columns = (
@@ -477,6 +485,8 @@ class StoreVerifier:
         )
 
     def _event(self, unindexed: int, row: Sequence[Any]) -> int:
+        # `_events` selects the columns, and `_follows_chain` names them. `covered` says that the time index agrees with
+        # the event's time.
         position, _, version, _, _, _, metadata, _, name, _, _, data, *_, covered = row
         follows = position - 1 == self._last_position
         self._last_position = position
@@ -596,6 +606,7 @@ class StoreVerifier:
         large: list[Sequence[Any]] = []
 
         def check(row: Sequence[Any]) -> int:
+            # `kept` is the count that the table stores, and `real` is the number of entries in the index.
             number, name, kept = row
             for real, _, _ in self._look_up(sql, (number, 0, 0)) or ():
                 # The count has reached the query's limit, so it is made later, in several transactions.
@@ -664,6 +675,8 @@ def unproven(connection: apsw.Connection, rows: Sequence[Any], last: dict[int, A
     sql = "SELECT value FROM json_each(?) LEFT JOIN event ON position = value WHERE position IS NULL"
     suspects = [at for (at,) in select(sql, [row[0] for row in rows])]
     for row in rows if has_times(connection) else [(*row, None) for row in rows]:
+        # These are the columns of the table `event`. `at` is the position, `kind` the type, `key` the event id, `us`
+        # the store's timestamp, `read_us` the clock's reading, and `when` the sender's time. A `form` is a media type.
         at, stream, version, kind, key, own, us, read_us, data, form, meta, meta_form, tags, chain, when = row
         previous_hash = last.get(stream)
         last[stream] = chain

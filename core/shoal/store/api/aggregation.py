@@ -1,5 +1,12 @@
 """Folds a stream into one state, a page at a time."""
 
+# For example, a stream has versions 0 to 2,500 and a snapshot at 2,000. A *left* fold starts with the snapshot's state,
+# and merges the payloads of 2,001 to 2,500 into it. A *right* fold goes from 2,500 down to 0, and uses no snapshot. A
+# request can end the aggregate at a version (`at`) or at a time (`until`).
+#
+# An event has two times. `clock_us` is when it happened, which is what `until` refers to. `epoch_us` is the store's
+# timestamp of its recording, which never decreases. A snapshot's `epoch_us` is the store's timestamp of its saving.
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Mapping
@@ -53,6 +60,7 @@ class AggregateRequest(NamedTuple):
     fold: Literal["left", "right"]
     at: int | None
     until: Moment | None
+    # With this flag, numbers that a float would round are decoded as Decimal.
     exact: bool
 
 
@@ -95,6 +103,7 @@ class Aggregation:
             async with self._turn():
                 last, snapshot_limit = await self._versions()
                 state: dict[str, Any] = {}
+                # From here on, `at` is the next version to read, and None stands for the stream's beginning.
                 at = None
                 if request.fold == "left" and snapshot_limit >= 0:
                     snapshot = await find_snapshot(request.stream_id, snapshot_limit)
@@ -105,6 +114,7 @@ class Aggregation:
             )
         if request.finalize:
             return AggregateResult(last, finalize(state))
+        # An unfinalised state keeps its operators. `read_tag` turns one in JSON, such as {"$sum": 5}, into its object.
         return AggregateResult(last, {name: read_tag(value) for name, value in state.items()})
 
     @asynccontextmanager
@@ -139,14 +149,17 @@ class Aggregation:
         until_us = self._until_us
         read = self._streams.read
         consistency = self._consistency
-        first = await self._streams.read_page(stream_id, None, 1, consistency=consistency)
-        last = first.version if at is None else min(at, first.version)
+        # The page has the oldest readable event, and describes the whole stream: `version` is the stream's last
+        # version, and `begins_at` is its first readable one if earlier events were removed, or else None.
+        page = await self._streams.read_page(stream_id, None, 1, consistency=consistency)
+        last = page.version if at is None else min(at, page.version)
         if until_us is None:
             return last, last
-        begins_at = first.begins_at
-        # If the stream's first events were removed, their timestamps are unknown. They happened no later than
-        # `certain_us`, the time at which the oldest remaining event was recorded.
-        certain_us = max((max(event.epoch_us, event.clock_us) for event in first.events), default=until_us)
+        begins_at = page.begins_at
+        # The times of removed events are unknown. They count as having happened by `certain_us`, when the oldest
+        # remaining event had both happened and been recorded. Either can be the later time: an imported event happened
+        # long before its recording, and a sender's clock may be ahead.
+        certain_us = max((max(event.epoch_us, event.clock_us) for event in page.events), default=until_us)
         if begins_at is not None and until_us < certain_us:
             raise BeginningRemoved(
                 stream_id,
@@ -167,6 +180,7 @@ class Aggregation:
             return last, last
         # Times need not rise with versions, so an event from after `until` may precede `last`. A usable snapshot ends
         # before the first such event. `first_survivor` skips lost events, whose times are unknown.
+        # `Exact` marks a number as microseconds, however small it is. It is unrelated to `request.exact`.
         later = await first_survivor(
             partial(read, stream_id, None, since=Exact(until_us + 1), consistency=consistency)
         )
@@ -235,6 +249,9 @@ class Aggregation:
         until_us = self._until_us
         if self._read_payloads is not None:
             when = None if until_us is None else Span(until_us=until_us)
+            # The fast path returns None if an event of the page is removed, lost, large or in CBOR, or if the page
+            # begins in memory. A result therefore needs none of the checks below. It also stays within `last`, and has
+            # null in place of each payload from after `until`.
             found = await self._read_payloads(stream_id, at, last, when, backward=direction == "backward")
             if found is not None:
                 payloads, next_version = found

@@ -30,9 +30,13 @@ class BatchedTail(AsyncIterator[Event | CaughtUp]):
     def __init__(self, batches: AsyncGenerator[Batch, None], *, asks_start: bool = False) -> None:
         self._batches = batches
         self.asks_start = asks_start
+        # These items have been read, but not yet yielded.
         self._ready: deque[Event | CaughtUp] = deque()
         self._requests: asyncio.Queue[_Reply] = asyncio.Queue(1)
+        # This is the one request whose batch has not been taken. It outlives a cancelled wait, so no batch is lost.
         self._reply: _Reply | None = None
+        # The first read starts the task that runs `_serve`. `Home` records its process and its event loop, and
+        # `require` refuses calls from any other.
         self._reader: tuple[Home, asyncio.Task[None]] | None = None
         self._closed = False
 
@@ -72,6 +76,7 @@ class BatchedTail(AsyncIterator[Event | CaughtUp]):
         if not reply.done():
             raise ShuttingDown("this tail was cancelled with all tasks of its event loop; call tail again")
         self._reply = None
+        # `_serve` returns together with its last reply, which is empty or has the generator's error.
         self._closed = task.done() and not task.cancelled()
         self._ready.extend(reply.result())
 

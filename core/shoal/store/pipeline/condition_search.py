@@ -4,6 +4,16 @@ A condition makes an append fail if any stored event matches a query. The leader
 far. New events always get higher positions, so the state machine only has to check the events stored after that search.
 """
 
+# For example, an append demands that no event after position 100 has the tag "seat-4". SQLite has the events up to
+# 5,000 (`memory.base`), and the later ones are in memory.
+#
+# 1. `enqueue` *holds* the append outside its queue, while `_check` searches positions 101 to 5,000.
+# 2. The result goes into `pending.checked`. Its `hit` is the first match, if any, and nothing matches up to its
+#    `after`, here 5,000. The append is then *released* into its queue.
+# 3. At its turn, `is_current` starts another search if unsearched events have left memory, or the hit may be deleted.
+# 4. `proposed_command` puts 5,000 into the condition in place of 100. A follower, which checks the committed entry with
+#    the function `look_up`, therefore has little or nothing to search.
+
 from __future__ import annotations
 
 import asyncio
@@ -140,6 +150,7 @@ class Conditions:
             return
         check_reached(condition.after, memory.state.position, "/condition/after")
         checked = pending.checked
+        # A repeated search continues where the earlier one ended, if that one was of the same store.
         same = checked is not None and checked.since == memory.since
         after = checked.after if checked is not None and same else condition.after
         base = memory.base

@@ -4,6 +4,16 @@ Every member gets the same results. They depend only on the entry, the in-memory
 database for that entry (its *read set*).
 """
 
+# For example, an entry appends to "cart-7" with the expected version 3. The sequencer makes these calls:
+#
+# 1. `needs` finds that the stream's head, which has its version, is not in memory. The sequencer fetches it.
+# 2. `decide` runs the pure rules of `shoal.model.machine` on a `_View`, adds the events to memory, and responds.
+# 3. `flush` later passes the changes of several entries to the thread that writes SQLite.
+# 4. `forget` drops the events from memory once SQLite has committed them.
+#
+# A `Proposal` is the content of an entry: its commands and the leader's timestamps. `Proposed` is only the index and
+# the term that the log gave it. A command's *place* is its index within the proposal.
+
 from __future__ import annotations
 
 import asyncio
@@ -79,6 +89,8 @@ class Decidable(msgspec.Struct, eq=False):
     proposal: Proposal
     size: int
     futures: Sequence[asyncio.Future[Any] | None]
+    # For each command, this has the result of searching SQLite for its append condition, or None if no search is
+    # needed. The sequencer fills it: before it proposes its own entry, or after it has received another node's.
     checked: list[Checked | None]
     configuration: bytes | None = None
 
@@ -100,6 +112,8 @@ def committed_entry(
     Also return this node's pending forwarded commands that the entry contains.
     """
     proposal = decode(entry.data) if entry.kind == Kind.NORMAL else Proposal(0, 0, [])
+    # `origins` says which follower forwarded which command. `take_applied` returns those of this node by their places,
+    # and stops them from being sent again.
     waiting = take_applied(proposal.origins) if proposal.origins else {}
     places = range(len(proposal.commands))
     futures = [waiting[place].future if place in waiting else None for place in places]
@@ -136,6 +150,13 @@ class _View:
     def stored_id(self, stream_id: str, event_id: bytes | str) -> StoredId | None:
         return self.memory.stored_id(stream_id, event_id) or self._fetched.ids.get((stream_id, event_id))
 
+    # The next three methods tell the state machine whether the current append's condition is violated:
+    #
+    # - `first_match` returns the position of the first readable event after `after` that matches the query, or None.
+    # - `is_lost` says whether that event is a placeholder, so that the lost event only may have matched.
+    # - `removed_match` returns the last position after `after` at which a removed event may have matched, or None.
+    #
+    # A *hit* is what the search in SQLite has found. Memory has only newer changes, and is asked if there is no hit.
     def first_match(self, query: Query, after: int) -> int | None:
         hit = None if self.checked is None else self.checked.hit
         if hit is None:
@@ -170,6 +191,7 @@ class Decider:
         self._held_commands = 0
         self._held_bytes = 0
         self.stores: dict[str, StoreMemory] = {}
+        # Each store's `StoreContext` puts a function here that wakes the reads which wait for a change of the store.
         self.listeners: dict[str, Callable[[], None]] = {}
         self.catalog_changed: Callable[[CatalogCommand], None] = lambda _command: None
         self.counters = Counters()
@@ -247,6 +269,7 @@ class Decider:
         place = 0
         while place < len(proposal.commands):
             command = proposal.commands[place]
+            # A command for the catalogue keeps the entry's index as its result.
             result: Any = proposed.index
             if isinstance(command, _CATALOGUE):
                 self._decide_catalog(command, proposed.index)
@@ -269,9 +292,14 @@ class Decider:
         self.applied_index = proposed.index
         self.applied_term = proposed.term
         if proposal.commands:
+            # `reading_us` is the leader's estimate of the real time. If that is implausible, `clock_us` stands in,
+            # which is the timestamp that orders the events.
             self.time_us = happened_us(proposal.reading_us, proposal.clock_us)
         self.counters.entries += 1
         self.counters.commands += len(proposal.commands)
+        # The entry is now fully applied in memory. `_hold` keeps its changes for the next `flush`, and `report_rows`
+        # passes its new events to the subscriptions. `_hold` must precede the callbacks, so that any flush includes
+        # this entry. The responses and the listeners only wake other tasks, which run after this method has returned.
         self._hold(proposed, entry, changes, catalog)
         for name in changes:
             if name in self.stores:

@@ -1,5 +1,13 @@
 """Counts the events that subscriptions still need among those that are about to be removed."""
 
+# For example, a stream with versions 0 to 99 is to be deleted. A subscription has settled 0 to 59, of which it has
+# parked one, and its consumers hold 60 to 69. Those ten are *handed out*, and can still be processed. The `Loss` is
+# therefore one parked event and the versions 70 to 99.
+#
+# `count_needed` offers the rows to a `Needed` for each subscription, and the caller gets the result from `decide`.
+# `state` is the subscription's replicated progress. A `Delivery`, if this node has one, is its progress in memory,
+# which may be further ahead.
+
 from __future__ import annotations
 
 import asyncio
@@ -81,6 +89,8 @@ async def count_needed(
     queries = context.queries
     deadline_ms = context.now_ms() + COUNTING_MS
     parked = await read(queries.parked_between, stream_id, first, end)
+    # `parked` counts each subscription's parked events among these versions. They can lie before its checkpoint, so the
+    # read then begins at `first`. Otherwise it begins after the position of the slowest subscription.
     reached = min(0 if each.state.name in parked else each.reached for each in counts)
     after = await read(queries.version_after, stream_id, reached)
     at = max(first, after or 0)

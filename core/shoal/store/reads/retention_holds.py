@@ -1,5 +1,10 @@
 """Protects events from removal until every subscription has finished with them."""
 
+# For example, retention wants to remove versions 0 to 99, and a subscription has processed only 0 to 59. Its `Backlog`
+# has 60 as `first` and as `held`, so the removal stops there. Once the subscription has made no progress for its
+# `retention_hold_max_ms`, it protects only events that are younger than that. `held` may then be 90, and it loses
+# versions 60 to 89.
+
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -40,6 +45,8 @@ def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | No
     now_us = context.steady_us()
     if now_us is None:
         return None
+    # Progress is dated with the store's latest timestamp, so the present is limited to that too. Time in which the
+    # store records nothing therefore does not count as a stall.
     now_us = min(now_us, context.memory.state.epoch_us)
     return None if holds(state, now_us) else now_us
 
@@ -47,6 +54,7 @@ def hold_expired_us(context: StoreContext, state: SubscriptionState) -> int | No
 async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) -> list[Backlog]:
     """Return a `Backlog` for each subscription that may still need any version from `first` to `end - 1`."""
     found: list[Backlog] = []
+    # Nothing is removed yet. This has the types and tags of the versions in question, once a selector needs them.
     removed: Removed | None = None
     for each in list(context.memory.subscriptions.values()):
         selector = compile_selector(each.definition)
@@ -63,6 +71,7 @@ async def backlogs(context: StoreContext, stream_id: str, first: int, end: int) 
         held = begin
         if (now_us := hold_expired_us(context, each)) is not None:
             cutoff_us = now_us - hold_ms(each) * 1_000
+            # With only an age limit, `surplus` ends at the first version that was recorded at or after the cutoff.
             old = await context.read_applied(context.queries.surplus, stream_id, None, cutoff_us, None)
             held = max(begin, old.end)
         found.append(Backlog(each.name, begin, held))

@@ -70,13 +70,16 @@ def expiry_test(before_us: int, clock: ClockState) -> Callable[[int, int], bool]
     as having happened when it arrived.
     """
     now_us, quality = clock.reading
-    # These are the last two arguments of `capped_us`. With `MAX_VERSION` as the second, no arrival time is trusted.
+    # `capped_us` replaces an event's time by its earlier arrival in two cases: the time lies after the first value of
+    # `trust`, or the event arrived at or after the second. If the first is None, it replaces nothing.
     trust: tuple[int | None, int]
     if clock.steady_us is not None:
+        # The clock is trusted, and has been synchronised since `since_us`.
         trust = now_us, clock.since_us
     # This node's clock is not trusted, so arrival times are unreliable. Use the timestamp that the client supplied,
     # unless it is far in the future.
     else:
+        # `MAX_VERSION` serves as a time that no arrival reaches.
         trust = None if quality == "unknown" else max(now_us, before_us) + MAX_CLOCK_LAG_US, MAX_VERSION
     return lambda time_us, arrived_us: capped_us(time_us, arrived_us, *trust) < before_us
 

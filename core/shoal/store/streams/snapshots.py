@@ -3,6 +3,12 @@
 A snapshot is written through the replicated log. Reads use the writer thread's SQLite connection.
 """
 
+# If versions 0 to 99 of a stream were removed, a snapshot at version 99 or later *covers* them, and is all that is left
+# of them. A snapshot's *kind* says whose state it holds, such as a class of a program. Without `force`, a delete keeps
+# one covering snapshot of each kind, because that state could not be computed again.
+#
+# A snapshot is *usable* unless it was saved before the event at its version was appended.
+
 from __future__ import annotations
 
 import asyncio
@@ -124,6 +130,7 @@ class LocalSnapshots(Snapshots):
         await self._context.read_barrier(None)
         head = await find_head(self._context, stream_id)
         kinds: dict[int, str | None] = {}
+        # `begins_at` is the first remaining version, or None if no events were removed.
         if head is not None and head.begins_at is not None:
             found = await self._usable(stream_id, head.version)
             while found is not None and found.version + 1 >= head.begins_at:

@@ -1,5 +1,16 @@
 """Writes consumers' acks and nacks to the replicated log, one `Settle` command at a time."""
 
+# A `Delivery` is the leader's state of a subscription in memory, which an ack changes at once. For example, three
+# consumers ack in the same iteration of the event loop:
+#
+# 1. Each calls `request`, and all get the future `requested`.
+# 2. `_submit` takes all changes out of the `Delivery` as one `Settlement`. The future becomes `in_flight`, and later
+#    acks share a new `requested`.
+# 3. `_finish` confirms the settlement. After an error it reverts it, so that its events are unsettled again.
+#
+# A reset gives the subscription another `generation`, and sets `is_replaced` in the old `Delivery`. A command of the
+# old generation then fails with NotFound.
+
 from __future__ import annotations
 
 import asyncio

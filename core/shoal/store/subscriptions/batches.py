@@ -1,5 +1,15 @@
 """Makes the batches of one subscription: reads new and replayed events into its `Delivery`, and leases them."""
 
+# The `cursor` reads the matching rows from the store. The `Delivery` holds the events that were read and are not
+# durably settled, and decides which consumer gets which. Events reach a consumer in one of two ways:
+#
+# - Usually new rows are leased together as one *range*, and returned at once.
+# - Otherwise, as while a retry is pending, each event becomes an `Item`. An item that is not leased at once drops its
+#   row to save memory (`free_rows`), and `_load_batch` reads the row again when its turn comes.
+#
+# Of the `Delivery`'s counts, `in_flight` has the leased events, `waiting` those that await a delivery, and `ready`
+# those of the latter that are available to a consumer. `capacity` is how many more events it can hold.
+
 from __future__ import annotations
 
 import logging
@@ -87,6 +97,8 @@ class Batches:
             if batch:
                 break
             if not items:
+                # Either the `Delivery` has no room for more events, or it has acks that must be stored before it can
+                # deliver others.
                 if delivery.is_full or (delivery.unreplicated and delivery.waits_for_settlement):
                     # The consumer gets no more events until its acks are stored, so replicate them now, even if
                     # `ack_durability` is `lazy`.
@@ -206,6 +218,7 @@ class Batches:
         if delivery.waiting > REPLAY_ROWS:
             return
         delivery.replays_wanted = False
+        # `_replayed_through` is the position at which the previous page of replays ended, or 0 to start from the first.
         after, self._replayed_through = self._replayed_through, 0
         try:
             found = await self._context.read_applied(
@@ -230,4 +243,5 @@ class Batches:
 
     def can_read_more(self) -> bool:
         """Return whether reading more of the subscription's events could give a waiting consumer work."""
+        # An event that may have crashed a former leader is *isolated*: nothing else may be in flight with it.
         return not self._delivery.blocked_by_isolation and not self.cursor.at_head and self._can_read()

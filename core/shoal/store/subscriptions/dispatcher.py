@@ -15,6 +15,10 @@ then waits until they are replicated, unless the subscription has *lazy* acks, w
 - In an `ordered` subscription, a parked event *blocks* its stream, whose later events are parked too.
 """
 
+# A consumer is *lost* if it seems to have crashed, as when it drops its last connection. If a broken request does not
+# prove that (`proves_exit`), for example because a node in between has closed it, the consumer is *in doubt*. It then
+# has a moment to return before it counts as lost.
+
 from __future__ import annotations
 
 import asyncio
@@ -94,6 +98,7 @@ class Dispatcher:
         self._begin(
             state, Delivery(state, term, maybe_poison_through=through, blocked=blocked, extended=extended)
         )
+        # In a cluster, the consumer that was active at the previous leader may come and claim its turn.
         self.delivery.consumers.may_be_claimed = resumed and context.leadership.has_others
 
     def _begin(self, state: SubscriptionState, delivery: Delivery) -> None:
@@ -108,6 +113,7 @@ class Dispatcher:
             on_written=self._on_written,
         )
         self._batches = Batches(self._context, self._wakeups, state, delivery, self.writer, self._wake)
+        # This is the highest position delivered so far. It serves only `_warn_if_overtaken`.
         self._delivered_through = 0
         self.activity.progress_ms = self._context.now_ms()
 
@@ -124,6 +130,7 @@ class Dispatcher:
         call = self._enter(consumer, former)
         call.busy_streams = frozenset(busy_streams)
         try:
+            # A *grant* records the events that one pull leases. With the key, a repeat of that pull can find them.
             self.delivery.consumers.grant(consumer).key = key
             if self.delivery.consumers.has_pulled(consumer, key):
                 return await self._repeat(call, key)
@@ -131,6 +138,8 @@ class Dispatcher:
                 self.delivery.consumers.remember_pull(consumer, key)
             return batch  # noqa: TRY300 - a cancellation concerns each of these steps
         except asyncio.CancelledError:
+            # The request broke while the consumer held no events. A client *hedges* a slow pull by sending another, and
+            # may cancel the first. So a pull that names a `former` consumer only puts its sender in doubt.
             if not call.left and not self.delivery.consumers.leased(consumer):
                 self._keep_alives.broke(consumer, proves_exit=not former)  # a client abandons hedged pulls
             raise
@@ -156,9 +165,11 @@ class Dispatcher:
         now_ms = self._context.now_ms()
         delivery = self.delivery
         self.activity.begin_call(delivery, now_ms)
+        # This consumer is new. It may be one in doubt that has restarted, so it must not wait for those.
         if not former:
             self._keep_alives.end_doubts(consumer)
         former = former if delivery.options.strategy == "single" else ""
+        # `recall` returns whether `former` has got its turn back.
         if delivery.consumers.recall(consumer, former, now_ms, self._keep_alives.open):
             self._wake()
             self._set_timer()
@@ -173,6 +184,7 @@ class Dispatcher:
         try:
             while not call.left:
                 credit = prefetch - self.delivery.consumers.leased(consumer)
+                # A consumer is *late* if it has let a lease expire, and has not responded since.
                 if credit > 0 and not self.delivery.consumers.is_late(consumer):
                     batch = await self._take(call, credit, None)
                     if batch:
@@ -322,6 +334,7 @@ class Dispatcher:
         delivery = self.delivery
         cursor = self._batches.cursor
         active = delivery.consumers.is_active(call.consumer, delivery.options)
+        # Without `listen`, the consumer can take no events now, so this call does not watch for new ones.
         if listen and active and self._batches.can_read_more():
             return True
         if listen and active:

@@ -1,5 +1,9 @@
 """What the owner must know about a store's subscriptions: parked events, long retries, stalls and losses."""
 
+# The four reports are independent: `find_parked`, `Retries`, `find_stall` and `RecentLosses`. A subscription is
+# *stalled* if two things have lasted for `STALLED_MS`. It is *silent*: a consumer is connected, but settles and extends
+# nothing. And an event is *due*: it is in flight, or waits neither for a retry's delay nor for an earlier event.
+
 from __future__ import annotations
 
 import asyncio
@@ -79,6 +83,7 @@ class Retries:
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
+        # This maps a subscription's name and an event's position to the monotonic time of the first failure.
         self._since_ms: dict[str, dict[int, int]] = {}
         for state in context.memory.subscriptions.values():
             self._note(state)
@@ -141,6 +146,8 @@ async def _has_overdue(context: StoreContext, dispatcher: Dispatcher, lag: Lag) 
     with suppress(TimeoutError, ShoalError):
         async with asyncio.timeout(READING_SECONDS):
             await lag.count(STALL_SEARCHES, STALL_SEARCHES * PAYLOAD_ROWS)
+            # In the first case, the next unsettled event is known to be at `settled_through + 1`, the dispatcher has
+            # not read that far (`scanned`), and no consumer is working on anything.
             if lag.knows_next and lag.settled_through >= delivery.scanned and not delivery.in_flight:
                 # No consumer has asked for this event, so only its age tells how long it has been due.
                 rows, _ = await context.read_applied(
@@ -149,7 +156,8 @@ async def _has_overdue(context: StoreContext, dispatcher: Dispatcher, lag: Lag) 
                 before_us = context.clock_state().reading.epoch_us - STALLED_MS * 1_000
                 if rows and rows[0][CLOCK_US] <= before_us:
                     return True
-    # The lag passes over loaded events that were deleted since.
+    # In the second case, the dispatcher has loaded a due event into its `window`. One at or before `settled_through`
+    # has been deleted since, and does not count unless it is a replay. `nothing_due_ms` is when none was last due.
     is_due = delivery.in_flight > 0 or any(
         each.replay or each.position > lag.settled_through for each in delivery.window.due()
     )
@@ -161,6 +169,7 @@ class RecentLosses:
 
     def __init__(self, context: StoreContext) -> None:
         self._context = context
+        # This is the next version of `$retention` to read.
         self._version = 0
         self._lock = asyncio.Lock()
         self._hours: dict[tuple[int, int], tuple[int, int]] = {}

@@ -5,6 +5,12 @@ from removing unsent events. An output reads its events without leases, so nothi
 unreachable.
 """
 
+# An output calls `prepare`, opens a `feed`, and repeats three steps: it gets a batch from `next`, sends it, and calls
+# `finish`. If `next` has nothing, it calls `wait`. While one batch is sent, the result of the previous one is
+# replicated (`_saving`), and the following one is read (`_reading`). At most one of each runs at a time.
+#
+# Reads within `copying()` check the events against their hashes, so that no altered event is passed on.
+
 from __future__ import annotations
 
 import asyncio
@@ -45,6 +51,7 @@ class OutputFeed:
         self._context = context
         self._state = state
         self._source = EventCursor(context, wakeups, compile_selector(state.definition), state.checkpoint)
+        # This is the last checkpoint that was submitted, which may not be replicated yet.
         self._checkpoint = state.checkpoint
         self._replays_wanted = True
         self._replaying: dict[int, int] = {}
@@ -117,7 +124,9 @@ class OutputFeed:
             for row in rows
             if (at := row[POSITION]) in refused
         ]
+        # Only a batch of replays has `attempts`. Those of its events that were accepted are no longer parked.
         unpark = [row[POSITION] for row in rows if row[POSITION] not in refused] if attempts else []
+        # `scanned` is the position up to which the cursor has returned every matching event. It excludes read-ahead.
         self._checkpoint = self._source.scanned
         context = self._context
         name = self._state.name

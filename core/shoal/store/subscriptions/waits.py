@@ -4,6 +4,11 @@ That is so when two things hold: each of those events is settled, and none of th
 settles an event, so the second needs a query of its own. Any member can wait, because both facts are replicated.
 """
 
+# For example, a caller waits for position 120, and the subscription's checkpoint is 100. If it selects none of the
+# events from 101 to 120, no ack will ever come. Its `Lag` therefore searches for the next selected event that is not
+# settled, and moves `settled_through` to just before it. `knows_next` says that it has found one. Only if that event is
+# at or before 120 does the call sleep until the subscription changes.
+
 from __future__ import annotations
 
 from collections.abc import Mapping
@@ -81,6 +86,8 @@ class Waits:
                         return False
                     await lag.search_next()
                     continue
+                # `check_parked` is set at the start, whenever events are parked, and while a replay is pending. So a
+                # parked event fails the call at once, even while others are unsettled.
                 if is_settled or waiter.check_parked:
                     waiter.check_parked = False
                     pending = await self._has_replays(name, created_us, position, lag.selector.stream_id)

@@ -13,6 +13,10 @@ these steps:
 A stream that cannot be imported is *refused*: its remaining events are left out, and those already appended stay.
 """
 
+# For example, retention has removed versions 0 to 99 of a stream, so its export has 100 to 150 and a snapshot at 120.
+# In an empty store, the events become versions 0 to 50, and the snapshot is saved at 20. Without the snapshot, the
+# stream would look whole but give a wrong aggregate, so it is refused unless its archives were imported first.
+
 from __future__ import annotations
 
 import asyncio
@@ -179,6 +183,11 @@ class Import:
         except StreamTombstoned as error:
             self._refuse(first, error.detail)
             return
+        # `stored_first` is the store's copy of `first`, as after an earlier import. There are three cases:
+        # 1. The store lacks the stream, or has it from `first` on with nothing removed (`begins_at` is None).
+        # 2. It has `first`, and has or had events before it.
+        # 3. It has the stream without `first`, so the file must continue where the store ends.
+        # `reason` says why the result would have a gap, or is None.
         stored_first = page and await self._find(stream_id, first.event_id)
         if page is None or (
             stored_first and page.begins_at is None and page.events[0].version == stored_first.version
@@ -188,6 +197,7 @@ class Import:
         elif stored_first:
             # The import may go ahead: the store already has the events before `first`, or a snapshot of them.
             reason = None
+            # The file's snapshot is taken only if the store numbers the events as the file does.
             if stored_first.version != first.version:
                 return
         else:
@@ -245,6 +255,7 @@ class Import:
             except EventIdReused as error:
                 events = await self._without_known(events, error)
             except EventDeleted as error:
+                # With `reuse_ids`, the append is tried once more, and then names that deletion.
                 if not self._reuse_ids or deletion is not None:
                     self._refuse(events[0], f"{error.detail} (--reuse-ids does that)")
                 deletion = error.reuse_ids
@@ -293,6 +304,7 @@ class Import:
         This comparison ignores timestamps, whereas the node's own duplicate check does not.
         """
         stream_id = events[0].stream_id
+        # The page begins at the stored event whose id the node has refused, or else at the first of `events`.
         anchor = await self._find(stream_id, error.event_id) or await self._find(
             stream_id, events[0].event_id
         )

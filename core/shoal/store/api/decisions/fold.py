@@ -1,5 +1,17 @@
 """Computes a program's state from all events of a stream or a query, and keeps its snapshots."""
 
+# For example, a program loads its class `Cart` from the stream "cart-7". `_load_stream` takes the first of these ways
+# that leads to the stream's end without a gap:
+#
+# 1. It continues from a snapshot that this very class has saved (`_own`).
+# 2. It applies all events from the first one on.
+# 3. If events were removed or lost, it continues from a snapshot that differs only in the class's defaults, or from one
+#    that the class's `upgrade` converts.
+# 4. With `allow_removed`, it applies the events that remain. Such a state is never saved.
+#
+# Each try calls `_begin`, which discards the state of the previous one. A later `catch_up` reads only the new events.
+# The state of a query has no snapshots, and advances by `position` instead of `version`.
+
 from __future__ import annotations
 
 import logging
@@ -62,6 +74,7 @@ class Calls:
     streams: Streams
     snapshots: Snapshots
     send: Run = lambda call: call
+    # This is no range of time. All calls share it, so that `one_history` notices a restore between them.
     span: Span = field(default_factory=Span)
 
     async def run(self, call: Coroutine[Any, Any, T]) -> T:
@@ -97,6 +110,7 @@ class Fold(Generic[S]):
         # The first snapshot is due at once, because retention may remove events that the state needs until there is
         # one. Such an early snapshot does not postpone the regular ones, on which a program may rely when it scavenges.
         regular = version if version + 1 >= SNAPSHOT_EVERY else NO_STREAM
+        # `_snapshot_due` is the version that the state must have reached for `save_if_due` to save it.
         self._snapshot_due = 0 if state is None else regular + SNAPSHOT_EVERY
         self._began_at = version
         """The version of the snapshot from which the state was loaded, or NO_STREAM."""
@@ -281,7 +295,8 @@ class Fold(Generic[S]):
         earlier = await run(snapshots.list(stream_id))
         if any(each.version > self._began_at and self._own(each) is not None for each in earlier):
             return  # Another call was faster.
-        # A version has room for one snapshot, and the state of a new stream has no version yet.
+        # The state cannot be saved at a version that has another kind's snapshot, or before it has any version. In both
+        # cases, reading the events that were just appended may bring it to a free version.
         taken = {NO_STREAM, *(each.version for each in earlier if kind_of(each) != self._kind)}
         if self.version in taken:
             await self._read_stream(stream_id)
