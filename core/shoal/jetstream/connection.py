@@ -135,13 +135,17 @@ class Connection:
         self.is_probe = is_guest
         """Whether this connection only looks for a log of the guests, so that its errors are not logged."""
         self.guests_have_log = False
+        # `_started` says that `open` has tried to connect, and `was_opened` that it has succeeded.
         self._started = self.was_opened = False
         self._refusals: dict[str, ConfigError] = {}
         """The permanent error of each server that has refused the first connection."""
         self._failure = "no response"
+        # These are the text and the monotonic time of the latest denied publish. NATS reports a denial only to
+        # `_on_error`, so `api` looks here when a request gets no response.
         self._denial = ""
         self._denied_s = 0.0
         self._denied_subscription: str | None = None
+        # These warnings are not repeated until the client has reconnected.
         self._logged: set[str] = set()
 
     async def open(self, name: str, patience_s: float) -> None:
@@ -230,8 +234,10 @@ class Connection:
                     raise ConfigError("nats.credentials_file", self._denial) from None
                 if self.names.inbox.lower() in (denied := self._denied_subscription or ""):
                     raise ConfigError("nats.credentials_file", denied) from None
-                # A server may pass requests on to one with JetStream, but a leaf node need not do so for guests.
-                # Their link may also be the last to return, so they get the whole time.
+                # "No responders" means that nothing serves the JetStream API at the moment. That is final in two cases:
+                # - The server has no JetStream, and neither a cluster nor a domain to which it could pass the request.
+                # - This is the guests' probe, and its time is up. A leaf node need not pass on the requests of guests,
+                #   but their link may also just be the last to return.
                 may_reach_jetstream = self.settings.domain or any(
                     map(self.client.greeting.get, ("jetstream", "cluster"))
                 )
@@ -272,9 +278,10 @@ class Connection:
                 self._denied_s = time.monotonic()
         elif refusal := _refusal(server, error, text):
             if not self.was_opened:
-                # Give up after a whole round. If guests may have the log, `connect` needs to know at once.
-                # Once a server refuses again, as many refusals suffice as servers are configured. Until then, the
-                # discovered servers count too.
+                # Raising here ends `open`. That happens once every server has refused, including those that the client
+                # has discovered. If a server refuses a second time, all have been tried, and it is enough that as many
+                # have refused as are configured. A refused optional key ends `open` at once, so that `connect` can try
+                # as a guest.
                 needed = self.settings.servers if server in self._refusals else self.client.servers
                 self._refusals[server] = refusal
                 is_unknown_key = self.client.key_is_optional and refusal.key == "nats.credentials_file"

@@ -3,6 +3,10 @@
 The *cache* is the node's own journal and databases. In JetStream mode, the original of the log is in NATS.
 """
 
+# For example, a node stops at entry 100, and the leader later purges the log up to entry 500. The node cannot replay
+# the entries in between. So it downloads a copy into a new generation (set of database files), checks that the copy
+# continues its own events, and only then switches to it.
+
 from __future__ import annotations
 
 import asyncio
@@ -75,8 +79,11 @@ async def prepare(
                     unusable.append(copy)
                     _log.warning("the copy %s cannot be used: %s", copy.folder, why)
                 else:
+                    # The data now comes from the present stream. Without this file, the driver records that stream's
+                    # creation time when it opens.
                     await asyncio.to_thread((config.data_dir / STREAM_FILE).unlink, missing_ok=True)
                     return unusable
+            # A node that has data opens even without a copy, and waits for one while it runs.
             if purged and not last_index:
                 raise NoCopy(
                     f"this node needs a copy of the databases, because the log begins at entry {log.first_seq}, "
@@ -110,6 +117,7 @@ class _Cache:
         opened = recover(config, self._dependencies, places, reserve)
         self._opened.callback(opened.journal.close)
         with closing(opened.engine) as engine:
+            # A store's key is its name and the index of the entry that created it.
             self._paths = {key: engine.file_of(*key) for key in engine.created.items()}
         self._journal = opened.journal
         self._old_stores = sorted(opened.engine.created.items())
@@ -153,12 +161,15 @@ class _Cache:
         if not self._paths:
             return
         histories = {history_id(each.configuration, "", 0) for each in (state, self._journal)}
+        # These are the downloaded and the local file of each store that both sides have.
         both = (
             (directory / name, self._paths[store.key])
             for directory, name, store in zip(directories, file_names(state), state.stores, strict=False)
             if store.key in self._paths
         )
         if (
+            # The copy is refused if its term is older than the node's, if both its stream and its history id differ
+            # from the node's, or if one of its stores does not continue the local one.
             state.term < self._journal.last_term
             or not (self._same_stream or len(histories) == 1)
             or not all(_continues(copied, cached, self._dependencies.vfs) for copied, cached in both)

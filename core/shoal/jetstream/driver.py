@@ -11,6 +11,10 @@ The driver stops for good in two cases that the node survives. It is `lost` if t
 that this node has. It calls `behind` if NATS has purged the next entry that this node needs.
 """
 
+# An entry's index is the sequence number of its first message in the stream. `_log.replay.sequence` is the last message
+# that was read, and `_log.replay.index` stays below it only while a large entry is incomplete. `_log.known` is how far
+# the stream is known to reach, so raising it makes the log fetch the missing messages.
+
 from __future__ import annotations
 
 import asyncio
@@ -132,6 +136,8 @@ class JetStreamDriver:
         self.own = resources.own
         self.configuration = resources.opened.journal.configuration
         self.peers: Peers = NoPeers()
+        # The node replaces these callbacks. `take` gets committed entries to apply, and `accepts` says whether the node
+        # has space for more. `changed` reports that the leader, the term or the configuration may have changed.
         self.take: Callable[[Sequence[Entry]], None] = lambda _: None
         self.accepts: Callable[[Sequence[Entry]], bool] = lambda _: True
         self.changed: Callable[[], None] = lambda: None
@@ -140,11 +146,14 @@ class JetStreamDriver:
         """Takes one step to compact the log, and returns whether there was anything to do."""
         self.lost = ""
         """Why the stream lacks or contradicts this node's entries. The driver has then stopped."""
+        # `hold` sets this text while another node has entries that NATS has lost.
         self._conflict = ""
         self._tail: Sequence[Entry] = ()
         """The end of the journal, for `has_returned`. It is set only if the stream was already lost at the start."""
-        # This estimates the stream's free space between two checks.
+        # This estimates the stream's free space between two checks. Ordinary entries leave a reserve free. Barriers and
+        # entries with `use_reserve` may take half of it, and the rest is for the record of a database copy.
         self._room = Room()
+        # A follower takes the log for full until this time, because the leader has sent `_FULL_RESPONSE`.
         self._leader_full_until_ms = 0
         self._connection = connection
         self._client = connection.client
@@ -534,6 +543,7 @@ class JetStreamDriver:
     async def _ask_leader(self, leader: str, *, confirmed: bool) -> int:
         try:
             subject = self._read_subject(leader)
+            # With `confirmed`, the leader must first store a message. Otherwise its lease is enough.
             request = b"confirmed" if confirmed else b"lease"
             response = await self._client.request(subject, request, timeout=READ_MS / 1_000)
             self._leader_full_until_ms = self._now_ms() + READ_MS if response.data == _FULL_RESPONSE else 0
@@ -613,6 +623,7 @@ class JetStreamDriver:
             case Publish():
                 self._tasks.start(self._publish(action))
             case Outcome(done, Proposed(index, term)):
+                # `done` is called by `dispatch` below, when the next action commits the entry.
                 self._proposals.add(index, term, done)
             case Outcome(done, error):
                 done(error)

@@ -5,6 +5,11 @@ intact stream too. A stream that was restored from an older state keeps its time
 message that it read, and raises LogLost if that message is missing or different.
 """
 
+# A `Replay` is the node's place in the stream: the `sequence` number and the random id of the last message that it has
+# read, and its term. `sequence` is 0 if it has read nothing. `compare_last` raises LogLost if it is given another
+# message than that one. After a restart the id is unknown, so `resume` also compares the journal's last entries with
+# their messages. `yields` says whether a message could have produced an entry.
+
 from __future__ import annotations
 
 import logging
@@ -59,6 +64,8 @@ class StreamWatch:
         self._created = created
         self._remember = remember
         self._now_ms = now_ms
+        # This is when the checks began to miss the node's entries. It is reset when a check finds them, and also when
+        # NATS does not respond, so that an outage does not count towards `MISSING_MS`.
         self._missing_since_ms: int | None = None
         self._wanted = 0
         """The entry that the node needed next at the previous check. If it still does, the node is stuck."""
@@ -183,6 +190,8 @@ class StreamWatch:
 
     async def _adopt(self, state: StreamState, replay: Replay) -> None:
         """Accept a changed creation time if the stream still has the last message that was read. Raises LogLost."""
+        # If the node's last message is gone, the stream may merely have been purged beyond it. That explanation is not
+        # accepted once the stream is marked as LOST.
         if replay.sequence:
             if (body := await self._message(replay.sequence)) is not None:
                 replay.compare_last(decode(body))
@@ -192,6 +201,7 @@ class StreamWatch:
                 raise LogLost(f"the stream {self._connection.names.stream} lacks entry {replay.sequence}")
             else:
                 raise LogLost(f"the stream {self._connection.names.stream} was recreated at {state.created}")
+        # Only `resume` removes the mark LOST, after it has compared the journal too.
         if self._created != LOST:
             await self._save(state.created)
 

@@ -5,6 +5,12 @@ entry, and it is compared with the terms of this node's log (`shoal.raft.entry_i
 the owner has dealt with it. The leader responds to it with a new history id, so that saved positions are refused.
 """
 
+# For example, a backup ends with entry 150 of term A. The node's disk is rolled back to entry 100, and the node writes
+# another entry 150 in term B. Terms have a random part, so A and B differ, which proves the fork.
+#
+# The comparison must still work after the journal has dropped these entries. So the node saves *bounds*: the (index,
+# term) of the committed entries on both sides of each change of term. They imply the terms in between.
+
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable
@@ -102,6 +108,7 @@ class Forks(Job):
         log = self._driver.core.log
         if (term := log.term_at(index)) is not None:
             return term
+        # The log still knows the term of the entry just before its first, so that entry serves as a further bound.
         first = (log.first_index - 1, log.term_at(log.first_index - 1) or 0)
         return term_between(sorted({*self._bounds, first}), index)
 
@@ -109,6 +116,7 @@ class Forks(Job):
 
     def has_forked(self, incarnation: bytes) -> bool:
         """Return whether this node, or a leader of its history, has proof against another node."""
+        # When a leader begins a new history, it lists the forked incarnations in the configuration as *retired*.
         return incarnation in self._proofs.members or is_retired(self._driver.configuration, incarnation)
 
     def note_members(self, incarnations: Iterable[bytes]) -> None:

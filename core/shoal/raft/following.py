@@ -1,5 +1,13 @@
 """The follower's side of log replication: it receives entries and acknowledges them (paper 5.3)."""
 
+# The leader's `Append` and `Behind` are both answered with an `Appended`, which has one of two forms:
+# - An acknowledgement has `matched`, the index up to which this log matches the leader's and is durable.
+# - A rejection has `matched` 0. `rejected` is the index that did not fit, and `hint` the last index at which the logs
+#   may agree. The leader tries again from there. `Behind` always gets this form.
+#
+# Both repeat the leader's latest `read_round`, by which the leader confirms its leadership for reads. New entries are
+# acknowledged by `saved`, once they are durable. A heartbeat is answered at once, even while the disk is busy.
+
 from __future__ import annotations
 
 from shoal.raft.errors import Forked, ProtocolViolation

@@ -8,6 +8,10 @@ A follower's request proves that the follower still accepts the leader. If these
 round is skipped (see docs/design/raft.md).
 """
 
+# In a request, `confirmed` means that the read *needs* this confirmation. Without it, the leader responds with its
+# commit index as soon as it knows that. In a result, the index -1 means that the read has failed. `leading` is the
+# leader's replication state, and is None on any other node.
+
 from __future__ import annotations
 
 from shoal.raft.membership import has_quorum
@@ -23,6 +27,8 @@ class Reads:
         self._state = state
         self._waiting: list[tuple[str, int]] = []
         """The reads that wait for the next heartbeat round or for the leader's first commit, as (member, read id)."""
+        # These reads wait until a quorum has responded to the round `_round_number`. They then get `_round_index`, the
+        # commit index at the start of that round. A later read cannot join, because the heartbeats were sent before it.
         self._round: list[tuple[str, int]] = []
         self._round_number = 0
         self._round_index = 0
@@ -30,6 +36,7 @@ class Reads:
         """The pending requests to the leader: maps each message id to (leader, read id, time sent)."""
         # Start at a random id, so that a response to a request from before a restart matches no new request.
         self._next_id = state.random.getrandbits(62)
+        # These are the results of this node's own reads. `RaftNode.ready` takes them for the driver.
         self.states: list[ReadState] = []
 
     def ask(self, read_id: int, leading: Replication | None, *, confirmed: bool) -> None:

@@ -1,5 +1,14 @@
 """The leader's side of log replication and commitment (paper 5.3, 5.4.2; thesis 4.2.2, 6.2)."""
 
+# The leader has a `Progress` for each other member. `matched` is the last entry known to be durable there, and
+# `next_index` the next one to send. A member is in one of three modes:
+# - PROBE: it is not known where the logs agree, so one message is sent at a time. `probing` is true while that message
+#   is in flight, or its entries are being read from the journal. `probe` enters this mode, and clears `probing`.
+# - REPLICATE: an acknowledgement has shown where the logs agree, so further entries are sent without waiting, up
+#   to a limit. A rejection or lost messages lead back to PROBE.
+# - BEHIND: the journal has dropped the entries that the member needs. It gets `Behind` in place of heartbeats, which
+#   tells it to fetch a Raft snapshot.
+
 from __future__ import annotations
 
 from collections import Counter

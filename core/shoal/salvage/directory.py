@@ -1,5 +1,9 @@
 """Finds out whose a damaged directory is and which stores it has, from its journal, catalogue and file names."""
 
+# Each source may be damaged or outdated, so they complete each other. Suppose that the catalogue has applied entry 90
+# (`catalog_index`) and lists only `main`, and that there is also a file `shop-95.db`. That name says that entry 95
+# created the store `shop`. So `shop` exists even if this entry is lost, unless a later one drops the store.
+
 from __future__ import annotations
 
 import re
@@ -191,6 +195,8 @@ class DamagedDirectory:
         after = 0 if self._listed is None else self.catalog_index
         # A file that the catalogue does not list was either dropped before its last commit, or created after that.
         later = [(name, index) for name, index in files if index > after]
+        # `created` maps each store to the entry that created it. It begins as of entry `after`, and follows the
+        # journal.
         created = dict(self._listed or {})
         self._levels = (
             {0: self.configuration.feature_level} if self.is_replaced else dict(self._levels_in_headers())
@@ -201,6 +207,7 @@ class DamagedDirectory:
         # This is the first unreadable entry that the catalogue's list does not reflect.
         lost = next((max(gap.start, after + 1) for gap in self.journal.missing if gap.stop > after + 1), None)
         for record in self.journal.entries():
+            # Each file counts as a creation at its own place in the log, so that only a later drop removes the store.
             while later and later[0][1] <= record.index:
                 created.update([later.pop(0)])
             if record.kind is Kind.CONFIGURATION:

@@ -14,6 +14,11 @@ event that was found, and `kept` has the events of the new store. A kept event w
 6. It records in `losses` what is lost or in doubt.
 """
 
+# `meta` is the file's meta table, or None if that cannot be trusted. It has the store's last `position`, and
+# `applied_index`, its last log entry. A stream's *head* is its row with its last and its first readable version. A
+# table or index is *whole* if no damage was noticed in it. `directory.covers(n)` says that the journal has every entry
+# after n.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
@@ -96,6 +101,8 @@ class Examination:
         documents = {row[:2]: row for row in rows_with_secrets(self._directory, self._store)}
         self._add_backups(chain)
         for table, row in chain[0].rows(self._store.name, *COPIED):
+            # The backup stands in for the file, so its rows get the best source, TREE. A document without its secrets
+            # gets BACKUP instead, so that a copy with the secrets wins.
             source = FoundIn.TREE
             if table == "snapshot" and has_secrets(row[0]):
                 # A backup leaves secrets out, but the file or the journal may have them.
@@ -142,13 +149,16 @@ class Examination:
         )
         # A backup that is ahead of the file gives only events, because the journal is replayed from the file's entry.
         replay_after = store.applied_index if store.meta else file_index
-        # So does one from before an earlier salvage, which may have moved the ends of streams.
+        # A backup from before an earlier salvage also gives only events, because that salvage may have moved the ends
+        # of streams. The remaining backups of this history are `earlier` states of the file, and are used in full.
         salvaged = max((each or {}).get(RECHAINED, 0) for each in (store.meta, self._directory.catalog))
         earlier = [each for each in backups if each.same_history and salvaged <= each.index <= replay_after]
         self._add_backups(earlier, [each for each in backups if each not in earlier])
         reached = Matcher(evidence, self.names).match(self._directory, store)
         newest = next(iter(earlier), None)
         meta = store.meta
+        # A backup is *current* if it is intact and has the file's very state, so that nothing in it was deleted since.
+        # If the journal has dropped entries after `file_index`, the file was newer than it claims.
         current = newest is not None and newest.whole and newest.index == file_index
         current &= not self._directory.precedes_journal(file_index)
         if newest is not None and (left_out := add_copied(evidence, newest, store.name, current=current)):
@@ -397,6 +407,8 @@ class Examination:
             if self.start.heads_known
             else self.evidence.execute("SELECT name FROM stream WHERE NOT certain")
         )
+        # These streams have readable versions, but no verified event whose hash would prove their name. `min` over the
+        # comparison is true only if every witness of the name is an index.
         only_indexed = self.evidence.execute(
             "SELECT name FROM stream s WHERE version >= visible_from AND NOT EXISTS "
             "(SELECT 1 FROM kept WHERE stream = s.id AND candidate NOT NULL AND verified) AND id > 0 AND name IN "

@@ -114,10 +114,14 @@ class Rebuilder:
                     0,
                     candidate.occurred_us,
                 )
+                # `hashed` gives the leading fields of a `Row`. The version comes from `kept` instead, because the
+                # placeholders in `$lost` may have been numbered again.
                 row = (name, version, *stored[2:])
                 own_id = bool(candidate.own_id)
                 reading_us = candidate.reading
                 epoch_us = candidate.epoch_us if verified else epoch_us
+            # `first` is the first version that gets a row. An earlier one was removed, but its id is remembered if its
+            # row was still in use in the damaged file, which is what the sources up to ORPHAN mean.
             if version >= first:
                 yield RowsAppended([row], [own_id], [(name, Head(last, visible_from))], reading_us)
             elif fields[0] is not None and candidate.source <= FoundIn.ORPHAN and not is_lost(row):
@@ -128,6 +132,8 @@ class Rebuilder:
         name, version, position, event_id, event_type = row[:5]
         head = queries.head(self._connection, name)
         if head is not None and head.deletion is not None and version >= head.deletion.known_from:
+            # A retry of a cut event counts as a duplicate, which needs its position and a digest of its content: the
+            # type, the fields from the data to the tags, and `occurred_us`. A deleted event keeps only its id.
             was_cut = version >= head.recreated_from
             stored = (
                 (position, stored_digest((event_type, *row[DATA:-2], row[-1]))) if was_cut else (None, None)
@@ -151,6 +157,7 @@ class Rebuilder:
             if head is not None and (head.tombstoned or version < head.recreated_from):
                 continue
             private = name.startswith(PRIVATE_PREFIX)
+            # A backup's copy of a private document is used only if no version of that document was written yet.
             if private and source == FoundIn.BACKUP and queries.snapshot_sizes(self._connection, name):
                 continue
             if self._insert("snapshot", values) and private and source == FoundIn.BACKUP:
@@ -175,6 +182,7 @@ class Rebuilder:
             "WHERE subscription.name = ? AND e.position = ? AND e.version >= s.visible_from"
         )
         for _, values in self._evidence.others("parked"):
+            # A row begins with the subscription and the position. Both must still exist.
             if values[1] <= end and self._execute(readable, values[:2]).fetchall():
                 self._insert("parked", values)
 
@@ -198,6 +206,7 @@ class Rebuilder:
     def _write_removed(self, end: int) -> None:
         """Write the ids and the last positions of removed events, and adjust the sizes of their streams."""
         for _, values in self._evidence.others("deleted_id"):
+            # A row begins with the stream, the id and the version. It is kept only if that version is still removed.
             sql = "SELECT 1 FROM deletion WHERE stream = ? AND version >= ?"
             if self._execute(sql, (values[0], values[2])).fetchall():
                 self._insert("deleted_id", values)
@@ -210,10 +219,13 @@ class Rebuilder:
                 "SELECT max(position) - 1 FROM (SELECT position FROM event UNION ALL SELECT ?) "
                 "WHERE position - 1 NOT IN (SELECT position FROM event)"
             )
+            # This is the highest position without an event, and so the latest that a removed event can have had.
             last = self._execute(sql, (end + 1,)).get
             named = self._evidence.execute("SELECT DISTINCT kind, name FROM claim WHERE kind != 'stream'")
             for kind, name in (("any", ""), *named):
                 self._insert("removed", (kind, name, last, row_digest((kind, name, last))))
+        # `stream_size` has the bytes of each `BLOCK` versions of a stream. Only readable events were written, so the
+        # block with the first of them is scaled up, by its number of versions over its number of readable ones.
         # The size of a block counts as spread over all its versions, including the removed ones.
         self._execute(
             "UPDATE stream_size SET bytes = bytes * (min(s.version + 1, (block + 1) * ?1) - block * ?1) "

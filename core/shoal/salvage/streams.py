@@ -35,6 +35,8 @@ from shoal.storage.tables.sizes_db import BLOCK
 
 _NEVER: Final = 2**62
 """A number beyond any real position, time or count."""
+# A copy's `source` says where it was found. Up to this value, it was in use in the damaged file. Higher values stand
+# for backups, free pages and the journal.
 _IN_USE: Final = int(FoundIn.ORPHAN)
 _PLACES: Final = "SELECT version FROM candidate c WHERE stream = ?1 AND version >= ?2 AND "
 _WITNESSES: Final = {
@@ -187,6 +189,7 @@ class Streams:
 
     def _least_head(self, number: int) -> tuple[int, int]:
         """Return the least version and first readable version that the stream's events and deletions allow."""
+        # The `version` of a deletion is the last one that it has removed.
         deleted = max((version for version, *_ in self._deletions(number)), default=-1)
         last = self._one(
             "SELECT version FROM kept WHERE stream = ? AND verified ORDER BY version DESC", number
@@ -335,6 +338,8 @@ class Streams:
             return
         first = self._first_trace(stream)
         whole_trees = sum(map(whole, ("event", "event_by_stream", "event_by_id")))
+        # The head lists events of which no trace is left, although two trees are whole. So the head is outdated, and
+        # these events were removed.
         has_vanished = first > stream.visible_from and whole_trees > 1
         may_await_removal = not whole("reclaim") or self._one(
             "SELECT 1 FROM reclaim WHERE stream = ?", stream.number
@@ -346,11 +351,14 @@ class Streams:
             # A soft delete would have left a record.
             stream.tombstoned = first == end and whole("deletion")
         seen, confirmed, denials = self._first_confirmed(stream)
+        # The versions below `safe_from` are withheld.
         denied = denials > 1
         if stream.certain:
             # Even a row that looks current may be outdated, so events that two readable trees deny are withheld.
+            # Without a denial, the stream is safe from its first trace, or from its start if no tree is whole.
             safe_from = confirmed if denied else first if whole_trees else stream.visible_from
         elif may_await_removal or not self._records_deletes(stream):
+            # The current head is lost, and a delete could have left the rows in place. So no row proves anything.
             safe_from = end
         else:
             # If the stream is not deleted forever, the table `deletion` can stand in for the second tree.

@@ -1,5 +1,12 @@
 """Exports the readable events that the new store lacks, and that nothing proves to be deleted."""
 
+# For example, an event's row survives, but the name of its stream is lost. It cannot go into the new store, so it goes
+# into a file that the owner can inspect and import, with a stream such as `unknown-stream-7`.
+#
+# The `add_` methods collect such events in the scratch table `unplaced`, and `write` exports that table. Copies count
+# as one event if they have the same position and `digest`, which covers the id and the data. The column `stream` is
+# NULL if the name is lost. `_deleted_before` returns MAX_VERSION for a stream that was deleted permanently.
+
 from __future__ import annotations
 
 import os
@@ -82,11 +89,14 @@ class Unplaced:
         for _, _, stream, event, epoch_us, reading_us in events:
             self._tick()
             if (
+                # The stream may lack events and has no tombstone, and neither the new store nor the export has this
+                # one.
                 (stream in lacking or report.lost_positions or report.unknown)
                 and self._deleted_before(stream) < MAX_VERSION
                 and self._view.stored_id(stream, event.event_id) is None
                 and not self._evidence.one(sql, row_digest((event.event_id, event.data)), stream)
             ):
+                # The journal has no positions or versions, so these events are numbered after the end of the store.
                 position += 1
                 leading = (stream, 0, position, event.event_id, event.event_type, epoch_us)
                 content = (event.data, event.content_type, event.metadata, event.metadata_type)

@@ -7,6 +7,11 @@ restart. The nodes of a cluster synchronise their token files (shoal.cluster.tok
 Each role includes the ones before it: `read` < `append` < `admin`.
 """
 
+# A member of a cluster keeps a `TokenRecord` beside the file, so that a *merge* with the cluster's tokens can tell what
+# has changed locally. `seen` has the ids that were seen in the file. So a token of the cluster that the file lacks was
+# revoked here if it is in `seen`, and is otherwise new. `unshared` has the ids whose creation or revocation has not
+# reached the cluster yet. `index` is the log entry that last changed the cluster's tokens, or 0 if none has.
+
 from __future__ import annotations
 
 import errno
@@ -146,6 +151,7 @@ class TokenFile:
     def __init__(self, data_dir: Path) -> None:
         self.path = data_dir / TOKENS_FILE
         self._of_secret = data_dir / SECRET_TOKENS_FILE
+        # This is the file's `_stamp` when `_tokens` was read. It has nothing to do with `TokenRecord.seen`.
         self._seen: tuple[int, int, int] | None = None
         self._tokens: tuple[Token, ...] = ()
 
@@ -311,6 +317,7 @@ class TokenFile:
             ):  # The cluster may have tokens that its owner took out of the secret.
                 detail = f"{self.path} is empty, so nobody gets in. {_MOUNT_ADVICE}"
                 raise ConfigError(TOKENS_FILE, detail) from error
+            # The file counts as wiped if it is empty, has only zero bytes, or has eight of them in a row.
             if stored is not None and (not stored.strip(b"\0") or bytes(8) in stored):
                 create = f"`shoal tokens create --role admin --data-dir {self.path.parent}`"
                 create += fitting("", service=" as root")

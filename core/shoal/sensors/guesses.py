@@ -12,6 +12,11 @@
 A field's *rank* orders it for display, lowest first. From `table.DIAGNOSTIC` on, it also marks a diagnostic.
 """
 
+# A `Known` is a row of the table: a rank, and perhaps a label and a unit. Without a label, the name itself is shown.
+# Well-known quantities rank first. Then come MEASUREMENT (unknown, but with a unit), NUMBER (any other number), SWITCH,
+# OTHER, MINOR, DIAGNOSTIC, OTHER_DIAGNOSTIC and ENVELOPE. Adding a little to a rank, as for `power_l1`, puts a field
+# just behind the one with the plain name.
+
 from __future__ import annotations
 
 import re
@@ -94,6 +99,7 @@ def hazard_named(name: str) -> table.Hazard | None:
 def _unit(key: str, field: LatestField, stream: Surroundings, components: tuple[str, ...]) -> str | None:
     if field.kind != "number":
         return None
+    # Tasmota sends a unit in a separate field, `name`, which applies to the fields in `keys`.
     for name, (keys, units) in table.TASMOTA_UNITS.items():
         if key in keys and name in stream.values:
             return units.get(str(stream.values[name]))
@@ -109,11 +115,13 @@ def _is_diagnostic(
         return False
     if str(field.value).lower() in {"online", "offline"}:
         return True
+    # The message reports on the device itself. Only the states of its relays are no diagnostics.
     if stream.topic.is_diagnostic or {"UptimeSec", "LoadAvg"} <= stream.values.keys():
         return not re.fullmatch(r"POWER\d*", field.field)
     if found.key == "voltage":  # that of the battery, unless the device is a meter
         names = stream.values.keys()
         return bool(names & {"battery", "battery_low"}) and not names & {"power", "current"}
+    # A Shelly's output also reports its own temperature, and what has switched it last.
     return found.key in {"tc", "tf", "source"} and any(map(_SHELLY_OUTPUT.fullmatch, components))
 
 

@@ -9,6 +9,11 @@ counts as silent. A field *rests* if it is quiet because nothing changes, like t
 *drifts* if it changes every day, like a temperature, so that a long pause means trouble.
 """
 
+# A `Topic` is what a stream's id says: the `publisher`, such as Tasmota, the `device`, and the `part` of the device
+# that the stream is about. `BARE` names the only field of a payload that is no JSON object. A description's `quantity`
+# is Home Assistant's device class or a well-known name. For a unit or a group, None leaves the choice to the next
+# source, whereas "" means that none is shown.
+
 from __future__ import annotations
 
 from collections import defaultdict
@@ -119,6 +124,7 @@ def heading(stream_id: str, said: StreamDescription, override: Override) -> Head
     endpoint = _endpoint(said)
     part = endpoint or part
     part = " ".join(part.lower().replace("_", " ").replace("/", " ").split())
+    # A stream with one described field is named after that field, if it is a bare value or no device is known.
     if [*said.fields] == [BARE] or (len(said.fields) == 1 and not device):
         (field,) = said.fields.values()
         part = field.label or part or (field.quantity or "").replace("_", " ")
@@ -211,6 +217,7 @@ def _with_silence(fields: list[ShownField], stream: LatestStream) -> list[ShownF
     )
     # What came with the last change of the main field rests with it, as a plug's meter does with its power.
     rest_us = next((each.epoch_us for each in fields[:1] if _rests(each)), None)
+    # If every field came with that last change, the diagnostics show no reports of their own.
     reports_health &= any(each.epoch_us != rest_us for each in fields)
     judged = []
     for each in fields:
@@ -221,6 +228,7 @@ def _with_silence(fields: list[ShownField], stream: LatestStream) -> list[ShownF
             rests or each.resting or each.value == 0
         )
         reports_daily = reports_health or drifts or is_live_voltage
+        # These are the longest normal pause, and the time from which the field counts as silent.
         after_us, at_us = silence(field, stream.epoch_us, reports_daily=reports_daily)
         judged.append(replace(field, silent_after_us=after_us, silent_at_us=at_us))
     return judged

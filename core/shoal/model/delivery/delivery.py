@@ -77,6 +77,7 @@ class Delivery:
         self._changes = UnreplicatedChanges(state.checkpoint, state.settled)
         self._ranges = LeasedRanges()
         self._checks = LeaseChecks(term, state.generation, self._window, self._changes)
+        # Despite its name, `_events` is not a collection. It changes the states of the items in `_window`.
         self._events = Transitions(self.options, self._window, self._changes, self.consumers)
         self._events.parked = ParkedStreams(blocked or {})
         self.release = self._events.release
@@ -97,6 +98,7 @@ class Delivery:
         """The last event whose lease expired, so that the caller can report it."""
         self._isolated: Item | None = None
         """The last event that was delivered alone. While it is leased, no other event is delivered."""
+        # This maps the position of each lease that a former leader issued, and that was extended, to its deadline.
         self._extended = dict(extended or {})
         # These items have cached their rows since the last `free_rows`.
         self._with_rows: list[Item] = []
@@ -225,6 +227,8 @@ class Delivery:
             or self._changes
             or self._changes.settling
             or self._ranges.size
+            # Only this object knows of a pending skip of parked events, of possible poison events that are still
+            # unread, and of the items that were delivered, are suspected or wait for a retry.
             or self._events.parked.skipping
             or (self._maybe_poison_left and self.scanned < self._maybe_poison_through)
             or any(item.taken or item.maybe_poison or item.state == WAITING for item in self._window)
@@ -347,12 +351,16 @@ class Delivery:
         options = self.options
         if (
             not 0 < len(rows) <= options.max_in_flight
+            # Earlier events must go first: those in the window, and those that a rescan may still find.
             or self._window
             or rows[0][POSITION] <= self._rescan_through
+            # The consumer must have acked its last range, have the work to itself, and have let no lease expire.
             or not self._ranges.is_open_to(consumer)
             or not self.consumers.is_active(consumer, options)
             or (options.strategy != "single" and self.consumers.count > 1)
             or self.consumers.grant(consumer).late
+            # No row may need the special cases of `offer`: it could be settled already, have failed, have an extended
+            # lease, be a possible poison event, or stand behind a parked event.
             or any((self._changes.early, self._changes.settled, self._failures, self._extended))
             or (self._maybe_poison_left and rows[0][POSITION] <= self._maybe_poison_through)
             or (options.ordered and any(self._events.parked.blocks(row[STREAM_ID]) for row in rows))
@@ -622,6 +630,7 @@ class Delivery:
         settlement = self._end_settlement(decided=True)
         self._ranges.confirm()
         self._events.remove_settled(settlement)
+        # The events in `before` have just left the window. Those that were parked for a replay must be loaded again.
         if any(each.replaying and each.position in settlement.before for each in settlement.park):
             self.replays_wanted = True
 

@@ -1,5 +1,9 @@
 """Tracks the parked events of each stream in an ordered subscription, and how many are being replayed."""
 
+# For example, event 5 of a stream is parked, and so is event 6 behind it. The stream's counts are (2, 0), and (2, 2)
+# once a replay has loaded both. A new event 7 then joins, which gives (3, 3). If 5 is acknowledged, they fall to (2,
+# 2). If it is parked again instead, the replay stops, and 6 and 7 are parked again too.
+
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
@@ -37,6 +41,7 @@ class ParkedStreams:
         """For each blocked stream, how many events are parked, and how many of those are being replayed."""
         self._first = {stream_id: each.first for stream_id, each in blocked.items()}
         """For each blocked stream, the lowest position that was parked since it became blocked."""
+        # These events have joined a replay, and already count as replayed. `replayed` must not count them again.
         self._joined: set[int] = set()
         self._stopped: set[str] = set()
         self.skipping: dict[int, str] = {}
@@ -84,6 +89,7 @@ class ParkedStreams:
 
     def revert(self, item: Item, *, was_parked: bool) -> None:
         """Undo the bookkeeping for parking or settling an event, after that change failed to replicate."""
+        # The first branch undoes `settled`, and the other two undo the two cases of `parked`.
         if not was_parked:
             if item.replay:
                 self._add(item, replaying=True)

@@ -31,9 +31,12 @@ class Settlement(msgspec.Struct, frozen=True):
     """
 
     checkpoint: int
+    # These are the newly settled positions beyond `checkpoint`.
     settled: list[int]
+    # These records of parked events are stored or replaced, and those at the positions in `unpark` are removed.
     park: list[Parked]
     unpark: list[int]
+    # These are pairs of a position and its number of failures.
     attempts: list[tuple[int, int]]
     before: dict[int, tuple[int, int]]
 
@@ -51,6 +54,8 @@ class UnreplicatedChanges:
         self.checkpoint = checkpoint
         self.settled = set(settled)
         self.early: set[int] = set()
+        # `Transitions` fills `park` and `attempts`, by position, and `begin` moves them into a batch. `park` also
+        # carries the failure counts of replayed events, which are still stored as parked.
         self.park: dict[int, Parked] = {}
         self.attempts: dict[int, int] = {}
         self._settled_order = sorted(self.settled)
@@ -94,6 +99,7 @@ class UnreplicatedChanges:
         self._pending[item.position] = (state, due_ms)
         self.attempts.pop(item.position, None)
         self.park.pop(item.position, None)
+        # The store has, or may have, a parked record of this event. It is removed unless the event is parked again.
         if item.replay or item.stored:
             self._unpark.add(item.position)
 

@@ -4,6 +4,12 @@ An event's state is mirrored in the ready queues, its consumer's leases, the win
 the changes to replicate. `Delivery` decides which transition happens, and each method here updates all of them.
 """
 
+# These fields of an `Item` decide between transitions:
+# - `failures` counts the failed deliveries. `attempt` is the number of the latest delivery, and is part of its lease.
+# - `pending_failure` is the reason for a failure that counts only if the event is delivered again.
+# - `replay` says that the event is stored as parked, and is being delivered again.
+# - `taken` says that this leader has leased it, and `queued` that it waits among the redeliveries.
+
 from __future__ import annotations
 
 from collections.abc import Iterable
@@ -126,6 +132,7 @@ class Transitions:
             if item.state == LEASED:
                 self._withdraw(item)
                 self.ready_queues.add_redelivery(item)
+                # A failure was recorded in advance, in case this event crashed the node. Take that back.
                 if item.maybe_poison:
                     self.record(item, item.failures, "is delivered again", replaying=True)
 
@@ -245,6 +252,9 @@ class Transitions:
         are stored as parked and marked for redelivery. They keep their leases and retry delays.
         """
         for item in list(self._window.through(through)):
+            # A ready event whose deliveries have all been counted as failures leaves the window, and is loaded again
+            # later. The exception is a redelivery that this leader has never leased. Such an event, like any other
+            # unsettled one, stays in the window and becomes a replay in place.
             if item.state == READY and item.attempt == item.failures and (item.taken or not item.queued):
                 self.park(item, OVERTAKEN, joins=True)
             elif item.state != SETTLING:

@@ -1,5 +1,9 @@
 """Detects which events of an append are already stored. This recognises retries, and implements `skip_known`."""
 
+# `stored` runs parallel to `writes`, and each of its lists to that write's events. An item describes the stored event
+# with the same id, or is None. For example, if A and B are stored, then appending [A, B] is a retry, and [B, C] is
+# refused. With `skip_known`, [B, C] stores only C.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
@@ -21,6 +25,7 @@ def duplicate_of(
     to the stream's version as users see it.
     """
     results: dict[str, Appended] = {}
+    # `fresh` becomes a write with only new events, and `known` one that is a retry. An append may not have both.
     fresh: Write | None = None
     known: tuple[Write, ProposedEvent] | None = None
     for write, found in zip(writes, stored, strict=True):
@@ -46,6 +51,7 @@ def duplicate_of(
 
 
 def _empty_result(write: Write, actual: int, position: int) -> Appended:
+    # A first version beyond the last one says that the write has no events.
     return Appended(write.stream_id, actual + 1, actual, position, duplicate=False)
 
 
@@ -55,6 +61,8 @@ def _original_result(write: Write, found: StoredIds, level: int) -> Appended:
     Raises EventIdReused if the events differ from the stored ones, or were not stored consecutively.
     """
     first = found[0]
+    # Both `exact` and `rounded` are digests of an event's content. `rounded` treats numbers as doubles, and decides at
+    # the earlier feature levels.
     exact = level >= DIGITS_COMPARED
     for offset, (event, stored) in enumerate(zip(write.events, found, strict=True)):
         if (

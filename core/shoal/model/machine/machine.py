@@ -4,6 +4,14 @@ Nothing here uses a clock, a file or randomness. The caller fetches the stored s
 `View`.
 """
 
+# A stream's `Head` has its last `version`, and `visible_from`, its first readable one. A *cut* removes the oldest
+# events by raising `visible_from`, and a delete raises it beyond `version`. The ids of removed events stay known, to
+# detect late retries, and `Head.deletion` says when they expire.
+#
+# Each command comes with two times from its log entry. `clock_us` is the leader's timestamp for ordering. It advances
+# `StoreState.epoch_us`, which never goes back. `reading_us` is the leader's best estimate of the real time, which may
+# go back, and says when the events happened.
+
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -271,6 +279,7 @@ def _correct(state: StoreState, command: CorrectTimes) -> Decision:
     before = state.corrections
     if command.new is not None:
         state.corrections = with_correction(before, command.new, state.position)
+    # `back` is the id of a correction to take back.
     if command.back is not None:
         state.corrections = without_correction(state.corrections, command.back)
     return _NOTHING if state.corrections == before else Decision(TimesCorrected(before), None)
@@ -529,6 +538,7 @@ def _cut(state: StoreState, view: View, command: CutStream, clock_us: int) -> De
 
 def _rolled_up(state: StoreState, command: CutStream, head: Head) -> RollUpsChanged | None:
     """Return the roll-ups that a cut stores. Raises RollUpsOutdated unless they are those that the policies demand."""
+    # The command brings its roll-ups along, and the policies may have changed since they were computed.
     demanded_ms = roll_up_ms_of(state.policies, state.roll_up_ms, command.stream_id)
     given_ms = command.roll_up_ms if isinstance(command, RollUpAndCut) else None
     if given_ms != demanded_ms and not isinstance(command, CutSkippingRollUps):

@@ -51,6 +51,8 @@ def _assigned(
     """
     yield from ((mark, None) for mark in earlier)
     last_us = earlier[-1].time_us if earlier else -math.inf
+    # For example, a meter reads 10 at 08:30 and 12 at exactly 09:00. It grew by 2 in the hour from 08:00, although the
+    # second reading lies in the next hour. `last_us` is the time of the last reading before the current run.
     for start_us, run in series.readings():
         for mark in run:
             adds_to_previous = mark.time_us == start_us and last_us >= _start_before(intervals, start_us)
@@ -63,6 +65,7 @@ def _assigned(
 
 def _closed_by(later: RunMark, intervals: Intervals, last_us: float) -> int | None:
     """Return the start of the range's last interval, if it includes `last_us` and `later` lies on its boundary."""
+    # `every` is set for intervals of the calendar. A span includes its end, so its boundary is at `until_us + 1`.
     if intervals.every is None or later.time_us != intervals.whole.until_us + 1:
         return None
     start_us, until_us = intervals.every.around(intervals.whole.until_us)
@@ -85,6 +88,7 @@ def may_begin_asleep(earlier: Series, later: Sequence[Series]) -> bool:
 
     A counter *sleeps* if it reads 0 for a while, and then continues where it was.
     """
+    # If the result is true, the caller searches further back, for the value that the counter had before the zeros.
     marks = without_blanks(chain(*earlier.runs.values()))
     following = (mark for each in later for run in each.runs.values() for mark in run if mark.value > 0)
     return all(may_sleep(marks[at]) for at in true_readings(marks)) and any(
@@ -100,7 +104,7 @@ def with_time_means(series: Series, intervals: Intervals, earlier: Run, later: R
     means = {}
     earlier = without_blanks(earlier)
     readings = series.readings()
-    # These are the indexes in `blanks_us` of the first blank after each run.
+    # The first blank after each run begins a gap in the series. `ends` has the indexes of these in `blanks_us`.
     ends = {bisect_left(blanks_us, run[-1].time_us) for _, run in [(0, earlier), *readings] if run}
     for start_us, run in readings:
         since_us, end_us = _window(series, intervals, start_us, run[0].time_us)

@@ -199,10 +199,13 @@ def _all_blanks(
 
 def _outer_blanks(blanks: _Blanks, cells: dict[int, Cell], interval_us: int) -> _Blanks:
     """Return the first blank before and after the readings of each interval. A field of text needs only one in all."""
+    # The key is an interval's start, and whether the blank precedes that interval's readings. A field without cells of
+    # numbers uses the start 0 throughout, and so keeps only its first blank.
     kept: dict[tuple[int, bool], tuple[int, int]] = {}
     for time_us, position in blanks:
         start_us = time_us - time_us % interval_us if cells else 0
         is_before = start_us not in cells or time_us < cells[start_us].first_us
+        # `last[:2]` is the time and position of the cell's last reading. Blanks between readings are in its run.
         if position != _NO_EVENT and (is_before or (time_us, position) > cells[start_us].last[:2]):
             kept.setdefault((start_us, is_before), (time_us, position))
     return [*kept.values()]
@@ -224,6 +227,8 @@ def _gaps(old: Cell | None, new: Cell, sieve: Sieve) -> tuple[Span, ...]:
         only = Sieve(periods=(period,))
         return cell is not None and only.touches(cell.first_us, cell.last.clock_us, 0, 0, cell.gaps)
 
+    # `may_hold` is true if the period overlaps the cell, and is not a known gap. The new readings were sifted, so the
+    # merged cell has a reading of the period only if `old` has one.
     return tuple(each for each in sieve.periods if may_hold(new, each) and not may_hold(old, each))
 
 
@@ -327,6 +332,8 @@ def _extended(old: Cell, run: Run, samples: Sequence[_Sample]) -> Run:
 
 def _needed(ranked: Sequence[tuple[Any, Shape]]) -> Extremes:
     """Keep each value whose event is the first in `ranked` to have some field, or the first to lack one."""
+    # A series with `min_field` or `max_field` needs the extreme among the events that have some other field, and among
+    # those that lack it. `ranked` begins with the most extreme value, so the first of each kind is enough.
     kept = [ranked[0]]
     # These are the fields that any, and that all, of the kept events have. `<=` tests for a subset.
     in_any = in_all = ranked[0][1]

@@ -96,6 +96,8 @@ def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool
         wakes = EDGE_READINGS - 1 + bisect_right(inner, 0)
         return joined(run_of(times_us[part], values[part]) for part in (slice(wakes), slice(wakes, None)))
     if len(values) > 2 * edge and (is_calm or not is_counter):
+        # `middle` sums up the steps from the reading at `edge - 1` to that at `-edge`. Each adds its duration times the
+        # value at its start. The open slices rely on `map`, which stops with its shortest argument.
         steps_us = [*map(sub, times_us[edge : 1 - edge], times_us[edge - 1 :])]
         if max(steps_us) <= HOLD_US:
             area = sum(map(mul, steps_us, values[edge - 1 :]))
@@ -138,6 +140,8 @@ def _with_blanks(run: Run, times_us: Sequence[int], values: Sequence[float]) -> 
     area = run[-1].area
     held_us = run[-1].held_us
     for before, after in pairwise(readings):
+        # The run has counted the value at `before` as holding until `after`. Subtract the time from the first blank in
+        # between.
         if after > before + 1:
             blank_us = max(0, min(times_us[after], times_us[before] + HOLD_US) - times_us[before + 1])
             area = area - values[before] * blank_us
@@ -267,6 +271,7 @@ def _is_certain(marks: Run, index: int) -> bool:
 
 def _reduced(marks: Run, start: int, stop: int) -> Run:
     """Return `marks[start:stop]` with at most one step that is summed up."""
+    # Find the outermost reading on each side that is certainly true. The marks outside these two stay single.
     ends = []
     for indexes in (range(start, stop)[:EDGE_READINGS], range(start, stop)[::-1][:EDGE_READINGS]):
         end = next((index for index in indexes if _is_certain(marks, index)), None)
@@ -288,6 +293,9 @@ def _middle(marks: Run) -> Run:
     """Sum up the steps between two true readings, except those out of and into a sleep that may reach beyond them."""
     if (marks[0].value and marks[-1].value) or max(mark.value for mark in marks) < SLEEPS_FROM:
         return (summed_up(marks),)
+    # The marks of a large counter begin or end with zeros, as in 0, 0, 5000, 5001, 5002, 0. Only a neighbouring run can
+    # show whether these are a sleep or a reset. So only the part from `first` to `last`, here from 5000 to 5002, is
+    # summed up, and the rise and the fall stay single steps.
     awake = [at for at in true_readings(marks) if marks[at].value or (at and not may_sleep(marks[at]))]
     first = awake[0] if awake and may_wake(marks[awake[0]]) else 0
     last = awake[-1] if awake and marks[awake[-1]].value >= SLEEPS_FROM else len(marks) - 1

@@ -12,6 +12,11 @@ interval to a *run*, which keeps only a few of them, its *marks*. The query's *s
 admin has ruled out.
 """
 
+# `Values` and `Blocks` are tuples of parallel columns, sorted by time. `Values` begins with the times, positions and
+# values of single readings. In `Blocks`, item i of each column summarises block i. A `Value` is one reading as (time,
+# position, number), so `[:2]` is its place in the order. A *blank* is a reading of NaN, from which on the field has no
+# value. In `rolled_up`, a bare `Value` is a blank.
+
 from __future__ import annotations
 
 import heapq
@@ -98,6 +103,7 @@ class Timeline:
         self._first_us: int | None = None
         self._ignored = 0
         periods = query.sieve.periods if query.sieve and query.sieve.leaves_gaps else ()
+        # The start of each ignored period acts as a blank, so that the previous value does not hold through it.
         self.ignored_from_us = sorted(each.since_us for each in periods if step.has(each.since_us))
         self.events_from_us: float = -math.inf
         """No event of the series is earlier. `series` sets this before it takes the first roll-up."""
@@ -245,6 +251,7 @@ class Timeline:
         for index in blocks.overlapping(span):
             first_us = blocks.first_us[index]
             last = Value(blocks.last_us[index], blocks.last_positions[index], None)
+            # A run of None makes `_count` load the block. That is needed if the block begins before the span.
             run = (*map(RunMark._make, blocks.runs[index]),) if first_us >= span.since_us else None
             # An `extra` of NaN was left out when the block was summarised, so its values must be read one by one.
             if run and self._query.increase and any(math.isnan(mark.extra or 0.0) for mark in run):
@@ -273,6 +280,7 @@ class Timeline:
             else:
                 waiting += zip(*part.load()[:3], strict=True)
                 waiting.sort()
+            # A tuple with only a time sorts before all readings of that time, so this counts the earlier ones.
             if ready := bisect_left(waiting, (next_us,)):
                 self._count_singly(waiting[:ready])
                 del waiting[:ready]

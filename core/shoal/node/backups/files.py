@@ -5,6 +5,11 @@ stops SQLite from truncating its write-ahead logs. The non-event data is therefo
 a slow receiver cannot prolong the transaction.
 """
 
+# The `Exporter` reads the databases in four steps. `begin` plans what to send, and makes the `manifest`. `events`
+# yields the events while appends continue. `hold` then pins one committed state, and `rest` yields all that remains of
+# that state. For an incremental backup, `before` has the previous backup's last log entry, and its last position
+# (`after`) in each store.
+
 from __future__ import annotations
 
 import asyncio
@@ -103,6 +108,7 @@ class Backups:
     ) -> AsyncGenerator[bytes, None]:
         node = self._node
         writer = BackupWriter()
+        # Known damage to events or snapshots rules out a full backup. An increment may not need the damaged part.
         if before is None and any(each.positions or each.snapshot for each in node.engine.damage):
             raise self._refusal()
         head = self._head(before)
@@ -175,6 +181,7 @@ def _require_continued(
             f"this node does not yet have everything that is in {before.base_name}: back up another node, or "
             "try again later"
         )
+    # A salvage at the entry `rechained_index` may have changed the hashes of the events that were backed up earlier.
     if before.index < rechained_index:
         raise InvalidRequest(
             f"the data was salvaged after {before.base_name} was made: make a full backup, without --after",
@@ -182,6 +189,8 @@ def _require_continued(
         )
     had = {store.key: store.after for store in before.stores}
     for store in manifest.stores:
+        # The exporter plans to start from 0 if the node has another event at the previous backup's last position. The
+        # second condition finds a backup that reaches beyond the end of the store.
         if store.after != had.get(store.key, 0) or store.after > heads.get(store.name, store.after):
             raise InvalidRequest(
                 f"the events of store {store.name} do not match those in {before.base_name}: make a full backup, "

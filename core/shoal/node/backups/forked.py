@@ -1,12 +1,20 @@
-"""Remembers the folders of backups that a fork has left behind, and where the node's own side of the fork begins.
+"""Remembers the folders of backups that a fork has left behind, and where the node's own side of the fork begins."""
 
-A disk goes back in time while its node is off, so the sides part at a start. No backup reaches the folder after that.
-The node therefore notes the positions of its stores at the first start after each backup.
-
-To find where the sides part, it takes the last noted start whose latest event and latest backup are both older than the
-folder's last backup. The folder has had every event up to that start's positions. If the clock is wrong, that still
-holds unless another directory got a backup in between.
-"""
+# For example, a card is imaged at position 100. The node runs on, and is backed up until position 150. Then the image
+# is put back, and the node stores other events from 101 on. The owner must learn that the backups have events which the
+# node lacks, and that the two sides agree up to 100.
+#
+# A *directory* of backups has a *folder* for each history. The program that fills it sends the node a `Cursor` with the
+# folder's last log entry: its history id, its index, and a `mark` that tells it from other entries with that index.
+# `NodeSource` detects the fork from that, and calls `report`. The *proof* is the history id and the folder's path,
+# which `Forks` keeps until the owner accepts the fork. This module keeps the details for the advice.
+#
+# A disk goes back in time only while its node is off, so the sides part at a start. The node therefore notes the
+# positions of its stores at the first start after each backup. `_shared` takes the last noted start whose latest event
+# and latest backup are both older than the folder's last backup.
+#
+# A wrong clock could make a later start look that old too. But a later start is noted only after another backup, and
+# the folder gets none after the fork. So the result can be wrong only if another directory got a backup in between.
 
 from __future__ import annotations
 
@@ -104,6 +112,8 @@ class ForkedBackups(Job):
         folder = await self._described(cursor, facts)
         state = self._state
         key = (folder.path, Cursor(cursor.history, cursor.index, cursor.mark))
+        # `ends_history` says that the node still uses the folder's history id. The id must then change, even if the
+        # folder was reported before.
         if key in state.reported and not ends_history:
             return
         earlier = [each for each in state.folders if each.path in self.forks.left_folders]
@@ -114,6 +124,7 @@ class ForkedBackups(Job):
             reported = (*state.reported, key)
             self._save(replace(state, folders=folders[-PROOFS_KEPT:], reported=reported[-PROOFS_KEPT:]))
             _log.error("%s", self._finding(self._folders()))
+        # The files are saved on the helper thread, so an empty job there waits for them.
         await run_job(self._node.helper, lambda: None)  # The files must be written before the history ends.
         await self.forks.settle()
 
@@ -140,6 +151,8 @@ class ForkedBackups(Job):
         for name, store in [] if shared else [*self._node.stores.items()]:
             with suppress(ShoalError):  # Damage has its own finding, and must not hide this one.
                 by_clock[name] = await _last_stored_before(store, facts.made_us)
+        # An ordinary cursor is of a history that this node has had. Otherwise the cursor names no entry, but carries
+        # the notice that the folder's history is a branch which this node was never on.
         is_own = ForkNotice.in_cursor(cursor) is None
         last_index = cursor.index if is_own else facts.last_index
         return LeftFolder(

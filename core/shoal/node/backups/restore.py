@@ -152,6 +152,8 @@ def import_backups(
         engine.replay(_records(rounds, progress), state.configuration.feature_level)
         engine.catalog.begin()
         head = backups[-1].head
+        # An origin is a history from which the data descends, with the last entry that it has of that history. The
+        # backup's own history now becomes one too.
         origins = with_origins(engine.catalog.meta, head.origins | {head.history: engine.applied_index})
         engine.catalog.put_meta(**origins, **{RESTORED_FROM: head.history})
         for store in () if replaces else engine.stores.values():
@@ -160,6 +162,7 @@ def import_backups(
             )
         engine.commit()
         replayed = committed_state(engine)
+    # The index is 0 if the new catalogue records no configuration. That of the last backup file then stays in force.
     if replayed.configuration_index:
         return replayed
     return msgspec.structs.replace(state, index=replayed.index, term=replayed.term, stores=replayed.stores)
@@ -213,6 +216,7 @@ def make_journal(
         journal.reset_to(state.index, state.term, state.configuration, state.configuration_index)
         own = Own(identity.node_id, identity.incarnation)
         random_bytes = dependencies.entropy(MARK_BYTES)
+        # A new configuration entry with random bytes changes the history id. Otherwise only Raft's term is saved.
         if new_history:
             write_sole_voter(journal, own, state.term, random_bytes)
         else:

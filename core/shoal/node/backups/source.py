@@ -1,5 +1,15 @@
 """Tells the keeper of a directory of backups what has changed. Only a fork makes it commit or write to the card."""
 
+# The *keeper* is the program that fills the directory, which has a folder for each history. It sends a `Cursor`, which
+# names a folder's last log entry, and gets one of these verdicts:
+# - "entries": the response has the entries that follow, if there are any.
+# - "gone": the journal no longer has them, so an incremental backup of the databases is needed.
+# - "successor": the node's data was restored, recovered or salvaged from that of the folder.
+# - "other": the folder is of a different store, or has entries that the node lacks.
+#
+# In place of an entry, a cursor may carry a `ForkNotice`, which says that the folder's history (`branch`) has forked
+# from another (`origin`).
+
 from __future__ import annotations
 
 import asyncio
@@ -71,11 +81,14 @@ class NodeSource:
         if fork := ForkNotice.in_cursor(cursor):
             # A sibling is a branch that this node has never been on.
             is_sibling = fork.branch not in (self._history(), *origins)
+            # The node was restored from one side of that fork. That is only noted, and this folder is not reported.
             if is_sibling and origins.get(fork.origin):
                 forked.note_forked_origin(fork.origin)
                 return False
             # A disk that went back twice has left two histories behind.
             return is_sibling and fork.origin == forked.forks.left_history
+        # An ordinary cursor counts if its history is known to have forked, the owner has not had a full report yet, and
+        # the node lacks the folder's last entry.
         has_forked = origins.get(cursor.history) == 0 or forked.is_forked_origin(cursor.history)
         is_news = folder.is_unreported or forked.lacks_details(cursor, folder)
         return has_forked and is_news and (await self._following(cursor)).verdict == "other"
@@ -124,6 +137,7 @@ class NodeSource:
         ):
             return Changes("other")
         if cursor.history == self._history():
+            # The journal need no longer keep these entries for the backups.
             self._journal.backed_up_index = cursor.index
         return await run_job(node.helper, partial(self._read, cursor, decider.applied_index))
 
@@ -131,6 +145,7 @@ class NodeSource:
         # Imported late, because LZ4 takes memory that most single nodes can save.
         from shoal.storage.backups.changes import changes_after
 
+        # On JetStream the journal is written late, so it must first catch up with the applied entries.
         self._node.engine.write_ahead()
         try:
             return changes_after(cursor, self._journal, self._tail, applied)

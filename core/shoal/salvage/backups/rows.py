@@ -76,7 +76,9 @@ class Backup:
 
     def __init__(self, file: Chunks, history: str | None, own: str = "") -> None:
         self.file = file
+        # `own` is the history of the folder in which the file was found, or "" for a file that the user has named.
         self.history = own or file.head.history
+        # These become the backup's last log entry and its feature level, if an intact chunk states them.
         self.index = 0
         self.level = LATEST_LEVEL
         self.whole = True
@@ -128,6 +130,7 @@ class Backup:
         """Yield the rows of some tables of a store, each with the name of its table."""
         for body, checked in self.file:
             if isinstance(body, Rows) and body.store == name and body.table in tables:
+                # A row of a table in `_SHAPES` only needs the right types. Any other row needs an intact chunk.
                 shape = _SHAPES.get(body.table)
                 yield from (
                     (body.table, row) for row in body.rows if (_fits(row, shape) if shape else checked)
@@ -153,6 +156,7 @@ class Backup:
             evidence.execute(
                 "INSERT OR IGNORE INTO theirs VALUES (?,?,?)", (table, number, head[0] if head else name)
             )
+        # `named` has the names that were settled for the damaged file. They fill in for those that the backup has lost.
         if self.same_history and not self.whole:
             evidence.execute("INSERT OR IGNORE INTO theirs SELECT * FROM named")
         for row in self.events(key):
@@ -166,6 +170,7 @@ class Backup:
 def chain_of(last: Backup, backups: Sequence[Backup]) -> list[Backup]:
     """Return `last` and the backups that it continues, or nothing if one of those is missing."""
     chain = [last]
+    # An increment names its base by that file's digest. `resembles` allows for slight damage to either value.
     while base := chain[-1].file.head.base:
         bases = [each for each in backups if each not in chain and resembles(base, each.file.digest)]
         if not bases:
@@ -228,6 +233,8 @@ def add_rows(
     """Add a backup's events up to position `through`, and its deletions too if that is MAX_VERSION."""
     for (position, _, version, _, *rest), stream, type_name in backup.named_events(evidence, key):
         number = names.id_of(stream or "")
+        # `through` is MAX_VERSION if the whole backup is an earlier state of the file. Any other backup may precede a
+        # salvage that has guessed positions, so its event is left out if the file contradicts its place.
         usable = position <= through and number is not None and type_name is not None
         if usable and (through == MAX_VERSION or not evidence.one(_DISPLACED, position, number, version)):
             evidence.add("event", FoundIn.BACKUP, (position, number, version, type_name, *rest))
@@ -265,6 +272,8 @@ def _may_be_missing(evidence: Evidence, table: str, row: Sequence[Any]) -> bool:
     key = tuple(row[: COPIED[table]])
     if table == "deleted_id":  # its keys have mixed types, and an id that is remembered too long does no harm
         return not evidence.is_whole(table)
+    # A gap is either one broken row, whose leading values are in `partial`, or the range of keys above `after` and up
+    # to `before`. A bound of None leaves that side open.
     return any(
         tuple(gap.partial[: len(key)]) == key
         if len(gap.partial) >= len(key)

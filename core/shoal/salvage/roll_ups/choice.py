@@ -9,6 +9,10 @@ For each stream, `_choose` finds the current life, rules out a later delete, and
 `_compare` then checks the rows against the record. Both return a `_Fate`, or None if there is nothing to report.
 """
 
+# For example, a stream was deleted after version 9, written again, and rolled up below version 50. Its head then has
+# `recreated_from` 10, which names its current life, and `visible_from` 50. The rows of life 0 are deleted data. Those
+# of life 10 are kept, unless they include an event from version 50 on, which would count twice.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
@@ -132,6 +136,8 @@ class RollUpChooser:
         """Whether a delete of the stream since `life` began can be ruled out."""
         first_kept = "SELECT 1 FROM kept WHERE stream = ? AND version = ? AND candidate NOT NULL"
         certain = self._one("SELECT certain FROM stream WHERE id = ?", number)
+        # `certain` says that the stream's current row was found. Without it, the first readable event must have been
+        # kept, because events that may have been deleted are withheld.
         if not certain and not self._one(first_kept, number, head.visible_from):
             return False
         if self._knows_life(number, head):
@@ -166,6 +172,9 @@ class RollUpChooser:
         indexed_count = self._one(f"SELECT count(*) FROM roll_up_key WHERE {_OF_LIFE}", number, life)
         if count < min((each[0] for each in recorded), default=indexed_count):
             return _Fate.MISSING
+        # No record matches, but no row is known to be missing. The rows are trusted only if the undamaged table and its
+        # index agree, no record contradicts them, and the lack of a record has a reason: either there are no rows, or
+        # the table of records is damaged.
         agrees_with_index = (
             from_tree
             and indexed_count == count

@@ -1,5 +1,9 @@
 """Adds the copies of roll-ups in backups and in the journal to the evidence about a store."""
 
+# A row's key is its stream, its *life* (the stream's first version after its last delete), its start and its interval.
+# The scratch table `roll_up_key` has the keys that the damaged file's index still lists. `rolled_up` has the number and
+# the checksum of the rows of each life. `shoal.salvage.roll_ups.choice` later picks among the copies.
+
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
@@ -36,6 +40,7 @@ def add_backed_up(
     none_removed = current or (meta is not None and meta.get(removals) == newest.meta(name).get(removals))
     # This maps the backup's stream ids to those in the damaged file.
     own = {row[0]: names.id_of(row[1]) for _, row in newest.rows(name, "stream")}
+    # The rows of a current backup are trusted like those of the file itself, whose source is TREE.
     source = FoundIn.TREE if current else FoundIn.BACKUP
     for table, (stream, *fields) in newest.rows(name, "rolled_up"):
         if (number := own.get(stream)) is not None:
@@ -61,6 +66,8 @@ def _rows_as_of(
         "CREATE TABLE wanted (stream, life, start_us, interval_us, "
         "PRIMARY KEY (stream, life, start_us, interval_us)) WITHOUT ROWID"
     )
+    # An increment has in `ROWS` only the rows that were written since its base. `KEPT` lists the keys of the others, as
+    # runs of evenly spaced keys. These are `wanted` until they are found in an earlier backup, newest first.
     for table, row in newest.rows(name, KEPT, ROWS):
         if table == ROWS:
             yield True, row

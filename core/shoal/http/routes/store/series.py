@@ -232,6 +232,7 @@ def _with_lost(found: SeriesPoints, lost: int) -> SeriesPoints:
 async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: bool) -> SeriesPoints:
     in_range = await call.store.scans.series(query, scope)
     preceding = await call.store.scans.preceding(query, scope) if previous else Series({}, 1, sampled=False)
+    # This is the last value before the range. Values sort by `clock_us`, which is the time of their event.
     last = max((each.last for each in preceding.points.values()), default=None)
     points = []
     for start_us, each in in_range.points.items():
@@ -240,6 +241,7 @@ async def _series(call: Call, query: SeriesQuery, scope: Scope, *, previous: boo
         )
         if len(points) % _TURN_POINTS == 0:
             await asyncio.sleep(0)
+    # A series is coarse, and has `roll_up_us`, if its roll-ups did not fit into the requested intervals.
     coarse = in_range if in_range.roll_up_us else preceding
     return SeriesPoints(
         points=points,
@@ -288,6 +290,8 @@ async def _series_of_streams(
 
     A damaged stream is named and left out, unless the page must be `whole`, or would have no series.
     """
+    # A page ends when `SEARCHED_STREAMS` streams were examined, when it has `limit` series, or before the series that
+    # would exceed `RESPONSE_POINTS`. `next_after` is then the stream after which the next page begins.
     search = StreamSearch(pattern=requested.stream_pattern, after=requested.after)
     names = await call.store.scans.stream_ids(search, scope, SEARCHED_STREAMS + 1)
     next_after = names[SEARCHED_STREAMS - 1] if len(names) > SEARCHED_STREAMS else None
@@ -373,10 +377,12 @@ async def _shared_span(
     times = [time for time in (query.since_us, query.until_us) if time is not None]
     for each in queries if len(times) < 2 else ():
         try:
+            # An outline is the same series with a single interval, which is enough to learn its first and last time.
             outline = await call.store.scans.series(each.outline(), scope)
         except DatabaseCorrupt as error:
             damaged[each.stream_id or ""] = error
         else:
+            # The range also covers the readings that an override has taken out, although they are in no point.
             if outline.ignored and outline.span:
                 times += outline.span
             # An outline has at most one point, so `limit` counts streams.
