@@ -1,8 +1,8 @@
 """Tracks the parked events of each stream in an ordered subscription, and how many are being replayed."""
 
 # For example, event 5 of a stream is parked, and so is event 6 behind it. The stream's counts are (2, 0), and (2, 2)
-# once a replay has loaded both. A new event 7 then joins, which gives (3, 3). If 5 is acknowledged, they fall to (2,
-# 2). If it is parked again instead, the replay stops, and 6 and 7 are parked again too.
+# once a replay has loaded both. A new event 7 then joins, which gives (3, 3). If 5 is acknowledged, they fall to
+# (2, 2). If it is parked again instead, the replay stops, and 6 and 7 are parked again too.
 
 from __future__ import annotations
 

@@ -124,8 +124,8 @@ class ForkedBackups(Job):
             reported = (*state.reported, key)
             self._save(replace(state, folders=folders[-PROOFS_KEPT:], reported=reported[-PROOFS_KEPT:]))
             _log.error("%s", self._finding(self._folders()))
-        # The files are saved on the helper thread, so an empty job there waits for them.
-        await run_job(self._node.helper, lambda: None)  # The files must be written before the history ends.
+        # The files must be written before the history ends. The helper thread saves them before it runs this empty job.
+        await run_job(self._node.helper, lambda: None)
         await self.forks.settle()
 
     async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named

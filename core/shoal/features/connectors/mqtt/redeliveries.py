@@ -56,8 +56,7 @@ class Redeliveries:
         self._last_id = next(reversed(self.recent), 0)
         self._doubtful: str | None = None
         """The digest of a resent message with id 1, for as long as equal messages follow it."""
-        # These count the new messages of the latest batches. The last is the current one, and `stored` counts as one
-        # too.
+        # These count the new messages of the latest batches. The last is the current one, and `stored` counts as one.
         self._batch_sizes = deque([len(stored), 0], maxlen=_BATCHES)
 
     def begin_batch(self, messages: Sequence[Message]) -> None:
