@@ -8,6 +8,10 @@
 
 `_headers` yields each line that could be the header, `_best` chooses one, and `_unit_rows` counts the units below it.
 A *value* is a number, a date or a time. A line is left out only on clear signs, because it could be data.
+
+`sample` holds the file's first lines, and `form` the user's options. A column that the user has named there, as with
+--time-column, is the best sign of the header. `NO_READING` matches what loggers write for a failed reading, such as NAN
+or error.
 """
 
 from __future__ import annotations
@@ -28,6 +32,7 @@ from shoal_host.event_files.times import zones_in
 
 FIRST_LINES: Final = 200
 """The number of lines at the start of a file that are searched for the header row."""
+# At most this many rows below the header can be rows of units.
 UNIT_ROWS: Final = 3
 
 _SEPARATORS: Final = {",": "commas", ";": "semicolons", "\t": "tabs"}
@@ -37,9 +42,13 @@ _MARK: Final = "\ufeff"
 """The byte-order mark, which appears in the middle of the input when files were concatenated."""
 VALUE: Final = re.compile(r"[-+\u2212]?[.,]?\d[\d.,eE+-]*$|\d+[-/.]\d+[-/.]\d|(.*\s)?\d\d?:\d\d")
 """Matches a number, a date or a time, as opposed to a column name or a unit."""
+# This matches a date (2026-01-10), a time of day (10:00) or a Unix time.
 TIME: Final = re.compile(r"\d+[-/.]\d+[-/.]\d|(.*\s)?\d\d?:\d\d|\d{10}")
+# These two match the name of a time column (Datum, measured_at), and its unit (epoch, yyyy-mm-dd).
 _TIME_NAME: Final = re.compile(r"time|date|zeit|datum|heure|hora|fecha|tijd|\bts\b|_at\b", re.IGNORECASE)
 _TIME_UNIT: Final = re.compile(r"local|iso|unix|epoch|(milli)?sec|yy|hh|jj", re.IGNORECASE)
+# This matches a cell in a row of units: anything in brackets, °C, m/s, common symbols, a logger's codes such as Avg, or
+# a time format such as hh:mm.
 _UNIT: Final = re.compile(
     r"[(\[].*[)\]]|[°º℃℉%‰\ufffd].{0,8}|[^\W\d]{1,4}/[^\W\d]{1,4}\^?[23]?|deg(rees?)? ?[CF]?|[CFK]|[hkM]?Pa|m?bar"
     r"|[mkM]?(V|A|W|Wh|Hz)|[mck]?m|[mk]?g|m?[slL]|min|h|pp[mb]|lu?x|dB[mA]?|mph|psi|rpm|RH|pH|[Vv]olts?|[Cc]elsius"
@@ -85,6 +94,7 @@ class Layout(NamedTuple):
 class _Header(NamedTuple):
     """A candidate for the header row, together with the rows below it."""
 
+    # This is the line's index in the sample, and so the number of lines above it.
     at: int
     separator: str
     names: list[str]
@@ -174,7 +184,8 @@ def find_layout(lines: Lines, form: TableOptions) -> Layout:
     units = _unit_rows(header, form)
     first_row = next(iter(header.below[units:]), [])
     second_row = next(iter(header.below[units + 1 :]), [])
-    # Without an empty cell or a missing time, dashes are a row in which no sensor gave a reading.
+    # A row of dashes belongs to the headings if it has an empty cell (`,-,-`), or if the next row has a time, which the
+    # dashes lack. Otherwise it is a row of data in which no sensor gave a reading.
     has_dashes = (
         not form.time_columns
         and header.fitting > units
@@ -263,7 +274,9 @@ def _headers(sample: list[str], form: TableOptions) -> Iterator[_Header]:
                 continue
             header = _Header(at, separator, names, list(rows))
             first_match = first_match or header
-            # The first line with the user's columns counts. So does a later one, if the first looks like a title.
+            # If the user has named columns, the first line that has them is a candidate. That line may be a title, as
+            # `Time,10:00` is above `Time,Temperature`. So a later line without values is a candidate too, if the first
+            # has values or does not fit the row below it.
             is_named = bool(form.literal_names) and (
                 first_match.at == at
                 or (not header.has_values and (first_match.has_values or not first_match.fitting))
@@ -321,7 +334,9 @@ def _may_lack_readings(header: _Header, above: list[list[str]]) -> bool:
     if not any(words):
         return False
     below = next(iter(header.below[_unit_rows(header, TableOptions()) :]), [])
-    # Another name above a value shows that the words are names too.
+    # In `Time,Error` above `10:00,3`, Error is a column's name. The proof is another cell, here Time, that does not
+    # stand for a failed reading and has a value below it. If earlier lines could be data (`above`), a mistake would
+    # drop them, so only the name of a time column above a time counts.
     return not any(
         name
         and not is_word
@@ -368,7 +383,8 @@ def _has_units(row: list[str], header: _Header, form: TableOptions) -> bool:
         return _has_units_beside_time(row, " ".join(row[at] for at in times), numbers, header.first_values)
     words = [row[at] for at in numbers or range(len(row)) if row[at]]
     others = [cell for at, cell in enumerate(row) if at not in numbers]
-    # A "-" occurs both in rows of units and in rows of data.
+    # Every word could be a failed reading. The row then has units only if the words are all "-", and there are other
+    # columns, all of them empty.
     if all(map(NO_READING.fullmatch, words)):
         return bool(others) and not any(others) and set(words) == {"-"}
     # One known unit is enough in columns that should hold numbers. Otherwise every word must be a unit.
@@ -378,7 +394,8 @@ def _has_units(row: list[str], header: _Header, form: TableOptions) -> bool:
 def _has_units_beside_time(row: list[str], time: str, numbers: set[int], values: list[str]) -> bool:
     """Return whether a table row lists the columns' units instead of data.
 
-    `time` is the text in the row's time columns, and may be empty.
+    `time` is the text in the row's time columns, and may be empty. `numbers` has the indexes of the number columns,
+    and `values` is the first row of data.
     """
     # Two digits are the sign of a real time, except in the name of a zone or a format, such as UTC+01:00 or ISO 8601.
     if VALUE.fullmatch(time.strip()) or re.search(

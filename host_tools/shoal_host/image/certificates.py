@@ -73,6 +73,7 @@ class _Identity(NamedTuple):
 
 def first_certificates(keys: dict[Role, EllipticCurvePrivateKey], *, development: bool) -> Certificates:
     """Return the certificates for a new set of root, intermediate and release keys."""
+    # There is no earlier root yet, so the root key gets an extra name that serves only as the first issuer.
     return _below_root(_identity(keys, "root", development=development), (), keys)
 
 
@@ -109,8 +110,11 @@ def describe_keyring(keyring: str) -> str:
 def _below_root(
     issuer: _Identity, chain: tuple[str, ...], keys: dict[Role, EllipticCurvePrivateKey]
 ) -> Certificates:
-    # Give the root certificate a new X.509 name. New firmware images trust only this name, so certificates issued under
-    # the old name are in effect revoked.
+    # `issuer` is the root under its old name, say R1, and `chain` links R1 to still older names. The root now gets the
+    # name R2. New images trust R2 and not R1, which revokes all that R1 has certified.
+    # The new intermediate is certified by R1, so that existing images accept it. New images accept it because it is in
+    # their keyring. If R2 certified it, `rotate_release` could not revoke its name later. R2 and `root_chain` become
+    # the `issuer` and the `chain` of the next call.
     root = _identity(keys, "root", development=_DEVELOPMENT in issuer.name)
     root_chain = (_certify(root, issuer), *chain)[:CHAIN_LENGTH]
     return Certificates(_certify(root, root), *_signers(issuer, chain, keys), root_chain)

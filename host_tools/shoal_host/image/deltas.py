@@ -1,4 +1,12 @@
-"""Caches the firmware versions most recently built or bundled on this computer, and makes deltas from them."""
+"""Caches the firmware versions most recently built or bundled on this computer, and makes deltas from them.
+
+A *delta* lets a board rebuild a bundle from the firmware that it runs, so that only the differences are sent. The
+*base* is that firmware: its boot file system followed by its root file system.
+
+A bundle consists of a *payload* with the new file systems, a hash tree over that, and a signature. The payload is cut
+into *segments*. Each is compressed against one *window* of the base, which is twice as large, so a board never needs
+the whole base in memory. `shoal.firmware.delta` defines the format, and applies it.
+"""
 
 from __future__ import annotations
 
@@ -37,6 +45,7 @@ def cache_delta_base(image: Path) -> None:
             (directory / name).write_bytes(read_extent(image, extent))
 
     with locked(_versions()):
+        # `compatible` names the kind of board, so each kind keeps its own latest versions.
         cached(_versions(), quote(manifest.release.compatible, safe=""), identity, fill, keep=KEPT_VERSIONS)
 
 
@@ -106,6 +115,8 @@ def _window_offset(base: bytes, segment: bytes, position: int) -> int:
     Data may have moved between the versions. This function therefore looks for samples of `segment` in `base`, and
     centres the compared part on the matches.
     """
+    # Each match gives one estimate of where the segment begins in `base`. Without any, assume that nothing has moved,
+    # and take `position`, the segment's offset in the payload.
     starts = []
     for at in range(0, len(segment), SEGMENT_BYTES // 8):
         sample = segment[at : at + _SAMPLE_BYTES]

@@ -1,4 +1,11 @@
-"""Decides, from a view of the cluster, what the inviter does next. The functions are pure."""
+"""Decides, from a view of the cluster, what the inviter does next. The functions are pure.
+
+The *inviter* is the running `shoal cluster invite`. It admits the node `name`, and with --replace removes the member
+`old`. The two names are equal if a new board takes over the name of a dead one.
+
+A *view* is a node's response to `GET /v1/cluster`. A new node first appears in its list `met`, which has the nodes that
+were discovered but are not members. Once added, it is a learner in `members`, and it votes when it has caught up.
+"""
 
 from __future__ import annotations
 
@@ -52,6 +59,8 @@ def check_invitation(view: View, name: str, old: str | None) -> None:
 def local_urls(store: str, noun: str, listed: dict[str, Any]) -> Iterator[str]:
     """Warn of each URL that belongs to one board, in an input, output or alarm as listed without its secrets."""
     name = listed["name"]
+    # `local_parts` gives "address" for a loopback address, and "file" for the path of a certificate file. Either may
+    # stop working when another board becomes the leader.
     for url in filter(None, (listed.get("url"), *listed.get("notify", ()), listed.get("heartbeat"))):
         for key in local_parts(url):
             how = f": see {command(store, noun, 'set', name, '--help')}" if key == "address" else ""
@@ -71,7 +80,8 @@ def next_step(view: View, name: str, key_hash: str, old: str | None, *, added: b
 
     The old member leaves last, so that a new board that never arrives costs the cluster nothing.
     """
-    # Whoever has a join token can get a certificate with this name too. Earlier releases do not report keys.
+    # Compare the key as well as the name, because whoever has a join token can get a certificate with this name too.
+    # Earlier releases do not report keys, so there the name must do.
     if any(met["id"] == name and met.get("key_hash", key_hash) == key_hash for met in view["met"]):
         return Next("add", f"adding {name} to the cluster")
     member = member_of(view, name)

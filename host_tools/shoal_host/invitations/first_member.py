@@ -1,4 +1,10 @@
-"""Turns a single node into a cluster of one, and keeps the settings for further members. All calls block."""
+"""Turns a single node into a cluster of one, and keeps the settings for further members. All calls block.
+
+`ca_dir` holds the cluster's certificate authority. It is usually the folder `shoal-ca` in the first board's data
+directory, or a copy of that on another machine. A node's own keys and settings as a member lie in the folder
+`MEMBER_DIR` of its data directory. `become_cluster` prepares that folder as a draft, so one rename makes the change,
+and another undoes it.
+"""
 
 from __future__ import annotations
 
@@ -35,7 +41,7 @@ from shoal_host.terminal.output import note
 
 def is_single(board: Board) -> bool:
     """Return whether the node still has to become a cluster. Raises ConfigError if it has no data."""
-    # This is called only for its error.
+    # `owner_of` reads the ids of the node and its cluster. Here it only raises the error for a directory without data.
     owner_of(board.data_dir)
     config = board.config()
     # A member that was set up by hand may have its mode only on its command line, so look at its files too.
@@ -92,17 +98,22 @@ def common_settings(board: Board | None, ca_dir: Path) -> tuple[dict[str, Any], 
 
     They are kept with the authority, so that a copy of it serves on a machine without a node.
     """
+    # On a member, take those of its settings that differ from the defaults. Elsewhere, take what an earlier call has
+    # saved in `ca_dir`.
     if board is not None and (config := board.config()).mode == "cluster":
         discovery = config.discovery
+        # A service's relative paths start at `DATA_DIR`, its working directory.
         if board.system is not None and discovery.secret_file is not None:
             discovery = msgspec.structs.replace(discovery, secret_file=DATA_DIR / discovery.secret_file)
         usual = _common(Config())
         settings = {key: value for key, value in _common(config).items() if value != usual[key]}
         secret = read_secret(discovery)
+        # Keep the board's own `ca_dir` up to date, but do not overwrite the settings in one that lies elsewhere.
         if ca_dir.is_relative_to(board.data_dir) or not (ca_dir / SETTINGS_FILE).exists():
             write_settings(ca_dir, settings, secret)
         return settings, secret
     if not (ca_dir / SETTINGS_FILE).exists():
+        # Nothing was saved, so the new node uses only the members' addresses, which the inviter adds as seeds.
         return {"discovery.methods": ["static"]}, b""
     try:
         settings = msgspec.json.decode((ca_dir / SETTINGS_FILE).read_bytes(), type=dict[str, Any])

@@ -3,6 +3,14 @@
 The oldest node goes first, so the founders disappear and members that joined later lead. On Raft, some nodes keep their
 whole journal and the others drop it early. The choice of the leader therefore decides whether a new node replays every
 past membership or receives a copy of the databases.
+
+For example, of the *founders* n1, n2 and n3, with which the run began, only n3 keeps its journal. Every second new node
+keeps its journal too, beginning with the first:
+
+1. n4 replaces n1, and gets the whole log from n3.
+2. n5 replaces n2, and gets the whole log from n4, a leader that joined later.
+3. n6 replaces n3, and gets the whole log from n4.
+4. n7 replaces n4, and gets a copy of the databases from n5, which has dropped the beginning of its journal.
 """
 
 from __future__ import annotations
@@ -43,8 +51,10 @@ class Replacer:
         self._authority = authority
         self._recorder = recorder
         self._log = log
+        # These are the nodes, oldest first. During a replacement, the list has neither the old node nor the new one.
         self._by_age = list(cluster.nodes)
         self._founders = set(cluster.nodes)
+        # This is the number of the current or latest replacement, counted from 1.
         self._count = 0
 
     async def write_past(self) -> None:
@@ -96,6 +106,7 @@ class Replacer:
         the first that can be added by a leader that joined later.
         """
         whole = self._successor_keeps_journal() or self._count == 2
+        # `max` returns the first node that matches. If none does, it returns the first of all, which is the newest.
         return max(reversed(self._by_age), key=lambda node: node.keeps_journal == whole)
 
     def _successor_keeps_journal(self) -> bool:
@@ -146,6 +157,7 @@ class Replacer:
     async def _add(self, node: LabNode) -> None:
         """Add a node. Until then, a member with its name may be the former one, which is listed but is dead."""
 
+        # `met` lists the discovered nodes that are not members. An `empty` one has no data.
         def is_discovered(view: View) -> bool:
             return any(met["id"] == node.node_id and met["empty"] for met in view["met"])
 

@@ -3,6 +3,16 @@
 The data directory may be a mount point, and may hold keys and settings, so it stays and its entries are replaced. The
 new data is built in `restoring` while the node runs. One atomic exchange then brings in databases that are marked as
 incomplete, so that no node starts until their journal has followed. The next restore finishes an interrupted one.
+
+These are the steps, with paths relative to the data directory:
+
+1. `Replacement` restores the backup to `restoring/db` and `restoring/journal`.
+2. The node is stopped. `Replacement.complete` adds its secrets, and the `sealed` ones from beside the backups.
+3. `_exchange` puts the new databases in `db`, and the former ones in `restoring/former/db`.
+4. `_finish` does the same for the journal, renames `restoring/former` to `before-restore-N`, and removes the mark.
+
+The mark is the text `_INCOMPLETE` in `db/CURRENT`, a file that normally names the generation of databases in use. From
+step 3 until the mark is gone, `restoring` may hold the only copy of the former data, and must not be deleted.
 """
 
 from __future__ import annotations
@@ -56,6 +66,7 @@ class ServiceRestore:
                     with self._stopped():
                         self._finish()
                 self._discard_new()
+                # `replaceable_node` returns the ids of the node and its cluster, which the new data keeps.
                 replacement = Replacement(
                     files, self._config, replaceable_node(self._config), self._new, progress
                 )
@@ -109,7 +120,9 @@ class ServiceRestore:
 
     def _finish(self) -> Path:
         """Do what is left after the exchange, and return the directory of the former data."""
+        # An interrupted run may have made some of these moves already, so each is made only if its source still exists.
         if (self._new / "journal").exists():
+            # The part "history" is all that belongs to the former events, such as their journal, but no tokens or keys.
             history = entries_of(self.data_dir, "history")
             set_aside((entry for entry in history if entry.name != "db"), self._former)
             move_durably(self._new / "journal", self.data_dir / "journal")

@@ -1,6 +1,10 @@
 """Checks, before any board is updated, that the user's program can still run on the new firmware.
 
 The firmware must keep the Python version, the interfaces and the overlay's files that the program needs.
+
+For example, `shoal app push` has installed a package that was compiled for Python 3.11, and the new firmware has 3.13.
+*Interfaces* are those of the pin header, such as 1-wire. The *overlay* is the files that `shoal image build --overlay`
+has added to an image.
 """
 
 from __future__ import annotations
@@ -33,8 +37,11 @@ def check_packages(changes: Iterable[tuple[DeviceStatus, Firmware, str | None]],
     """
     refused = []
     for status, firmware, named in changes:
+        # `selector` is the mechanism that chooses the slot to boot. U-Boot is taken as the sign of a Debian image.
         is_unnamed = firmware.feature_level <= _UNNAMED_LEVEL and status.system.release.selector == "u-boot"
         python = named or (_UNNAMED_PYTHON if is_unnamed else None)
+        # Skip a board that has no program, whose next Python is unknown or the same, or whose running firmware is still
+        # on trial.
         if status.app is None or python in {None, status.python} or update_of(status).phase == "trying":
             continue
         name = status.system.name
@@ -64,6 +71,7 @@ def overlay_warnings(
     for system in (status.system for status in boards):
         for bundle in (each for each in bundles if each.compatible == system.release.compatible):
             if dropped := dropped_files(system.release.overlay, bundle.overlay):
+                # An empty record means "no overlay" only if the bundle is new enough to have recorded one.
                 is_certain = bundle.overlay or bundle.firmware.feature_level >= _OVERLAY_LEVEL
                 verb = "would drop" if is_certain else "is too old to record its overlay, and may drop"
                 warnings.append(

@@ -1,4 +1,7 @@
-"""Updates or rolls back one board, while its cluster keeps a quorum."""
+"""Updates or rolls back one board, while its cluster keeps a quorum.
+
+`shoal_host.ota.board` explains the phases of an update. In the phase "trying", a new version runs but is not confirmed.
+"""
 
 from __future__ import annotations
 
@@ -50,10 +53,14 @@ class SingleUpdate:
             board, store_url = await self._find(cluster)
             require_suitable(board.status, bundle, force=force)
             update = update_of(board.status)
+            # The board already runs this bundle, as when an interrupted command is repeated, so only wait for the end
+            # of any trial. --force installs it again, except during the trial, when that would overwrite the version to
+            # fall back to.
             if update.running == bundle.firmware and (update.phase == "trying" or not force):
                 await board.until_confirmed(bundle.firmware, failure_count(board.status))
                 return board.status, 0
             check_interfaces([(board.status, bundle)], disable)
+            # Without a restart the user's program keeps running, so unsuitable packages cause only a warning.
             check_packages(
                 [(board.status, bundle.firmware, bundle.python)], ignore_app=self.ignore_app or not reboot
             )
@@ -80,6 +87,7 @@ class SingleUpdate:
             return board.status
 
     async def _find(self, cluster: ClusterClient) -> tuple[Board, str]:
+        """Return the board, and the URL at which its store responds when it works."""
         (url,) = cluster.urls
         client = cluster.device(url)
         status = await client.status()
@@ -91,8 +99,8 @@ class SingleUpdate:
         return Board(status, client, ignore_app=self.ignore_app), url
 
     async def _prepare_restart(self, board: Board, store_url: str) -> None:
-        # If the user's URL is the store's own and not the repair port, the store has responded, even if it is not
-        # ready.
+        # A restart can cost the cluster its quorum only if this board's store runs. It runs if it is ready, or if
+        # `_find` has reached it at the user's URL. `prepare_restart` checks the quorum and moves the leadership away.
         store_runs = board.status.system.store_ready or store_url == self.target.urls[0].rstrip("/")
         if store_runs and not self.allow_outage:
             async with open_cluster(replace(self.target, urls=(store_url,))) as cluster:

@@ -7,6 +7,9 @@ failed. During a long round, a *beat* tells the nodes that the backup is still a
 If the command repeats, it outlasts an unavailable node, and after its first success also other errors of the node or
 the disk. A disk that is not mounted looks like an empty directory, so a file in the user's home remembers which
 directories have had backups.
+
+`every_ms` is both the interval and a promise to the nodes, which report a backup that is overdue. With None (a single
+backup) or 0 (--last), only one round is made. None leaves an earlier promise as it is, and 0 withdraws it.
 """
 
 from __future__ import annotations
@@ -91,7 +94,9 @@ class HttpSource:
         self._params = params
 
     async def changes(self, cursor: Cursor, folder: FolderFacts = UNKNOWN_FOLDER) -> Changes:
-        """Return what follows `cursor`."""
+        """Return the changes after `cursor`, which names the last log entry that the directory holds."""
+        # `folder` describes the last backup, so that the node can report a fork. Its path is left out, because it means
+        # nothing on the node's machine.
         fields = msgspec.structs.asdict(cursor)
         try:
             return await self._changes(fields | msgspec.structs.asdict(folder) | {"path": ""})
@@ -104,7 +109,8 @@ class HttpSource:
             async with self._client.download("/v1/backup/changes", self._params | params) as pieces:
                 return msgspec.msgpack.decode(b"".join([each async for each in pieces]), type=Changes)
         except NotFound:
-            # An earlier release lacks this route. The verdict "gone" is also how `parts` recognises such a release.
+            # The verdict "gone" means that the node cannot supply the log entries, so the keeper asks for an increment
+            # instead. That also suits an earlier release, which lacks this route.
             return Changes("gone", damaged=bool(await reported_damage(self._client)))
         except msgspec.DecodeError as error:
             raise Unavailable("the answer is not that of a shoal node: check --url") from error
@@ -141,7 +147,7 @@ class _Rounds:
         self._has_worked = self._has_moved = False
         """Whether any round has brought the directory up to date, and whether data has moved since the last beat."""
         self._failure: str | None = None
-        """The error of the latest round, which is empty after a success."""
+        """None until the first round ends. Then the latest round's error message, or "" if it has succeeded."""
 
     async def run(self) -> None:
         beating = asyncio.create_task(self._beat())
@@ -171,11 +177,13 @@ class _Rounds:
 
     def _require_mounted(self) -> None:
         path = self._directory.path
+        # This runs before the directory is locked for writing. `LOCK` is a file that an earlier round has left there,
+        # and `MARKER` is one by which the owner marks a disk. An empty mount point has neither.
         if self._has_worked and not any((path / name).exists() for name in (LOCK, MARKER)):
             raise OSError(
                 f"{path} has lost its backups: mount its disk. For a new disk, start this command again"
             )
-        # `_failure` is None only until the first round ends.
+        # In the first round, a directory without folders of backups (`lines_in`) may be a new disk, so only warn.
         if self._failure is None and _key(path) in _remembered() and not lines_in(path):
             _warn(f"warning: {path} had backups, and now has none. Check that its disk is mounted")
 
@@ -195,7 +203,8 @@ class _Rounds:
         if is_first:
             await asyncio.to_thread(_remember, self._directory.path)
         if is_first and self._every_ms is not None:
-            await self._keeper.add()  # the store has just recorded what to expect
+            # The first report can change the store, which records the promised interval. Back up that change too.
+            await self._keeper.add()
 
     async def _ended(self, error: Exception | None, _failures: int) -> None:
         self._hide_bar()

@@ -1,4 +1,11 @@
-"""`shoal restore --url` and `--service`: replace the data of a node that keeps its identity, keys and tokens."""
+"""`shoal restore --url` and `--service`: replace the data of a node that keeps its identity, keys and tokens.
+
+A directory of backups has one folder for each history of the store. For example, a node writes to folder A, is
+restored, and then writes to folder B. A is an *origin* of B, and B is a *successor* of A.
+
+The backups themselves hold no tokens or passwords. A node with a backup key writes these *secrets* to encrypted files
+in its folder, which `versions_in` lists. A `Sealed` holds the key, and the files that the restore takes.
+"""
 
 from __future__ import annotations
 
@@ -37,11 +44,13 @@ def chosen_secrets(restored: Path, chosen: Path, key_file: Path | None) -> Seale
     if key_file is None:
         warn([f"{each} {unused}" for each in (chosen, restored) if versions_in(each)][:1])
         return None
-    # Each history has its own folder. That of `chosen` descends from the origins, and the successors descend from it.
+    # The successors' secrets are read too, because they show which tokens may have been revoked since.
     origins, successors = relatives_of(chosen)
     sealed = find_sealed(restored, chosen, [each.path for each in successors], read_key(key_file))
     if not sealed.files:
         warn([f"{chosen} has no secrets: only a node with SHOAL_BACKUP_KEY_FILE writes them, to backup_dir"])
+    # Each opened file names its own history, and those whose tokens it supersedes. Warn of every related folder that
+    # has secrets and is not among them.
     covered = {history for each in sealed.newest_first for history in each.histories}
     unread = "has secrets that cannot be opened, and its node may have revoked tokens or microcontrollers"
     for lines, what in ((origins, unused), (successors, unread)):
@@ -61,6 +70,8 @@ def onto_card(
     """Restore `files` onto the board at `target`. `later` is a folder with newer backups, if there is one."""
     members = _check(files, later)
     files = [*files, *(sealed.files if sealed else ())]
+    # The arguments are an id that makes a repeated request harmless, the size of each file, the SHA-256 of the upload,
+    # and the backup key. While the SHA-256 is None, the board only says whether it would refuse.
     request = StartRestore(
         secrets.token_hex(8), tuple(map(joined_size, files)), None, sealed.key if sealed else UNSET
     )

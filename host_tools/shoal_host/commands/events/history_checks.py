@@ -1,4 +1,14 @@
-"""Finds out whether old readings would harm a stream that has newer ones, or that has roll-ups of their time."""
+"""Finds out whether old readings would harm a stream that has newer ones, or that has roll-ups of their time.
+
+Suppose that last year's readings are imported into a stream that already has this year's. Two things can go wrong:
+
+- A retention limit on count or size removes what was stored first, and so this year's readings before last year's.
+  `ImportCheck.of_limits` warns of that before an import, and `disorder_warnings` before such a limit is set.
+- The stream may have had those readings before, and retention may have replaced them with roll-ups. If they are stored
+  again, a series counts them twice. `ImportCheck.of_roll_ups` warns of that.
+
+All checks look only at samples, and store nothing.
+"""
 
 from __future__ import annotations
 
@@ -98,6 +108,8 @@ class ImportCheck:
         """Warn if the import would store a row of a time that is rolled up."""
         if not (rows := [*self._early.rows(), *self._others.rows()]):
             return []
+        # The list of streams says whether this one has roll-ups. The id serves as a prefix, so the one stream that is
+        # listed may be another. Without roll-ups, no row is checked.
         listed = (await self._store.streams.list_page(self._stream_id, None, None, 1)).streams
         for row in (
             rows if any(each.has_roll_ups and each.stream_id == self._stream_id for each in listed) else ()
@@ -199,16 +211,18 @@ async def disorder_warnings(store: Store, policy: RetentionPolicy) -> list[str]:
 
 
 async def _is_disordered(store: Store, stream: StreamInfo, policy: RetentionPolicy) -> bool:
-    """Return whether an older event follows the stream's first one, or the last one that the limit removes now."""
+    """Return whether the limit would remove a reading while it keeps one that is over `JITTER_US` older."""
+    # This is the first version that `max_count` keeps. It is 0 if the count removes nothing yet, or is not limited.
     kept_from = max(0, stream.version + 1 - (policy.max_count or MAX_VERSION))
     with suppress(StreamNotFound, StreamTombstoned, DatabaseCorrupt):  # the plan reports damage
-        # A `start` of None reads the stream's first event.
+        # Two events stand for those that get removed: the stream's first one (a `start` of None), and the last one
+        # before `kept_from`. For each, look for a kept event with a higher version and an earlier time.
         for start in {None, kept_from - 1 if kept_from else None}:
             for event in await store.streams.read(stream.stream_id, start, 1):
                 until = timestamp(max(EARLIEST_US, event.clock_us - JITTER_US))
-                later = await store.streams.read(
+                kept_older = await store.streams.read(
                     stream.stream_id, max(kept_from, event.version + 1), 1, until=until
                 )
-                if any(not each.lost for each in later):
+                if any(not each.lost for each in kept_older):
                     return True
     return False

@@ -1,4 +1,12 @@
-"""`shoal snapshot`: saves, shows and deletes the snapshots of a stream."""
+"""`shoal snapshot`: saves, shows and deletes the snapshots of a stream.
+
+A snapshot holds either the stream's *aggregate* (also called its *fold*), which is what `shoal aggregate` computes, or
+a program's own state in any shape. `save` must neither put an aggregate where a program expects its own state, nor
+start a fold from such a state.
+
+A snapshot may name its *kind* in its metadata, as `save` does for an aggregate. If it names none, `_is_fold` folds the
+events again and compares. If events are missing, that may give no answer, and the snapshot is then *doubtful*.
+"""
 
 from __future__ import annotations
 
@@ -86,6 +94,7 @@ def save(
         if data is not None and version is not None:
             with suppress(NotFound):
                 there = await store.snapshots.load_at(stream_id, version)
+                # DATA may replace an aggregate or a snapshot without a kind. Any other kind needs --force.
                 if not force and not serves_aggregate(there):
                     raise _of_a_program(there)
             state = msgspec.Raw(data.encode())  # unparsed, so that numbers keep all their digits
@@ -93,7 +102,9 @@ def save(
             return version
         doubtful = [] if force else await _check_earlier(store, stream_id, version)
         folded = await store.aggregate(stream_id, at=version, finalize=False, exact=True)
-        if folded.version not in doubtful:  # Otherwise the fold is that snapshot's own state.
+        # At the version of a doubtful snapshot, the fold merely repeats that snapshot. Saving it would label as an
+        # aggregate what may be a program's state.
+        if folded.version not in doubtful:
             await store.snapshots.save(stream_id, folded.version, folded.state, {KIND: AGGREGATE})
             if doubtful:
                 note(
@@ -116,7 +127,8 @@ async def _check_earlier(store: Store, stream_id: str, version: int | None) -> l
     saved = [each for each in await store.snapshots.list(stream_id) if each.version <= last]
     before = [each for each in saved if version is None or each.version <= version]
     doubtful = []
-    # Two snapshots matter, which may be the same: the latest of all, and the latest up to `version`.
+    # Two snapshots matter, which may be the same. A program loads the latest of all, and the fold starts from the
+    # latest up to `version`.
     for each in dict.fromkeys(saved[-1:] + before[-1:]):
         kind = kind_of(each)
         is_fold = await _is_fold(store, each) if kind is None else kind == AGGREGATE
@@ -149,8 +161,11 @@ async def _is_fold(store: Store, saved: Snapshot) -> bool | None:
         start = page.next
     if is_whole:
         return state == finalize(folded)
-    # Events are missing, so the snapshot can only be ruled out. An aggregate has every field of the remaining events,
-    # with the same value unless it is a sum. A snapshot that fits this and has no metadata may be one.
+    # `folded` covers only the events after the last missing one, so it cannot prove that the snapshot is an aggregate.
+    # The snapshot may be one (None) if all of these hold:
+    # - It has every field of `folded`.
+    # - It agrees on the `fixed` fields. These are the ones that are not sums, so earlier events do not affect them.
+    # - It has no metadata.
     fixed = finalize({name: value for name, value in folded.items() if not isinstance(read_tag(value), Sum)})
     return None if folded.keys() <= state.keys() and state | fixed == state and not saved.metadata else False
 

@@ -1,4 +1,14 @@
-"""Looks at a file before `shoal append` stores any of it, because a stored row cannot be taken back."""
+"""Looks at a file before `shoal append` stores any of it, because a stored row cannot be taken back.
+
+For example, a file is imported a second time with another --time-zone. Its rows then get other event ids, so the node
+would store them again. `repeat_warnings` looks for such *repeats* in each stream:
+
+1. `_sample` reads some pages of the stored events.
+2. `_compare` passes the file's rows to `Repeats`, which finds those that resemble a stored event.
+3. `_first_new` asks the node whether it would really store such a row.
+
+On their way, the rows also pass an `ImportCheck`, which warns of conflicts with retention limits and roll-ups.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +124,8 @@ def repeat_warnings(
                 )
                 if not (first := list(islice(rows, RUN_ROWS))):
                     continue
-                # A file for many streams has the same history in all of them, so the later ones need fewer pages.
+                # `spread` is the number of short pages: `SPREAD_PAGES` divided by the stream's number, rounded up. The
+                # streams of one file were probably imported together, so the later ones need fewer pages.
                 spread = -(-SPREAD_PAGES // number)
                 pages = runner.run(_sample(store.streams, stream_id, first[0].event, spread))
                 times = [event.clock_us for page in pages for event in page if not event.lost]
@@ -127,7 +138,9 @@ def repeat_warnings(
                     if repeat := runner.run(_first_new(store, repeats.found())):
                         return [*warnings, _described(repeat)], True
                 else:
-                    with suppress(InvalidRequest):  # in a new stream, the first rows show the file's order
+                    # The stream has no events, or the import does not deduplicate. The rows are read only so that
+                    # `history` sees them. For a new stream, the first rows are enough to show the file's order.
+                    with suppress(InvalidRequest):
                         for _ in islice(watched, None if pages else ORDER_ROWS):
                             work.advance(1)
                 warnings = warnings or runner.run(history.of_limits())
@@ -157,6 +170,7 @@ async def _sample(streams: Streams, stream_id: str, first: NewEvent, spread: int
     pages = [head]
     if head.next is not None:
         pages.append(await streams.read_page(stream_id, None, SAMPLE_EVENTS, "backward"))
+        # These are the versions between the first page and the last, with a small overlap into the first.
         between = range(head.next - RUN_ROWS, head.version + 1 - SAMPLE_EVENTS)
         # The pages of a shorter stream overlap, so that each run of rows lies whole in one of them.
         # The step is the length of `between` divided by `spread` and rounded up, but at least `RUN_ROWS`.
@@ -194,6 +208,8 @@ def _compare(
             if repeats.follow(row):
                 # A stored event has this row's values. The import recognises the row by either of two ids: the one from
                 # `with_chained_ids`, or in a table with times the one from `RowIds`.
+                # `misread` is the row with the wrong time that an older release gave it. If it is set, it carries the
+                # chained id.
                 chained_id = (row.misread or row.event).event_id
                 event = row_ids.with_id(row.event) if are_timed else row.event
                 repeats.compare(row._replace(event=event), (chained_id, event.event_id))

@@ -6,6 +6,10 @@ of the JSON object, so `isinstance(answer, dict)` means that it succeeded.
 
 Several answers may show the same problem. `find_problems` takes the cluster's findings first, then what the nodes'
 health adds to them (`_of_nodes`), and then those of the chosen store (`_of_store`).
+
+A `Finding` has a stable `kind`, such as `disk-low`, the text `what`, and a `remedy`. Its `cause` names the underlying
+problem, which findings with different texts may share. A retention *plan* is the node's answer about one policy.
+`in_health` and `in_plan` extract the findings from the answers of any release.
 """
 
 from __future__ import annotations
@@ -56,7 +60,8 @@ def find_problems(survey: Survey) -> list[Finding]:
     ]
     found = [*of_cluster, *unencrypted, *_of_nodes(survey, reported, of_cluster), *skew, *_of_upgrade(survey)]
     found += _of_store(survey, [each for findings in reported.values() for each in findings])
-    # Otherwise the cluster's error, or a node that is still joining, explains why requests fail.
+    # Failed requests are a problem of their own only in a working cluster. They are to be expected if the cluster
+    # accepts no writes, or if the node is still joining and so lists no members.
     if accepts_writes(of_cluster) and best_view(reported_views(survey.responses))["members"]:
         found += _failures(survey)
     return by_severity({str(each): each for each in found}.values())
@@ -134,6 +139,7 @@ def _failures(survey: Survey) -> Iterator[Finding]:
 
 def _is_of_store(finding: Finding) -> bool:
     """Return whether a finding is shown only for --store."""
+    # The kinds in `IN_PROBLEMS`, such as a failing connector, count as problems of the node whatever their store is.
     return "store" in finding.data and finding.kind not in IN_PROBLEMS
 
 
@@ -142,7 +148,8 @@ def _of_nodes(
 ) -> Iterator[Finding]:
     """Yield the nodes' findings that are not `known` of the cluster. In a cluster, each names its nodes."""
     full_nodes = {each.subject for each in known if each.kind == "disk-full"}
-    # The views of all nodes say more about the cluster than that of one.
+    # A node's health also has findings about the cluster. Leave those kinds out, because `known` was worked out from
+    # the views of all nodes.
     covered = cluster_findings.KINDS | {each.kind for each in known}
     # This maps the text of a finding to the finding, and to the nodes that report it.
     reporters: dict[str, tuple[Finding, list[str]]] = {}
@@ -150,7 +157,7 @@ def _of_nodes(
         for each in findings:
             if each.kind in covered or _is_of_store(each) or (each.kind == "disk-low" and name in full_nodes):
                 continue
-            # On JetStream, the cluster's status quotes the error of NATS.
+            # Skip a text that a known remedy already quotes, as the cluster's status does with an error of NATS.
             if not any(each.what in other.remedy for other in known):
                 reporters.setdefault(str(each), (each, []))[1].append(name)
     is_alone = len(best_view(reported_views(survey.responses))["members"]) <= 1 and len(survey.health) == 1
@@ -162,9 +169,11 @@ def _of_nodes(
 
 
 def _of_store(survey: Survey, reported: Sequence[Finding]) -> Iterator[Finding]:
-    """Yield the findings of --store. Retention plans are newer than what the leader remembers, and replace that."""
+    """Yield the findings of --store. `reported` has the findings in the health of all nodes."""
     store = survey.store
     retention = survey.parts["retention"]
+    # The plans were made for this command, so they are newer than the findings about retention in the leader's health.
+    # They replace those, unless some plans took too long and are missing.
     has_plans = isinstance(retention, dict) and retention["complete"]
     from_health = [each for each in reported if not (has_plans and each.kind.startswith("retention-"))]
     yield from (each for each in from_health if _is_of_store(each) and each.data["store"] == store)
@@ -174,7 +183,9 @@ def _of_store(survey: Survey, reported: Sequence[Finding]) -> Iterator[Finding]:
     # Without the leader's own findings, work them out from the lists.
     if not (isinstance(leader_health, dict) and "findings" in leader_health):
         derived = one_per_cause([*derived, *_in_lists(survey)])
+        # `in_cluster` adds advice about URLs, such as localhost, that mean something else on each member.
         derived = [*map(in_cluster, derived)] if len(survey.asked["members"]) > 1 else derived
+    # Yield a derived finding only if the health has neither its text nor its cause, and only one for each cause.
     covered = {key for each in from_health for key in (each.what, each.cause)}
     for each in derived:
         if covered.isdisjoint((each.what, each.cause)):
