@@ -26,8 +26,8 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
     - `committed` is the latest configuration that the node knows to be committed, and `committed_index` is its index.
     - `latest` is the configuration in force. It may still be discarded.
     - `leads_in` is the term in which the node is the leader, or 0.
-    - `mark` is the index and term of the last entry that it knows to be committed. `proofs` has the incarnations
-      and the history id that it knows to have forked from it (see `shoal.node.forks`). Earlier releases send neither.
+    - `mark` is the index and term of the last entry that the node knows to be committed.
+    - `proofs` names what the node knows to have forked from its log. Earlier releases send neither of these two.
     """
 
     last_term: _Number
@@ -37,6 +37,8 @@ class Announcement(msgspec.Struct, frozen=True, array_like=True):
     latest: Configuration
     leads_in: _Number
     mark: tuple[_Number, _Number] | None = None
+    # A proof is the incarnation of a member whose committed entries differ from the sender's, or the history id of
+    # backups that differ. A receiver that finds its own incarnation here learns of the fork. See `shoal.node.forks`.
     proofs: tuple[bytes, ...] = ()
 
     @property

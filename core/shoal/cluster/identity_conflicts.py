@@ -23,7 +23,8 @@ Such a node reconnects every second or two while it is running.
 class DuplicateIdentities:
     """Tracks recent connections from nodes that claim the same identity, as happens when an SD card is cloned.
 
-    `description` names the node with that identity in messages. `is_copy` may later withdraw a contact.
+    `description` names the node with that identity in messages. A contact is forgotten once `is_copy` returns False
+    for its hello, as when one of the two nodes has properly replaced the other as a member.
     """
 
     def __init__(
@@ -38,12 +39,14 @@ class DuplicateIdentities:
     def receive(self, seen: PeerSeen) -> None:
         """Record that another node with the same identity has connected."""
         run = seen.hello.process.run
+        # The best address to show is the one that this node has dialled (`reached`). Without that, keep the address
+        # from an earlier contact, or take the first that the peer announces, or else the connection's remote address.
         announced = self._contacts.get(run, (next(iter(seen.hello.addresses), seen.address), 0))[0]
         if run in self._contacts or len(self._contacts) < DUPLICATES_MAX:
             self._contacts[run] = (seen.reached or announced, self._now_ms(), seen.hello)
 
     def addresses(self) -> list[str]:
-        """The addresses of the duplicates."""
+        """Forget the duplicates that are silent or are no longer copies, and return the addresses of the others."""
         oldest_ms = self._now_ms() - SILENT_MS
         self._contacts = {
             run: each

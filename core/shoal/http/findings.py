@@ -41,6 +41,8 @@ async def collect(context: Context, access: Access, board: Health | None = None)
         *((f"feature {type(each).__name__}", partial(each.findings, access)) for each in context.reporters),
     ]
     found = await asyncio.gather(*(_checked(*each) for each in sources))
+    # A finding that concerns only this node gets the node's id. `in_cluster` adds advice for a URL that may work on
+    # only one of the members.
     node_id = node.info()["node_id"]
     return [
         each if _is_shared(each) else replace(each, data=each.data | {"node": node_id})
@@ -50,10 +52,13 @@ async def collect(context: Context, access: Access, board: Health | None = None)
 
 def _is_shared(finding: Finding) -> bool:
     """Return whether a finding is the same problem whichever member reports it."""
+    # `KINDS` are those that follow from the view of the cluster, such as `no-quorum`. A full disk is one node's own.
     is_of_cluster = finding.kind in KINDS and finding.kind != "disk-full"
+    # A fork between members has no subject. A fork between this node and its backups has the subject "backups".
     is_of_cluster |= finding.kind == "history-forked" and not finding.subject
-    # With a subject, it is about the backups of an absent member, which all others miss.
+    # With a subject, `backup-stopped` is about the backups of an absent member, which all others miss.
     is_of_cluster |= finding.kind == "backup-stopped" and bool(finding.subject)
+    # All members use the same NATS servers, and have the same stores.
     return is_of_cluster or finding.kind.startswith("nats") or "store" in finding.data
 
 

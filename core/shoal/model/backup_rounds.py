@@ -1,5 +1,10 @@
 """What the keeper of a directory of backups asks a node, and what the node answers."""
 
+# The *keeper* is whoever writes the directory: the node itself, or `shoal backup DIR`, perhaps on another machine. The
+# directory has one *folder* for each history. If a folder ends at log entry 700, the keeper sends a `Cursor` with that
+# index. The node answers with `Changes`, which normally hold the entries from 701 on as a small file, a *round*. If the
+# journal has dropped them, the keeper needs an *increment*, an incremental backup that is made from the databases.
+
 from __future__ import annotations
 
 from typing import Annotated, Final, Literal, NamedTuple
@@ -68,8 +73,10 @@ class Changes(msgspec.Struct, frozen=True):
     """
 
     verdict: Literal["entries", "gone", "other", "successor"]
+    # This is true if the node knows of damage in its databases.
     damaged: bool = False
     mark: ShortDigest = ""
     content: bytes = b""
     end: Cursor = Cursor()
+    # This is true if the round has reached its size limit, and further committed entries follow `end`.
     has_more: bool = False

@@ -1,5 +1,10 @@
 """The facts from which `shoal.observe.advice` decides: what has happened, and to what kind of node."""
 
+# Several incidents are about a *fork*. Suppose that a node's backups reach log entry 900, and its card is then put back
+# to an old image that ends at entry 700. The node continues from there with other events. The folder of backups and the
+# node are now the two *sides* of a fork, and each has events that the other lacks. Members of a cluster can fork from
+# each other in the same way.
+
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
@@ -10,6 +15,7 @@ import msgspec
 
 from shoal.base.installation import Installation
 
+# A `cache` is a node whose log is in JetStream, from which it can rebuild its whole data directory.
 Role = Literal["single", "member", "witness", "cache"]
 
 
@@ -19,11 +25,13 @@ class Setup(NamedTuple):
     role: Role = "single"
     """A node is a `member` only if another member has the events too."""
     installation: Installation = "plain"
+    # The defaults in capitals stand in the advised commands where the real value is not known.
     data_dir: str = "DIR"
     backup_dir: str | None = None
     backup_key_file: str | None = None
     node_id: str = "NAME"
     cluster_id: str = "ID"
+    # This is true if the node got its keys and settings through `shoal cluster invite`.
     is_invited: bool = False
 
 
@@ -58,19 +66,21 @@ class Salvaged(NamedTuple):
 
 
 class LeftFolder(msgspec.Struct, frozen=True):
-    """A folder of backups with entries that the node lacks. A figure is 0 if an earlier release has found it."""
+    """A folder of backups that a fork has left behind: it has log entries that the node lacks."""
 
     path: str
-    """It is written as for a shell. That of another machine is a pattern which begins with DIR."""
+    """The path, quoted for a shell. For a folder on another machine, it is the pattern `DIR/shoal-*-HISTORY*`."""
     is_own: bool
-    """Whether the folder has a history that this node has had. Otherwise a copy of the node may have begun it."""
+    """Whether this node once had the folder's history. If not, a copy of the node may have begun that history."""
+    # These describe the folder's last backup: its last log entry, when it was made, and how many members the cluster
+    # had then. A figure is 0 if it is unknown because an earlier release found the fork.
     last_index: int = 0
     made_us: int = 0
     members: int = 0
     shared: dict[str, int] = {}
-    """For each store where that is known, a position up to which the folder has had the node's events."""
+    """Maps a store to a position up to which both sides are known to have had the same events."""
     shared_by_clock: dict[str, int] = {}
-    """Otherwise, the last position that was stored before the folder's end. A wrong clock makes it too high."""
+    """For other stores, the last position stored before the last backup. A wrong clock can make it too high."""
 
 
 class BackupsForked(NamedTuple):

@@ -9,6 +9,16 @@ their hashes and indexes again. The other tables come last, without the rows tha
 several copies of such a row, the best is inserted first, and the others are ignored.
 """
 
+# Suppose that a stream was deleted after version 9, was written again, and retention then cut versions 10 to 14.
+# - `recreated_from` is 10, the first version after the delete.
+# - `visible_from` is 15, the first readable version.
+# - `known_from` is the first removed version whose event id is still remembered, to detect a late retry.
+# - `first` is the first version that gets a row in the new file. It equals `visible_from`, except at feature level 1,
+#   where the rows of softly deleted events stay and it is 0.
+#
+# A *private document* is data of the store itself, kept as a snapshot under a stream id with `PRIVATE_PREFIX`. A
+# *collection*, such as the alarms, keeps its items in documents that are numbered from 0, its *slots*.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
@@ -68,6 +78,7 @@ class Rebuilder:
             batch.append(change)
             size += row_bytes(change.rows[0])
             if len(batch) >= BATCH_ROWS or size >= BATCH_BYTES:
+                # Each change has one `Row`, whose field 2 is the position. The full state follows the last batch.
                 self._store.apply(batch, StoreState(change.rows[0][2]))
                 self._commit()
                 batch = []
@@ -86,7 +97,10 @@ class Rebuilder:
         sql = "SELECT id, name, version, visible_from, tombstoned, chain, deletion FROM stream ORDER BY id < 0, id"
         for number, name, version, visible_from, tombstoned, chain, deletion in self._evidence.execute(sql):
             head = (name, version, visible_from, tombstoned, chain)
-            # SQLite chooses a new id in place of None. Negative ids come last, so that theirs take none that is needed.
+            # A stream keeps its id, because copied rows such as those of `deleted_id` refer to it. A negative id was
+            # made up by `Names.add_stream` for a stream without a known id, and one of 2**31 or more is implausibly
+            # large. For these, None lets SQLite choose a new id. They come last, so that the new id cannot be one that
+            # another stream needs.
             row_id = number if 0 < number < 2**31 else None
             self._execute("INSERT INTO stream VALUES (?,?,?,?,?,?,?)", (row_id, *head, stream_digest(*head)))
             if deletion is not None:
@@ -106,22 +120,23 @@ class Rebuilder:
             row: Row = placeholder(name, version, position, epoch_us or 0)
             own_id = False
             reading_us = row[EPOCH_US]
-            # Without a candidate, the event is lost. Its placeholder has the time of the last verified event before it,
-            # or else that of the first one.
+            # `fields` has the columns of the table `candidate`, which are all NULL if the event is lost. Its
+            # placeholder has the time of the last verified event before it, or else that of the first one.
             if fields[0] is not None:
+                # This is a `Row` (see `shoal.model.rows`). `hashed` gives its fields from the stream id to the tags,
+                # and the 0 fills the place of `CLOCK_US`. The clock's reading is passed separately, as `reading_us`.
                 stored: Any = (
                     *candidate.hashed(name, self._type_name(candidate.type) or ""),
                     0,
                     candidate.occurred_us,
                 )
-                # `hashed` gives the leading fields of a `Row`. The version comes from `kept` instead, because the
-                # placeholders in `$lost` may have been numbered again.
+                # The version comes from `kept`, because the placeholders in `$lost` may have been numbered again.
                 row = (name, version, *stored[2:])
                 own_id = bool(candidate.own_id)
                 reading_us = candidate.reading
                 epoch_us = candidate.epoch_us if verified else epoch_us
-            # `first` is the first version that gets a row. An earlier one was removed, but its id is remembered if its
-            # row was still in use in the damaged file, which is what the sources up to ORPHAN mean.
+            # An event before `first` was removed. Its id is remembered if its row was still in use in the damaged file,
+            # which is what the sources up to ORPHAN mean.
             if version >= first:
                 yield RowsAppended([row], [own_id], [(name, Head(last, visible_from))], reading_us)
             elif fields[0] is not None and candidate.source <= FoundIn.ORPHAN and not is_lost(row):
@@ -132,8 +147,9 @@ class Rebuilder:
         name, version, position, event_id, event_type = row[:5]
         head = queries.head(self._connection, name)
         if head is not None and head.deletion is not None and version >= head.deletion.known_from:
-            # A retry of a cut event counts as a duplicate, which needs its position and a digest of its content: the
-            # type, the fields from the data to the tags, and `occurred_us`. A deleted event keeps only its id.
+            # A retry of a cut event counts as a duplicate, which needs its position and a digest of its content.
+            # `row[DATA:-2]` is the data and the metadata with their content types, and the tags. `row[-1]` is
+            # `occurred_us`. An event that was deleted with its stream keeps only its id.
             was_cut = version >= head.recreated_from
             stored = (
                 (position, stored_digest((event_type, *row[DATA:-2], row[-1]))) if was_cut else (None, None)
@@ -171,6 +187,7 @@ class Rebuilder:
         sql = "SELECT DISTINCT stream FROM snapshot WHERE stream > ?1 AND stream < ?1 || ':'"
         slots = {int(name.removeprefix(prefix)) for (name,) in self._execute(sql, (prefix,))}
         for slot in set(range(max(slots, default=0))) - slots:
+            # The columns are stream, version, epoch_us, data, content_type, metadata and metadata_type.
             fields = (f"{prefix}{slot}", 0, 0, b"{}", None, b"{}", None)
             self._insert("snapshot", (*fields, row_digest(fields)))
 
@@ -210,6 +227,8 @@ class Rebuilder:
             sql = "SELECT 1 FROM deletion WHERE stream = ? AND version >= ?"
             if self._execute(sql, (values[0], values[2])).fetchall():
                 self._insert("deleted_id", values)
+        # The table `removed` has the last position of a removed event for each type and tag, and for "any" event.
+        # Append conditions are checked against it. A table *is whole* if the damaged file lacks none of its rows.
         for source, values in self._evidence.others("removed"):
             if source != FoundIn.BACKUP or self._evidence.is_whole("removed"):
                 self._insert("removed", values)
@@ -221,6 +240,7 @@ class Rebuilder:
             )
             # This is the highest position without an event, and so the latest that a removed event can have had.
             last = self._execute(sql, (end + 1,)).get
+            # The scratch table `claim` has every name that was found for a stream, type or tag, even a doubtful one.
             named = self._evidence.execute("SELECT DISTINCT kind, name FROM claim WHERE kind != 'stream'")
             for kind, name in (("any", ""), *named):
                 self._insert("removed", (kind, name, last, row_digest((kind, name, last))))

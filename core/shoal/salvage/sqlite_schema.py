@@ -1,5 +1,14 @@
 """Works out from shoal's migrations what a database file looks like, so that its schema page is not needed."""
 
+# SQLite keeps each table and index in a b-tree, and only the schema page says where the root of each tree is. This
+# module runs the migrations on an empty database in memory, the *model*, and looks up the roots and columns there.
+#
+# A `Shape` describes the records of one tree. Its arguments are:
+# - A bit mask for each column, with the storage classes that the column allows.
+# - The fewest columns that a record may have, because old rows lack those that later migrations have added.
+# - The number of leading columns that order the tree, or 0 for a table with rowids.
+# - `has_alias`, which says that the first column is an INTEGER PRIMARY KEY. A record stores NULL in its place.
+
 from __future__ import annotations
 
 from collections.abc import Mapping
@@ -62,9 +71,11 @@ def _shape(model: apsw.Connection, name: str, table: str, first_columns: int) ->
     # This lists the stored columns of an index or of a table without rowids. The rowid has the number -1.
     stored: list[tuple[int, int]] = list(model.execute(_STORED_COLUMNS, (name,)))
     if not stored:
+        # This is a table with rowids. Each column is its type, its NOT NULL flag and its place in the primary key.
         has_alias = columns[0][0] == "INTEGER" and columns[0][2] == 1
         return Shape([NULL, *classes[1:]] if has_alias else classes, first_columns, 0, has_alias=has_alias)
     classes = [INTEGER if column == -1 else classes[column] for column, _ in stored]
+    # A table without rowids is ordered by its primary key, and an index by all its columns.
     if name == table:
         return Shape(classes, first_columns, sum(key for _, key in stored), has_alias=False)
     return Shape(classes, len(classes), len(classes), has_alias=False)

@@ -3,6 +3,11 @@
 While such events are known, `shoal.storage.engine.damaged_reads` refuses every statement outside a declared query.
 """
 
+# Suppose that damage has changed the event at position 70, and SQLite still returns it without an error. A read then
+# runs with a `Guard` in `GUARD`. After each query that is decorated with `@reads`, the guard's `check` gets the query's
+# `Extent`, and raises DatabaseCorrupt if the result depends on that event. A query of positions 1 to 50 still succeeds.
+# Without a guard, the decorator only calls the query.
+
 from __future__ import annotations
 
 from bisect import bisect_left
@@ -100,6 +105,7 @@ def about_stream(_found: Any, stream_id: str, *_: Any, **__: Any) -> Extent:
 
 def search(found: tuple[list[Row], int] | None, bounds: Bounds, span: Span | None = None) -> Extent:
     """The extent of a query that returns a page of rows, and the last position that it has searched."""
+    # A full page ends the search early, so only the searched part counts. `part[:2]` is its low and high position.
     part = bounds if found is None else bounds.through(found[1])
     backward = bounds.direction == "backward"
     return Extent(positions=part[:2], span=span, backward=backward, rows=found[0] if found else ())
@@ -107,6 +113,7 @@ def search(found: tuple[list[Row], int] | None, bounds: Bounds, span: Span | Non
 
 def of_series(_found: Any, view: ScanView, query: SeriesQuery) -> Extent:
     """The extent of a series, whether its values come from events or from cached summaries."""
+    # `view.base` is the last position that is read from SQLite. Later events come from memory.
     return Extent(positions=(1, view.base), series=query)
 
 
@@ -118,6 +125,7 @@ def altered_ranges() -> Sequence[tuple[int, int]]:
 def is_altered(position: int) -> bool:
     """Whether the current read must not use the event at `position`."""
     ranges = altered_ranges()
+    # This counts the ranges that begin at or before `position`. The last of them reaches furthest.
     index = bisect_left(ranges, (position + 1,))
     return index > 0 and position <= ranges[index - 1][1]
 
@@ -140,4 +148,5 @@ def _execute(connection: apsw.Connection, sql: str, bindings: Any) -> apsw.Curso
 
 @reads(lambda _, row: Extent(rows=[row]))
 def _checked(_connection: apsw.Connection, row: Row) -> Row:
+    # The decorator does the work, by passing the row to the guard.
     return row

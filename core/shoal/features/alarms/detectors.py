@@ -1,5 +1,10 @@
 """Says which detectors of leaks, smoke or gas an alarm watches, and how to watch others. This module does no I/O."""
 
+# Suppose that an alarm fires when `water_leak` is `wet`, and the owner adds a detector that calls its field `flood`.
+# `watches` finds that the alarm misses it, and `options_for` gives the options for a further alarm that would not. A
+# field's `alarm_state` is the stored state that means danger, as a text such as "true". Its `words` map such states to
+# what people see, such as "wet".
+
 from __future__ import annotations
 
 from collections.abc import Collection, Iterator, Sequence
@@ -44,9 +49,11 @@ def hazard_of(condition: ValueCondition) -> Hazard | None:
 
 def fires_for(condition: ValueCondition, field: ShownField) -> bool:
     """Return whether a detector's alarming state meets the condition. Sharing a name such as `value` is not enough."""
+    # If the alarming state is not known, any condition that compares with a state is assumed to fit.
     if not (state := field.alarm_state):
         return condition.equals is not None
     value = {"boolean": state == "true", "number": number_in(state), "text": state}[field.kind]
+    # `judge` returns whether the condition holds and a message, or None if it cannot compare the value.
     judged = judge(condition, value, Wording("", field, is_named=True))
     return judged is not None and judged[0]
 
@@ -66,10 +73,12 @@ def options_for(
     detectors: Sequence[Detector], like: AlarmRule, streams: Collection[str]
 ) -> Iterator[list[str]]:
     """Yield the options of `shoal alarm set` for alarms that watch the detectors, and none of the other `streams`."""
+    # The new alarms copy the targets and the durations of the existing alarm `like`.
     shared = [word for url in like.notify for word in ("--notify", hide_secrets(url))]
     for option, length_ms in (("--for", like.for_ms), ("--remind", like.remind_ms)):
         if length_ms:
             shared += [option, _typed(length_ms)]
+    # Detectors with the same field name and the same word for danger can share an alarm.
     alike: dict[tuple[str, str], list[str]] = {}
     for stream_id, _, field in detectors:
         state = field.alarm_state or UNKNOWN_STATE

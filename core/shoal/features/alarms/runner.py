@@ -1,5 +1,13 @@
 """Runs the alarms of all stores while this node is the leader, and reports the failures of the node itself."""
 
+# An alarm with the condition `problem` tells the owner of trouble with the node. Two kinds of trouble need help from
+# this module, because no alarm runs while they last:
+# - An *outage* is a period in which no leader worked, such as a power cut. It is reported afterwards, and is *untold*
+#   until then. The report may wait for the clock to be set, so that it can say how long the outage was.
+# - A *failure* stops the node. Nothing can be stored then, so the report is sent directly, before the process exits.
+#
+# The base class keeps the loaded alarms of each store in `_stores`, and its method `of` loads them if necessary.
+
 from __future__ import annotations
 
 import asyncio
@@ -31,6 +39,7 @@ class AlarmRunner(LeaderRunner[StoreAlarms]):
     def __init__(self, node: LeaderNode, members: Members, outages: Outages) -> None:
         super().__init__(node, lambda store, failed: StoreAlarms(store, members, node.clock, failed, outages))
         self._outages = outages
+        # This is set whenever the leader may have changed, and ends the pause of `report_outages`.
         self._changed = asyncio.Event()
 
     def wake(self) -> None:
@@ -59,6 +68,7 @@ class AlarmRunner(LeaderRunner[StoreAlarms]):
     async def _report_untold(self) -> None:
         for outage, report in self._outages.untold():
             loaded = [await self.of(name) for name in sorted(self._node.stores)]
+            # `report` adds the URLs that it notifies, and skips an alarm whose targets are all in this set already.
             told: set[str] = set()
             for alarms in loaded:
                 alarms.report("outage", report, told)

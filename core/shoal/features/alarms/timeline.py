@@ -1,5 +1,8 @@
 """Orders a stream's readings by when they happened, regardless of arrival order. This module does no I/O."""
 
+# Suppose that an alarm fires after ten minutes of heat, and has seen hot readings from 12:00 and 12:08. A normal
+# reading from 12:05 then arrives late. It is not the latest, so the condition still holds, but only since 12:08.
+
 from __future__ import annotations
 
 from bisect import insort
@@ -40,6 +43,9 @@ def time_of(event: Event, now: WallReading) -> int:
     # `epoch_us` is when the event arrived, and `clock_us` is its timestamp.
     if 0 <= event.epoch_us - event.clock_us < UNDELAYED_US:
         return event.epoch_us
+    # A timestamp after `LAST_US`, 20 years from the build date, is wrong whatever the node's clock says, so it is
+    # capped too. `capped_us` returns the earlier of the event's two times, or `clock_us` if it gets None as the present
+    # time. The 0 says that the cap applies however long ago the event arrived.
     trusted = now.quality != "unknown" or event.clock_us > LAST_US
     return capped_us(event.clock_us, event.epoch_us, now.epoch_us if trusted else None, 0)
 
@@ -101,7 +107,8 @@ class Timeline:
         """Shift the recorded times back if the clock was set back, so that new readings do not look outdated."""
         if self.latest is None or self.latest.time_us <= max(time_us, now_us + UNDELAYED_US):
             return
-        # The latest reading lies in the future. If the new one, at `time_us`, fits the clock, that was set back.
+        # The latest reading lies in the future. If the new reading, at `time_us`, is within a minute of the present
+        # time, the sender agrees with the clock, and so the clock was set back.
         if abs(now_us - time_us) <= APART_US:
             step_us = self.latest.time_us - time_us
             self.latest = self.latest._replace(time_us=time_us)

@@ -1,5 +1,9 @@
 """A stream as newline-delimited JSON: one event per line, and a last line that marks the response as complete."""
 
+# Only one page is in memory at a time. `call.share` is the part of the server's memory budget that the request holds:
+# `grow(n)` waits until it has n bytes, and `keep(n)` sets it to n at once. `call.reads` grows that share before each
+# read of the database, and its `hold` exchanges the memory of the read for that of the encoded page.
+
 from __future__ import annotations
 
 import io
@@ -113,6 +117,7 @@ async def _read(
     # If the encoded page does not fit the budget, only the first one can be refused. A later one is charged anyway.
     if size > LARGE_BYTES and not call.reads.hold(size):
         if not call.reads.patient:
+            # Nothing was sent yet, so the server waits for this much memory, and then runs the handler again.
             raise ResponseDropped(2 * size)
         call.share.keep(size)
     return _Page(lines.getvalue(), len(page.events), page.version, page.next, page.begins_at)

@@ -1,5 +1,10 @@
 """Finds what is stored about a stream, at a cost that does not depend on the number of descriptions."""
 
+# A *description* says how to show a stream: its title, and the labels and units of its fields. An MQTT input discovers
+# it on a topic, its *source*. For example, a thermometer may announce its temperature on one topic and its battery on
+# another, and send both values to one stream. That stream then has two descriptions, which `described` merges. An
+# *override* is what an admin has set. It is kept apart from the descriptions, and wins over them.
+
 from __future__ import annotations
 
 from collections import defaultdict
@@ -25,6 +30,7 @@ class DescriptionIndex:
 
     def __init__(self, descriptions: Iterable[StreamDescription], overrides: Mapping[str, Override]) -> None:
         self.overrides = overrides
+        # `exact` has the descriptions that name one stream, by its id. `patterns` has those with wildcards.
         self.exact: dict[str, list[StreamDescription]] = defaultdict(list)
         self.patterns: list[StreamDescription] = []
         self._by_ending: dict[str, list[tuple[Callable[[str], bool], StreamDescription]]] = defaultdict(list)
@@ -81,6 +87,8 @@ class DescriptionIndex:
     def field_override(self, stream_id: str, path: FieldPath) -> FieldOverride:
         """Return what an admin has set for the field that a series finds at `path`."""
         fields = self.overrides.get(stream_id, Override()).fields
+        # The path `a.b` has two interpretations: the key `b` within `a`, and the single key "a.b". The first of these
+        # that has an override counts.
         return next(filter(None, map(fields.get, map(field_name, interpretations(path)))), FieldOverride())
 
     def sieve(self, stream_id: str, path: FieldPath) -> Sieve | None:
@@ -104,7 +112,10 @@ class DescriptionIndex:
 def _merged(first: StreamDescription, second: StreamDescription) -> StreamDescription:
     fields = second.fields | first.fields
     for name in first.fields.keys() & second.fields.keys():
-        # An empty unit marks an entity that calculates something else from the field, so a plain one wins.
+        # The unit "" forbids showing a unit, whereas None leaves it open. Suppose that one source shows the field
+        # `battery_ok` as it is, and another calculates a percentage from it. The latter has the unit "", and its other
+        # attributes do not fit the stored value either. So if only one of the two has the unit "", it is sorted last
+        # and ignored. Otherwise the second fills in what the first leaves open.
         pair = sorted((first.fields[name], second.fields[name]), key=lambda each: each.unit == "")
         fields[name] = pair[0] if pair[1].unit == "" != pair[0].unit else _completed(*pair)
     return replace(_completed(first, second), fields=fields)

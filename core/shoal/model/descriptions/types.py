@@ -1,5 +1,10 @@
 """What a sensor or an admin says about a stream. An attribute that is None is left to the next layer."""
 
+# There are three *layers*. An admin's override wins over the sensor's own description, and that wins over the table of
+# well-known field names (see `shoal.sensors.shown`). A description's *source* is the MQTT topic on which an input has
+# discovered it. A `diagnostic` field is about the sensor itself, such as its battery. A `counter` grows with
+# consumption, as an energy meter does.
+
 from __future__ import annotations
 
 from typing import Final
@@ -57,6 +62,8 @@ class FieldOverride(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     rank: int | None = None
     diagnostic: bool | None = None
     counter: bool | None = None
+    # `valid` has the lowest and the highest valid number, with None for no limit. `ignore` has the start and the end of
+    # each period to ignore. Series leave out the readings that are invalid or ignored.
     valid: tuple[float | None, float | None] | None = None
     ignore: tuple[tuple[int | str, int | str], ...] | None = None
 

@@ -4,6 +4,9 @@ A series has one point for each time interval. A block that lies within one inte
 block that spans several intervals contributes its individual values. The result is exact in both cases.
 """
 
+# A series has either numbers or *states*, which are texts such as "on". Among numbers, a *blank* is NaN, and says that
+# the field has no value from then on, as after a sensor has sent null. All other values are *readings*.
+
 from __future__ import annotations
 
 import math
@@ -49,10 +52,14 @@ class Values(NamedTuple):
         return self._only([*map(math.isfinite, self.values)]) if has_blanks else self
 
     def sifted(self, sieve: Sieve) -> Values:
-        """Turn the numbers that `sieve` takes out into blanks, and drop such states. Extremes count as well."""
+        """Return the values without the readings that an admin has declared invalid or ignored."""
         lows = self.minima or self.values
         highs = self.maxima or self.values
+        # `touches` judges a range of times and a range of values. For one event, the first and the last time are the
+        # same. An event is also taken out if only its own minimum or maximum is invalid.
         kept = [not each for each in map(sieve.touches, self.times_us, self.times_us, lows, highs)]
+        # A number that is taken out normally becomes a blank, which ends the previous value. It is dropped instead if
+        # the sieve wants that value to stay in force. States have no blanks, so they are always dropped.
         if not sieve.leaves_gaps or (self.values and isinstance(self.values[0], str)):
             return self._only(kept)
         return self._replace(values=[each if kept[at] else math.nan for at, each in enumerate(self.values)])
@@ -93,18 +100,21 @@ class Values(NamedTuple):
 class Blocks(NamedTuple):
     """Summaries of blocks of values, stored by column: item i of each field describes block i.
 
-    The blocks are sorted by time and do not overlap. `runs` has the marks of a `Run`, and none for states.
-    The ends of a block may be blanks. `lasts` has its last reading as a `Value`, or None.
+    The blocks are sorted by time and do not overlap.
     """
 
+    # These three describe the first and the last value of a block, even if those are blanks.
     first_us: Sequence[int] = ()
     last_us: Sequence[int] = ()
     last_positions: Sequence[int] = ()
+    # These five are the fields of a `Summary`, and cover only the readings. `lasts` has the time, position and value of
+    # the last reading, or None for a block of blanks. `events` counts the readings.
     minima: Sequence[Any] = ()
     maxima: Sequence[Any] = ()
     lasts: Sequence[Any] = ()
     events: Sequence[int] = ()
     totals: Sequence[float] = ()
+    # A block's run is the few readings, as `RunMark`s, that `increase` and `time_mean` need. It is empty for states.
     runs: Sequence[Sequence[Any]] = ()
 
     @classmethod
@@ -150,15 +160,20 @@ def sorted_values(found: Values, *, states: bool) -> Values:
 
     A field that holds no number becomes a blank. Events that lack the field, or a state in it, are left out.
     """
+    # In `found`, ABSENT means that the event lacks the field. In `values`, None means that the event will be left out,
+    # and NaN is a blank. So for numbers, [21, "error", ABSENT] is first converted to [21.0, None, None], and then
+    # becomes [21.0, NaN, None].
     values = _converted(found.values, states=states)
     if not states and None in values:
         pairs = zip(values, found.values, strict=True)
         values = [math.nan if value is None and raw is not ABSENT else value for value, raw in pairs]
+    # An event without a usable minimum or maximum has its value in that place. Empty columns stay empty.
     minima, maxima = (
         [value if bound is None else bound for bound, value in zip(_converted(each), values, strict=False)]
         for each in (((), ()) if states else (found.minima, found.maxima))
     )
     columns = (found.times_us, found.positions, values, minima, maxima)
+    # This is a fast path for when nothing is left out, and both the times and the positions already ascend.
     if None not in values and all([*each] == sorted(each) for each in columns[:2]):
         return Values(*([*each] for each in columns))
     order = [*compress(range(len(values)), [value is not None for value in values])]

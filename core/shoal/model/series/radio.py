@@ -4,6 +4,10 @@ A thermometer that transmits twice every 50 seconds may be heard at 0, 0.3, 50, 
 packets are three transmissions. They keep to a schedule, because each pause is a multiple of the interval.
 """
 
+# All `Times` are sorted newest first. A `Pace` has the usual interval between readings, whether they keep to it
+# (`regular`), and whether some are lost on their way (`lossy`). `radio_of` judges the times of a whole stream, and
+# `Radio.pace` then corrects the pace of each field, which copies would make too short and losses irregular.
+
 from __future__ import annotations
 
 from itertools import pairwise
@@ -61,8 +65,11 @@ class Radio(NamedTuple):
         if has_copies and is_in_all:
             return Pace(self.interval_us, self.is_steady, lossy)
         interval_us = self.interval_us if is_in_all else median_pace(own_us).interval_us
+        # A field *keeps up* if it comes often enough to belong to the radio's schedule.
         keeps_up = interval_us is not None and interval_us <= _MAX_MULTIPLE * self.interval_us
-        # A sensor that samples steadily and sends only changes also skips, but may pause for any time.
+        # A sensor that samples steadily and sends only changes also skips, but may pause for any time. A repeated value
+        # rules out such a sensor. A repeat in another field counts too if this field is in every message, unless the
+        # interval is so short (`BURST_US`) that the messages may be one burst of changes.
         sends_unchanged = repeats or (is_in_all and others_repeat and self.interval_us > BURST_US)
         is_steady = self.is_steady and keeps_up and sends_unchanged
         return Pace(interval_us, is_steady or (plain.regular and not has_copies), lossy)
@@ -83,6 +90,7 @@ def packets_to_judge(recent_us: Times) -> int:
 
 def radio_of(times_us: Times) -> Radio | None:
     """Describe the sender of a stream's messages. Return None if their times show neither copies nor losses."""
+    # Each transmission is the list of its packets' times, so `[0]` is its last packet and `[-1]` its first.
     transmissions = [[*times_us[:1]]]
     for later, earlier in pairwise(times_us):
         if later - earlier > COPY_US:
@@ -91,7 +99,8 @@ def radio_of(times_us: Times) -> Radio | None:
     pauses_us = sorted(later[0] - earlier[0] for later, earlier in pairwise(transmissions))
     if not pauses_us or any(each[0] - each[-1] > _TRANSMISSION_US for each in transmissions):
         return None
-    # With half of the packets lost, the median may already be a multiple of the interval.
+    # With half of the packets lost, the median of all pauses may already be a multiple of the interval. So the interval
+    # is the median of only those pauses that are at most 1.5 times the lower quartile.
     singles_us = [each for each in pauses_us if each <= 1.5 * pauses_us[len(pauses_us) // 4]]
     interval_us = singles_us[len(singles_us) // 2]
     if interval_us < _SHORTEST_INTERVAL_US:

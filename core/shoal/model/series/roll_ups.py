@@ -6,6 +6,13 @@ may cover the same time. They hold different events, so a reader merges all of t
 Every function raises DatabaseCorrupt if a row is damaged.
 """
 
+# A row covers `RUN` consecutive intervals, so with hourly roll-ups it is one day. It has a *column* for each field, and
+# a column has a *cell* for each interval with values. A `Key` names a column by whether it has *states* (texts such as
+# "on") or numbers, by the event type, by the field's name, such as `/ENERGY/Power`, and by `opening` (see `column`). A
+# `Reader` decodes the parts of a row on demand.
+#
+# A `Run` is unrelated to `RUN`. It is the few readings of one interval that `increase` and `time_mean` need.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Sequence
@@ -100,6 +107,7 @@ def column_in(reader: Reader, fields: Fields, event_type: str | None, *, opening
     key = _key(reader, fields.value, Key(fields.states, event_type, "", opening))
     if key not in reader:
         return None
+    # `timing` has the first five fields of a `Column`.
     timing = reader.timing(key)
     minima, maxima, totals, lasts, *_ = reader.values(key, timing.starts_us)
     if fields.minimum is not None and not fields.states:
@@ -144,6 +152,8 @@ def _extremes(
 
     An event counts with its number at `path`, or else with that of `key`.
     """
+    # Suppose that a series shows `mean`, and takes its minimum from `low`. The event {"mean": 5, "low": 2} counts with
+    # 2, and {"mean": 4} with 4. The event {"low": 1} does not count.
     other = _key(reader, path, key)
     others = reader.cells(other) if other in reader else {}
     found = []

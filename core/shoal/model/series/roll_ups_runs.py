@@ -12,6 +12,13 @@ All formats store the first and the last reading, the `extra` of the run, and a 
 - The third format adds `blank_us`, the time between the first and the last reading in which no value held.
 """
 
+# The fields of a `RunMark` are `time_us`, `value`, `extra`, `area` and `held_us`. Only the summed-up mark has an
+# `extra` other than None. `held_us` is how long values have held since the previous mark, and an `area` of NaN says
+# that the times of the readings are not known.
+#
+# For example, `timed` stores the marks A, B, C and D, of which C is summed up, with a head of 2 and a tail of 2.
+# `inner` has the values of B and C. The offset of B counts forward from A, and that of C back from D.
+
 from __future__ import annotations
 
 import math
@@ -44,6 +51,8 @@ def compacted(runs: Sequence[Run]) -> list[Run]:
     larger. Such a field is no counter, so a run keeps only its ends, unless it has a value far outside the usual range.
     """
     marks = [*chain.from_iterable(runs)]
+    # `true_readings` passes over a counter's false readings, such as the 0 in 500, 0, 501. `settled`, below, shortens
+    # each run as far as its neighbours allow.
     values = [marks[index].value for index in true_readings(marks)]
     peaks = sum(
         before < value > after for before, value, after in zip(values, values[1:], values[2:], strict=False)
@@ -94,6 +103,8 @@ def from_timed(first: RunMark, last: RunMark, stored: Stored) -> Run:
 
 def untimed(run: Run) -> Stored:
     """Convert a run to the first format."""
+    # A reading near zero at either end may prove false once the adjacent interval is known. Its neighbour is therefore
+    # kept too, unless the step between the two is already summed up.
     head = len(run) > 1 and run[1].extra is None and is_near_zero(run[0].value, run[1].value)
     tail = len(run) > 1 and run[-1].extra is None and is_near_zero(run[-1].value, run[-2].value)
     extra = summed_up(run[head : len(run) - tail]).extra or 0.0
@@ -109,8 +120,10 @@ def from_untimed(first: RunMark, last: RunMark, count: int, stored: Stored) -> R
     last = RunMark(last.time_us, last.value, None, math.nan)
     if count <= 2:
         return (first, last)[-count:]
+    # The inner readings have no stored times, so each is placed at its end of the run.
     head = [first, RunMark(min(first.time_us + 1, last.time_us), stored.inner[0])] if stored.head else [first]
     if not stored.tail:
         return (*head, RunMark(last.time_us, last.value, stored.extra, math.nan))
     before = RunMark(last.time_us, stored.inner[-1])
+    # The stored `extra` includes the last step, which is now a step of its own again, and must not count twice.
     return (*head, before._replace(extra=stored.extra - last.extra_after(before)), last)

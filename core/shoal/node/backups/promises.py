@@ -1,5 +1,9 @@
 """Records which members have promised regular backups, so that the others notice when such a member is gone."""
 
+# Suppose that only member A of a cluster makes backups, and its board dies. A cannot report that they have stopped, but
+# its promise is in a replicated document, where the others see it. A member has at most two promises: a *local* one for
+# its own directory of backups, and a *remote* one for another machine that fetches backups from it.
+
 from __future__ import annotations
 
 import math
@@ -28,6 +32,7 @@ class Promises:
 
     def __init__(self, node: BackedUpNode) -> None:
         self._node = node
+        # These are the promises of all members, as `set` has last read or written them.
         self.known: list[Promise] = []
 
     def is_present(self, promise: Promise) -> bool:
@@ -60,6 +65,7 @@ class Promises:
                 await documents.save(base, msgspec.json.encode(revised), urgent=True)
                 self.known = revised
 
+        # This node's own copy shows whether a write is needed at all. `save` reads the record again for that write.
         self.known = (await documents.load("backups", _decode)).value
         if self._revised(every_ms, is_remote=is_remote) != self.known:
             await documents.update(save)
@@ -70,6 +76,7 @@ class Promises:
         own = self.own(is_remote=is_remote)
         member = self._node.consensus.own
         before_ms = own.every_ms if own else 0
+        # Withdrawing a remote promise ends those of all members. Only the local promises of running members stay.
         if is_remote and not every_ms:
             return [each for each in self.known if self.is_present(each) and not each.is_remote]
         # A local promise follows every change of the interval, but a remote one changes only to a shorter interval.

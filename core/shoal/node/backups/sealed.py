@@ -5,6 +5,11 @@
 The digest tells damage from a wrong key. Versions are numbered, because FAT cannot replace a file atomically.
 """
 
+# Each history has its own folder of backups. Suppose that node B was restored from the folder of node A, took over A's
+# tokens, and later revoked one. B's folder is a *successor* of A's, which is its *origin*, and the `histories` in B's
+# secrets are (A, B). If A's folder is restored once more, B's tokens supersede A's, so that the revoked one does not
+# return. A restore therefore reads the secrets of related folders too.
+
 from __future__ import annotations
 
 import re
@@ -40,6 +45,7 @@ class Sealed:
         # `opened[-1]` is from the chosen folder, and the last of its `histories` is that folder's own.
         self.current = [each for each in opened if opened[-1].histories[-1] in each.histories]
         """The secrets of any nodes that have taken over the chosen folder's tokens, and then that folder's own."""
+        # This has all opened secrets. Those that have not taken over the chosen folder's tokens come last.
         self.newest_first = [*self.current, *(each for each in opened if each not in self.current)]
 
 

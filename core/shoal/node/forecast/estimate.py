@@ -90,22 +90,27 @@ def growing_streams(
     store: str, days: Sequence[Sequence[SampledEvent | None]], events_per_day: float, now_us: int
 ) -> list[Growing]:
     """Return the streams that grow, from a sample of each day's events. None stands for a removed event."""
-    # An import shrinks the other streams' shares, so their own counts set a lower bound.
+    # `days` is oldest first, and `events_per_day` is the rate of the whole store. A sampled event's `share` is its
+    # stream's part of the store's events from that event on, and `later_events` is the stream's number of them. A
+    # stream's rate is normally its share of the store's rate. An import shrinks the other streams' shares, so their own
+    # counts, from the first day on which they were sampled, set a lower bound.
     least_per_day: dict[str, float] = {}
     for index, day in enumerate(days):
         for each in filter(None, day):
             least_per_day.setdefault(
                 each.stream_id, min(events_per_day, each.later_events / (len(days) - index))
             )
+    # Where retention has removed much of a day, the rest is not typical. Such days count only if there are no others.
     days = [day for day in days if day]
     days = [day for day in days if day.count(None) <= (1 - INTACT) * len(day)] or days
-    # What was written on one day only is an import. Streams of a few events each are new every day, and stay.
+    # `seen` counts the days on which each stream was sampled.
     seen = Counter(name for day in days for name in {each.stream_id for each in day if each})
     by_stream: dict[str, list[SampledEvent]] = defaultdict(list)
     for event in (each for day in days for each in day if each):
         by_stream[event.stream_id].append(event)
-    # So an import is seen on one day while another stream is seen on several, and fills over an eighth of a day's
-    # sample.
+    # An import will not recur, so it is left out. A stream counts as one if it was seen on only one day while another
+    # was seen on several, and if it fills over an eighth of a day's sample. The last condition keeps short streams,
+    # such as one for each order, of which there are new ones every day.
     imported = {
         name
         for name, events in by_stream.items()
@@ -136,6 +141,7 @@ def with_large_streams(
 ) -> list[Growing]:
     """Add the `large` streams that grow. Their counts replace what the sample says of them."""
     by_name = {each.stream_id: each for each in streams}
+    # `latest` has a stream's latest events, and `counts` has pairs of a time and the events it had gained by then.
     for latest, counts, _ in large:
         if rate := growth_per_day(counts):
             last = latest[-1]
@@ -168,6 +174,7 @@ def days_to_limit(stream: Growing, policy: RetentionPolicy, age_wait_days: float
         # A batch is due at `MIN_EVENTS`, or at 1 / `MIN_FRACTION` of the stream, which includes the batch itself.
         return kept_days + min(kept_days / (MIN_FRACTION - 1), MIN_EVENTS / stream.events_per_day)
 
+    # Both limits are expressed as numbers of events, and then as the days that the stream needs to reach them.
     counts = (policy.max_count, policy.max_bytes and policy.max_bytes / stream.event_bytes)
     days = [
         with_batch(count / stream.events_per_day) - stream.events / stream.events_per_day

@@ -1,5 +1,8 @@
 """Finds what a damaged journal holds behind its last damage. This module does no I/O."""
 
+# Suppose that a journal has the entries 1 to 100, and the record of entry 40 is unreadable. At that gap, `whole_from`
+# becomes None. The next entry starts the list again, so in the end `whole_from` is 41, and `entries` has 41 to 100.
+
 from __future__ import annotations
 
 import msgspec
@@ -28,8 +31,11 @@ class Remains:
         self.torn_records = 0
         """How many records begin in the unreadable bytes at the end."""
         self.hard_state = HardState()
+        # This has every readable configuration by its log index, even those before the damage.
         self.configurations: dict[int, Configuration] = {}
         self.written_bytes = 0
+        # This is the checksum of the last record that was read, or that of the header (the *salt*) before a segment's
+        # first record. The next segment's header repeats it as `chain`.
         self._chain = 0
 
     @property
@@ -44,6 +50,7 @@ class Remains:
         except SegmentError:
             self.head = self.whole_from = None
             return
+        # Start again after damage, or if this segment does not continue exactly where the previous one ended.
         if self.whole_from is None or (head.chain, head.first_index) != (self._chain, self.last_index + 1):
             self.whole_from = head.first_index
             self.entries = []
@@ -54,7 +61,8 @@ class Remains:
         records = [*valid_records(data.ljust(head.size, b"\0"), HEADER_BYTES, salt)]
         end = HEADER_BYTES
         for record in records:
-            # Unreadable bytes before this record are damage, unless nothing proves that they were ever synced.
+            # Unreadable bytes before this record are damage, unless they are in the last segment and nothing proves
+            # that they were ever synced. `synced_to` is how many bytes were durable when a record was written.
             if record.offset != end:
                 if last and records[-1].synced_to <= end:
                     break  # a power cut has torn the last batch

@@ -1,5 +1,9 @@
 """Knows how long notices have waited, even if the clock is set meanwhile, and says when they happened."""
 
+# A *notice* is the stored form of a notification, and waits in the alarm's `outbox` until it is sent. Suppose that an
+# alarm fires while the network is down and the board's clock is wrong. When the network returns, NTP sets the clock,
+# and the notice's stored time would give a wrong age. Its age is therefore measured with the monotonic clock.
+
 from __future__ import annotations
 
 from datetime import UTC, datetime
@@ -20,7 +24,8 @@ class Ages:
     def __init__(self, state: AlarmState, clock: Clock) -> None:
         self._state = state
         self._clock = clock
-        # The monotonic time of each notice. Those that were already waiting have only their stored time.
+        # This maps each notice's id to the monotonic time at which it arose. The value is None for a notice that was
+        # already waiting, as after a restart. Only its stored time can tell its age.
         self._began_ms: dict[str, int | None] = dict.fromkeys(each.id for each in state.outbox)
 
     def note(self) -> None:
@@ -44,6 +49,8 @@ class Ages:
             return ""
         now = self._clock.wall()
         at = datetime.fromisoformat(notice.time)
+        # A measured age is more reliable than the stored time. If the clock cannot be trusted, tell only that age.
+        # Otherwise count back from the present time.
         if self._began_ms.get(notice.id) is not None:
             if now.quality == "unknown":
                 minutes = age_ms // 60_000

@@ -1,5 +1,10 @@
 """Recognises the copies of a message that a broker sends if the message matches several subscriptions."""
 
+# With the filters `home/#` and `+/door`, a broker may send one message on `home/door` twice. Each filter is subscribed
+# with an id, which the broker attaches to the messages for it. So equal messages with the ids 1 and 2 are copies,
+# whereas a further one with the id 1 means that the sensor has published the same payload again. A *replayed* message
+# is a retained one that the broker sends because of a new subscription.
+
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -36,6 +41,7 @@ class Copies:
 
     def __init__(self, filters: Sequence[str], *, changing: bool = False) -> None:
         ids = subscription_ids([*filter(has_wildcard, filters)] if changing else filters)
+        # These are the ids to compare. None means all ids, for an input with discovery, which adds filters as it runs.
         self._ids = None if changing else frozenset(ids.values())
         self._patterns = {text: pattern_of([text]) for text in ids}
         self._recent: dict[str, frozenset[int]] = {}
@@ -44,8 +50,10 @@ class Copies:
 
     def is_copy(self, message: Message) -> bool:
         """Return whether the message has arrived for another subscription already, and remember it."""
+        # The first copy of a replayed message may have arrived before discovery wanted its topic, and then was not
+        # stored. So every replay passes here, and `last_messages` recognises those that are repeats.
         if self._ids is None and message.replayed:
-            return False  # Its first copy may have come before it was wanted. `last_messages` recognises the others.
+            return False
         ids = frozenset(message.subscription_ids)
         if not (ids := ids if self._ids is None else ids & self._ids):
             return False

@@ -6,6 +6,10 @@ with a *receipt*, its record of how far this output has come, the output can con
 receipts to ask for.
 """
 
+# Suppose that an output began at position 0 and has reached 500, and its `start` is then changed to "now". It keeps its
+# subscription, so `after` stays 0, and `since` becomes 500. If its stream pattern changes later, it is *rewound*:
+# `after` becomes 500, and it sends the matching events after that position, instead of all since the beginning.
+
 from __future__ import annotations
 
 from typing import Final
@@ -60,14 +64,18 @@ async def carry_over(
     # The ledger is kept only if the target is a shoal store, and nothing but the URL has changed.
     if replace(former, url=new.url) != new or not new.is_to_shoal:
         saved = replace(saved, ledger=Ledger())
-    elif former.url != new.url:  # A fence keeps copies out only at one target, and under one token.
+    elif former.url != new.url:
+        # `runs` has the fencing tokens by which the output notices a copy of this store's disk that writes under its
+        # name. They hold only for one target and one access token, and a new URL may change either.
         saved = replace(saved, ledger=replace(saved.ledger, runs={}))
     if has_moved and new.start == "beginning":
+        # The entries are the receipts that targets have saved. The new address may lead to one of those stores.
         if saved.ledger.entries:
             message = f"Its destination changed. {_BY_RECEIPT} Otherwise it sends all events again, from the beginning."
             return msgspec.json.encode(replace(saved, target_id="")), message
         # Without a saved state, the output starts like a new one.
         return b"null", "Its destination changed, so it sends all events again, from the beginning."
+    # The output's progress is that of its subscription, unless it has none yet or is about to get a new one.
     reached = saved.after
     first_parked = None
     if not saved.restart and await store.subscriptions.exists(OUTPUT_PREFIX + name):
@@ -79,6 +87,7 @@ async def carry_over(
         since = reached if first_parked is None else min(reached, first_parked - 1)
         changed = replace(saved, since=since, target_id=None if has_moved else saved.target_id)
     elif new.start != former.start:
+        # `start` has changed from "now" to "beginning".
         changed = replace(saved, after=0, since=0, restart=True)
     if new.stream_pattern != former.stream_pattern:
         changed = changed.rewound()

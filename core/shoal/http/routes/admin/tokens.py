@@ -81,6 +81,8 @@ async def create_token(call: Call, query: ChangeQuery) -> web.StreamResponse:
             )
         return ChangeTokens([token], [])
 
+    # `make` calls `decide` with the current tokens, one change at a time. `ChangeTokens` takes the tokens to add and
+    # the ids to revoke. The result names the nodes that still lack the change after `wait_ms`.
     waits_for = await context.tokens.make(caller, decide, query.wait_ms)
     _log.info("token %s has created token %s, with the role %s", caller, token.id, token.role)
     await asyncio.sleep(NEW_S)  # after that, no node's cache hides the token
@@ -103,6 +105,7 @@ async def revoke_token(call: Call, query: ChangeQuery) -> web.StreamResponse:
     token_id = call.ids["token_id"]
     if (response := await _from_leader(call)) is not None:
         return response
+    # `decide` keeps the tokens from before the change here, because the response describes the revoked one.
     before: list[Token] = []
 
     def decide(tokens: Sequence[Token]) -> ChangeTokens:
@@ -117,7 +120,8 @@ async def revoke_token(call: Call, query: ChangeQuery) -> web.StreamResponse:
 
 
 def _caller(call: Call) -> str:
-    """Return the id of the client's token. Otherwise any program on an open node could lock all others out."""
+    """Return the id of the client's token. Raises Forbidden on a node without tokens."""
+    # Such a node admits everybody, so any program could create the first token and lock all others out.
     if not call.access.token_id:
         raise Forbidden(
             "the node has no tokens yet: create the first on its machine, "
@@ -136,6 +140,7 @@ async def _from_leader(call: Call) -> web.StreamResponse | None:
             level = context.node.feature_level.status().confirmed
             require_level(level, SHARED_SINCE, "changing a cluster's tokens over the network")
         return None
-    # The leader checks the token again. If this node watched it, an admin who revokes it would get no response.
+    # Forwarding is cancelled when `call.access.token` is revoked, so an admin who revokes their own token would get no
+    # response. Keeping only the token's id prevents that. The leader checks that the id is still valid.
     call.access = Access(token_id=call.access.token_id)
     return await context.leader_proxy.forward(call, await call.body())

@@ -1,5 +1,10 @@
 """The route that exports events in the format of `shoal.store.transfer.export_file`."""
 
+# An export can be far larger than the memory, so it is read, encoded and sent page by page. All requests draw on one
+# memory budget, and `call.share` is the part that this request holds. `share.grow(n)` waits until it has n bytes, and
+# `share.keep(n)` sets it to n at once. `call.reads` grows that same share before each read of the database. The storage
+# finds `call.reads` through the current task, to which `charged_to` attaches it.
+
 from __future__ import annotations
 
 import asyncio
@@ -97,6 +102,7 @@ async def export(call: Call, query: ExportQuery) -> web.StreamResponse:
         raise TooBusy(f"{EXPORTS_AT_ONCE} exports are running: try again when one has finished")
     context.exports += 1
     try:
+        # This runs `_send` in a task of its own. The last argument is the result if the node shuts down first.
         response = await cancellation.run(call, _send(call, query), None)
     finally:
         context.exports -= 1
@@ -117,6 +123,8 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
         until=query.until,
     )
     call.reads.page_bytes = STREAMED_PAGE_BYTES
+    # `confined` limits the selection to the token's streams. The consistency is "local", because the server has already
+    # waited for the one that the request asks for.
     source = Export(call.store, confined(call, selection), "local")
     accepted = next(suffix for suffix, media in _MEDIA.items() if media == call.media)
     suffix = query.format or accepted
@@ -135,6 +143,8 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
     await response.prepare(call.request)
     await response.write(first)
     with charged_to(call.reads):
+        # The status is already sent. If a read meets damage, the client gets the error as a last line, compressed like
+        # the rest of the file, and the connection is then broken.
         async with telling_of_damage(response, writer.compressed):
             await _send_pages(call, response, source, writer)
     await write_parts(call.request, response, await asyncio.to_thread(writer.end, source.deleted), call.share)
@@ -144,8 +154,11 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
 
 async def _send_pages(call: Call, response: web.StreamResponse, source: Export, writer: Writer) -> None:
     share = call.share
+    # A *patient* request waits for memory without a time limit. The response has begun, so it cannot be refused.
     call.reads.patient = True
-    # A page is encoded in a thread, so its memory is reserved for longer than its read. Its lines are copied twice.
+    # `call.reads` reserves memory only until the task next waits, but a page is encoded in a thread. So the loop
+    # reserves the memory itself, and twice the usual amount, because the lines are copied twice. None means that the
+    # number of rows is not known.
     needed_bytes = 2 * call.reads.needed_bytes(STREAMED_PAGE_BYTES, None)
     async with aclosing(source.pages()) as pages:
         while True:

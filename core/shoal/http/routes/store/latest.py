@@ -80,18 +80,21 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
             check_text(text, call.context.limits.stream_id_bytes, name)
     if query.stream is not None:
         call.access.check(query.stream)
+    # The scope limits every scan to the token's streams. Its second field says whether system streams are included.
     scope = Scope(
         call.access.patterns, call.access.names_system(query.stream or query.stream_pattern or query.prefix)
     )
     limit = min(call.page_limit(query.limit), MAX_LATEST)
+    # A scan knows only the ids of streams. Titles and groups are in this index, so conditions on them are first
+    # translated into a search for ids. For `query.search`, that gives candidates, which `matches` checks below.
     index = await call.store.descriptions.index()
     search = StreamSearch(query.stream, query.stream_pattern, query.prefix, query.exclude_prefix, query.after)
     if query.described:
         search = await asyncio.to_thread(only_described, search, index)
     elif query.search:
         search = await asyncio.to_thread(with_candidates, search, index, query.search)
-    # These two conditions drop streams after the listing, so more than `limit` may be needed to fill the page. One
-    # further name shows whether there is a next page.
+    # `with_values` and `search` drop streams after the listing, so more than `limit` may be needed to fill the page.
+    # One further name shows whether there is a next page.
     max_examined = SEARCHED_STREAMS if query.with_values or query.search else limit
     names = await call.store.scans.stream_ids(search, scope, max_examined + 1)
     streams: list[ShownStream] = []
@@ -100,6 +103,8 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
         batch = names[examined : min(examined + LATEST_BATCH, max_examined)]
         examined += len(batch)
         wanted = [name for name in batch if not query.search or matches(index, name, query.search)]
+        # `shortened` keeps the most important fields. An `incomplete` stream may have fields that the node has not
+        # indexed, so `with_values` does not drop it.
         streams += (
             shortened(each) if query.stream is None else each
             for each in await read_latest(call.store, wanted, scope)
@@ -114,6 +119,8 @@ async def latest(call: Call, query: LatestRead) -> web.StreamResponse:
         else None
     )
     headers = {} if next_after is None else {"Link": next_link(call, next_after)}
+    # *Namesakes* are streams with the same title. Each gets a *qualifier*, the part of its id that tells it from the
+    # others, such as `barn` for `barn/door` beside `shed/door`.
     namesakes = namesakes_of(call.store)
     with suppress(DatabaseCorrupt):  # damage to other streams is reported by health, and must not hide these
         await namesakes.refresh(call.store, streams)

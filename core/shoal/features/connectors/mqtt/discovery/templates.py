@@ -1,5 +1,12 @@
 """Finds the field that one of Home Assistant's value templates reads, without evaluating the template."""
 
+# A template is Jinja text, in which `value` is the payload and `value_json` is the decoded payload. For example:
+# - `{{ value_json.ENERGY.Power | round(1) }}` reads `ENERGY.Power`, and is plain.
+# - `{{ value_json.level * 10 }}` reads `level`, but is not plain, so the sensor's unit does not fit the stored value.
+# - `{{ value_json.a + value_json.b }}` reads no single field.
+#
+# In the patterns, `repeated(x)` matches x any number of times, without backtracking.
+
 from __future__ import annotations
 
 import re
@@ -40,6 +47,7 @@ def reading_of(template: object) -> Reading:
     """Return what a template reads. Without a template, the whole payload is the value."""
     if template is None or template == "":
         return Reading("value", plain=True)
+    # An @ of the template's own would be mistaken for the stand-in of the field below.
     if not isinstance(template, str) or len(template) > _CHARACTERS or "@" in _REFERENCE.sub("", template):
         return Reading(None, plain=False)
     template = " ".join(template.split())
@@ -48,8 +56,9 @@ def reading_of(template: object) -> Reading:
     if len(shown) == 1 and (output := _OUTPUT.fullmatch(shown[0])):
         expression, _, condition = output[1].partition(" if ")
         is_plain = _PLAIN.fullmatch(_REFERENCE.sub("@", expression).replace(" ", ""))
-        # The brackets of a calculation can enclose the condition.
+        # In `(value if value else 0) * 10`, the part before `if` looks plain. Only its open bracket shows otherwise.
         is_whole = expression.count("(") == expression.count(")")
+        # The `else` branch must be a mere substitute, which does not read the payload.
         if is_plain and is_whole and not _REFERENCE.search(condition.partition(" else ")[2]):
             return Reading(_field_in(expression), plain=True)
     return Reading(_field_in(template), plain=False)
@@ -64,7 +73,8 @@ def _field_in(text: str) -> str | None:
     longest = max(paths, key=len, default=None)
     if longest is None or any(path != longest[: len(path)] for path in paths):
         return None
-    # A payload that is not an object is stored in the field `value`.
+    # A payload that is not an object is stored in the field `value`. So `value_json[0]`, an item of an array, has the
+    # path ("value", "0"). With quotes, `value_json['0']` is the key of an object, and gets no such prefix.
     in_array = longest and is_index(longest[0]) and not re.search(r"value_json(?:\.get\(|\[) ?['\"]", text)
     return field_name(("value", *longest) if in_array or not longest else longest)
 
