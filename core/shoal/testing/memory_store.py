@@ -1,5 +1,12 @@
 """The real store without files or threads, for tests. It gives all of its guarantees except durability."""
 
+# This module connects the parts of a real store to the fakes in `memory_backend`. The `Sequencer` turns commands into
+# log entries and decides them, and the `StoreContext` gives every part of the store its log, database and timers.
+#
+# Those timers run on a `ClockLoop`, which keeps them apart from any event loop. So a test can append in one
+# `asyncio.run`, advance its clock by a day, and read in another. `ClockLoop.follow` then moves the callbacks to the new
+# event loop, and `ClockLoop.catch_up` runs the timers that have become due.
+
 from __future__ import annotations
 
 import asyncio
@@ -73,10 +80,12 @@ def _sequencer(
         fetcher=database,
         clock=clock,
         event_time=_GivenTime(),
+        # This store always leads, so it never forwards a command.
         forwarding=Forwarding(log.leader, 0, lambda _node_id, _message: False),
         failed=failed,
         loop=loop,
     )
+    # The zeros are the index of the last log entry and the time of the last event, of which there are none yet.
     sequencer.decider.begin_after(0, log.term, log.feature_level, 0)
     sequencer.decider.stores[name] = StoreMemory(StoreState(), greatest_uuid=b"")
     database.committed = lambda index, position: sequencer.committed(index, {name: position})
@@ -110,7 +119,9 @@ class _Context(StoreContext):
             archives=cast("Archives", NoArchives()),
             clock_state=lambda: steady.observe(clock.wall(), clock.monotonic_ms()),
         )
+        # This gives `steady` its first reading of the clocks, before the test can advance them.
         self.clock_state()
+        # `moved` is called whenever another event loop begins to use the store.
         loop.moved = self._renew_event
 
     def enforce_on_reads(self, retention: LocalRetention) -> None:
@@ -123,13 +134,14 @@ class _Context(StoreContext):
         self._enforced_s = self.loop.time()
 
     def _renew_event(self) -> None:
-        """Replace the event that tails wait for, because it belongs to the first event loop that waited for it."""
+        """Replace the `asyncio.Event` that wakes tails, because it is bound to the first event loop that used it."""
         before, self._moved = self._moved, asyncio.Event()
         with suppress(RuntimeError):  # That event loop was closed while a task was waiting.
             before.set()
 
     @property
     def memory(self) -> StoreMemory:
+        # The store's calls reach its state through this property, so a new event loop is noticed here.
         self._clock_loop.follow()
         return super().memory
 

@@ -13,6 +13,7 @@ from typing import Final
 from shoal.firmware.device import FileSystem
 from shoal_device.paths import STORE_USER
 
+# These are the MS_ flags of mount(2). `_NO_LINKS` is MS_NOSYMFOLLOW, with which no symbolic link is followed.
 _READ_ONLY = 1
 _NO_SUID = 2
 _NO_DEVICES = 4
@@ -21,6 +22,7 @@ _NO_LINKS = 256
 _NO_ATIME = 1024
 _BIND = 4096
 _ONLY_DATA: Final = _NO_SUID | _NO_DEVICES | _NO_EXEC | _NO_LINKS | _NO_ATIME
+# This is MNT_DETACH of umount2(2), which unmounts even while files are open.
 _DETACH: Final = 2
 _log = logging.getLogger(__name__)
 
@@ -29,6 +31,7 @@ class LinuxMounts:
     """Implements `approved.Mounts`."""
 
     def mount(self, device: Path, file_system: FileSystem, target: Path, *, writable: bool) -> None:
+        # FAT and exFAT store no owners, so these options give all files to the store's user.
         options = f"uid={STORE_USER},gid={STORE_USER},umask=077"
         if file_system == "ext4":
             # Without noload, even a read-only mount replays the journal, and so writes to the disk.
@@ -47,6 +50,7 @@ class LinuxMounts:
         try:
             _call("umount2", bytes(target), _DETACH)
         except OSError as error:
+            # These two errors mean that nothing is mounted there, or that the directory does not exist.
             if error.errno not in {errno.EINVAL, errno.ENOENT}:
                 raise
 
@@ -55,6 +59,8 @@ def _repair(device: Path, file_system: FileSystem) -> None:
     """Mend a FAT or exFAT that was not unmounted. Having no journal, it may count a file's blocks as free."""
     with device.open("rb") as volume:
         boot = volume.read(512).ljust(512, b"\0")
+    # The boot sector has a dirty bit, which a clean unmount clears. It is in byte 106 for exFAT, in byte 65 for FAT32,
+    # and in byte 37 for older FATs. FAT32 has its name at byte 82.
     if file_system == "exfat":
         program = "/usr/sbin/fsck.exfat"
         is_dirty = boot[106] & 2

@@ -1,5 +1,13 @@
 """Applies the settings that `shoal provision` wrote. Any function may raise OSError, ValueError or ConfigError."""
 
+# `shoal provision` writes two records into raw blocks of the card, outside any file system. `Provisioning` has the
+# settings, and stays there. `Credentials` has keys and tokens, and *waits* there until the next boot moves them to the
+# data partition and erases the block.
+#
+# A user who has lost the keys runs `shoal provision --new-credentials`. That writes new credentials, and puts the id of
+# their admin token into `Provisioning.new_owner`. This module calls that id `owner`. It stays on the card, so every
+# later boot sees it again.
+
 from __future__ import annotations
 
 import json
@@ -38,6 +46,7 @@ def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
 
     After `--new-credentials`, they replace the former ones. The call is safe to repeat after a power cut.
     """
+    # `pending` is None on an ordinary boot, because an earlier one has erased the block.
     pending = read_record(card, layout.blocks["credentials"], Credentials)
     credentials = pending or Credentials()
     tokens = TokenFile(paths.store)
@@ -63,8 +72,10 @@ def move_credentials(card: Card, layout: Layout, paths: BoardPaths) -> None:
     for token in credentials.tokens:
         if all(token.id != known.id for known in tokens.tokens()):
             tokens.keep(token)
+    # The block is erased last, so that the next boot repeats an interrupted move.
     if pending is not None:
         erase(card, layout.blocks["credentials"])
+    # The move is complete. This error only makes init report the problem to the user.
     if kept:
         raise ValueError(
             "the tokens were replaced, but not the cluster's authority, because the board has had other members: "
@@ -84,11 +95,13 @@ def _new_owner(card: Card, layout: Layout, paths: BoardPaths) -> str:
 
 def _revoke_others(paths: BoardPaths, owner: str, credentials: Credentials) -> None:
     """Revoke all tokens but the one with the id `owner`. This happens once for each id, so later tokens stay valid."""
+    # This file has the id for which the other tokens were last revoked.
     done = paths.system / "owner"
     tokens = TokenFile(paths.store)
     if done.exists() and done.read_bytes() == owner.encode():
         return
-    # Without waiting tokens, look among the stored ones: an earlier release imports the token, but revokes no others.
+    # An earlier release imports the owner's token and erases the block, but revokes no others. After an update from
+    # such a release, no tokens are waiting, so the owner's token is found among the stored ones.
     for token in credentials.tokens or tokens.tokens():
         if token.id == owner:
             tokens.keep_only(token)

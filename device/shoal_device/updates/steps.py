@@ -1,5 +1,16 @@
 """The steps of a firmware update. Their writes are ordered so that a power cut at any point is safe."""
 
+# A card has two slots. The board boots the *preferred* one, unless `SlotSelector.try_once` has chosen the other for one
+# boot, which is a *trial*. While an update from slot A to B lasts, `record.pending.stage` says how far it is:
+# - `begin` makes B unbootable, and sets "writing".
+# - `write` fills B, and sets "written".
+# - `prepare_restart` sets "restarting", and arranges the trial.
+# - `confirm` runs in the new firmware, makes B preferred, and clears `pending`. If the board restarts before that, A
+#   runs again, and its `recover` records the failure.
+#
+# Both firmwares read the same record. `record.working` maps slots to the firmware that is known to work in them.
+# `record.banned` has the SHA-256 of each bundle that was itself to blame for a failure (`own_fault`).
+
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -117,6 +128,8 @@ class UpdateSteps:
         system = self._system
         if pending is None or self._phase() != "installed":
             return ""
+        # The trial compares the network (`contacts`) and the user's program (`app`) with their present state. `boot_id`
+        # lets `recover` tell a restart of the board from a restart of only the agent.
         last_crash = system.crashes[-1] if system.crashes else None
         pending = replace(
             pending,
@@ -163,6 +176,7 @@ class UpdateSteps:
         release = self._system.release
         if record.pending is not None and record.pending.slot == slot:
             return record.pending.firmware
+        # Firmware that was flashed with the card came from no bundle, and so has no SHA-256.
         return record.working.get(slot, Firmware(release.version, release.feature_level))
 
     def _explain_fallback(self, pending: Pending) -> FailedCheck:

@@ -56,6 +56,7 @@ class NodeResponse:
         """The node's cluster, or None if the node has not responded."""
         if self.view is not None:
             return Identity(self.view.get("cluster_id", ""), members=len(self.view["members"]))
+        # A lasting refusal, as of a wrong token, gives an identity too. A temporary error gives none.
         return identity_in(self.error) if self.error else None
 
 
@@ -79,10 +80,15 @@ class ClusterClient:
         return timeouts.LONG if len(self.urls) == 1 else self._exchange.short
 
     async def get(self, url: str, path: str, probe: timeouts.Limits | None = None) -> Response:
-        """Send a GET request to one node. The first one, and every `probe`, gives up early. Raises ShoalError."""
+        """Send a GET request to one node. Raises ShoalError.
+
+        `probe` gives the time limits for a request that costs the node no work. Without it, the short limits apply
+        until the node has responded once, and then `timeouts.RESPONSE_MS`.
+        """
         return await self._ask(url, HttpRequest("GET", path), probe)
 
     async def _ask(self, url: str, outgoing: HttpRequest, probe: timeouts.Limits | None = None) -> Response:
+        # `send` takes two limits in ms: one for the whole request, and one for making the connection.
         send = partial(self._exchange.send, url, outgoing)
         if url not in self._turns:
             limits = probe or self._exchange.short
@@ -144,6 +150,8 @@ class ClusterClient:
         """Choose the cluster, and return an error in place of each response from outside it, by URL."""
         if not (identities := {each.url: each.identity for each in responses if each.identity}):
             return {}
+        # The known cluster wins, or else the one at most addresses. `accepts` says whether a node accepts the token. A
+        # node has an `objection` if it is of another cluster, or refuses a token that the chosen node accepts.
         chosen = choose_cluster([*identities.values()], self._known_id)
         if chosen.accepts:
             self._known_id = self._known_id or chosen.cluster_id or None
@@ -174,7 +182,8 @@ class ClusterClient:
             discovered += await query(self._unqueried(earlier), self._exchange.short, *earlier)
         leaders = [view for view in reported_views([*given, *discovered]) if view["role"] == "leader"]
         current = {member["url"].rstrip("/") for view in leaders for member in view["members"]}
-        # A former member is not expected to respond.
+        # Drop a discovered address that gave no view and that no leader lists, because it is a former member's. Without
+        # a leader, the members are not known for sure, so all addresses stay.
         discovered = [each for each in discovered if each.view or not leaders or each.url in current]
         return given + [replace(each, is_discovered=True) for each in discovered]
 
@@ -245,6 +254,7 @@ class ClusterClient:
             for _ in range(MAX_ATTEMPTS):
                 responses = await self.query_members()
                 current_views = reported_views(responses)
+                # If no node responds and one has timed out, each further poll could take as long, so give up.
                 if not current_views and any(timeouts.is_late(each.error) for each in responses):
                     break
                 leading = [view for view in current_views if view["role"] == "leader" and done(view)]
@@ -292,6 +302,7 @@ class ClusterClient:
         """
         urls = await self.own_urls()
         last_error: ShoalError | None = None
+        # This becomes true, and stays so, once a failed attempt may have changed the cluster. A GET changes nothing.
         unknown = False
         unreached = 0  # how many attempts in a row got no connection
         for _ in range(MAX_ATTEMPTS):
@@ -367,7 +378,7 @@ def _corrections(store: str) -> str:
 
 
 def _is_retryable(error: ShoalError, *, alone: bool) -> bool:
-    """Return whether the request was not applied and may succeed on a retry.
+    """Return whether a retry may succeed. The caller decides whether the request is safe to repeat.
 
     `alone` means that there is only one URL.
     """

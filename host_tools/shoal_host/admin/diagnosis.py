@@ -5,6 +5,16 @@ them to detect several clusters or leaders. It takes the quorum and the members'
 own problems from that node's view. It then keeps one finding for each cause.
 """
 
+# A view is the JSON of `GET /v1/cluster`. These fields carry the logic:
+# - `status` describes what is wrong with the reporting node, and is empty if nothing is.
+# - `removed` says that the node believes that it was removed from the cluster.
+# - `invites` says that the node is a service or was invited, so a lost member is replaced by an invitation.
+# - In `members`, `alive` says that the reporting node hears that member, and `progress` that the member is catching up.
+#   `url` is for clients, and `addresses` are for peers.
+# - `unproven` comes from no node. `_without_unproven_removals` adds it.
+#
+# The arguments of a `Finding` are its kind, its level, what is wrong, the remedy, and optionally its subject.
+
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -137,6 +147,7 @@ def _without_unproven_removals(responses: Sequence[NodeResponse], best: View) ->
         view = each.view
         if view is None or not view["removed"]:
             return each
+        # The leader can judge the claim only if it is of the same cluster, and its term is not older than the node's.
         is_current = leads and best["cluster_id"] == view["cluster_id"] and best["term"] >= view["term"]
         if is_current and view["node_id"] not in members:
             return each
@@ -187,7 +198,8 @@ def _nats(view: View) -> Iterator[Finding]:
 def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
     """Yield a finding for each member that `view` cannot reach, and for each other URL whose query failed."""
     responding = {each["node_id"]: each for each in reported_views(responses)}
-    clusters = {each.url: each.error.facts.get("cluster_id") for each in responses if each.error}
+    # `ClusterClient` replaces the response of another cluster's node with an error that names that cluster.
+    cluster_at = {each.url: each.error.facts.get("cluster_id") for each in responses if each.error}
     for member in cluster_findings.unreachable(view):
         name = member["id"]
         url = member["url"].rstrip("/")
@@ -200,7 +212,7 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
                 if_lost = "; a node that was thrown away leaves the list by itself"
             why = f"neither {view['node_id']} nor this machine can reach it"
             check = "that the board has power and that shoald is running"
-            if clusters.get(url) not in {None, view["cluster_id"]}:
+            if cluster_at.get(url) not in {None, view["cluster_id"]}:
                 why = f"a node that is not of this cluster responds at its address {url}"
                 check = "whether the board has a new card, or another board has its address"
             yield Finding("member-down", "warning", f"{name} is down: {why}", f"check {check}{if_lost}", name)
@@ -214,12 +226,14 @@ def _down(view: View, responses: Sequence[NodeResponse]) -> Iterator[Finding]:
                 f"{name} reports: {status}" if status else f"check the network between them, at {where}",
                 name,
             )
-    # A member that is catching up may not know the token yet.
+    # The rest reports this machine's failed queries. Two cases need no finding: a member that is down was handled
+    # above, and one that is catching up may not know the token yet.
     explained = {m["url"].rstrip("/") for m in view["members"] if not m["alive"] or m.get("progress")}
     listed = {member["url"].rstrip("/") for member in view["members"]}
     for each in responses:
         if each.error is None or each.url in explained:
             continue
+        # A silent URL gave no connection at all. A discovered URL was named by a node, and not by the user.
         is_silent = each.error.facts.get("connection") in ("refused", "failed")
         if is_silent and each.is_discovered and each.url in listed:
             # Behind a load balancer or a tunnel, no route leads to the members.

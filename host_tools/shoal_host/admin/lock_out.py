@@ -1,5 +1,9 @@
 """Checks that the cluster has revoked the tokens of a removed board, and tells the owner what is left to do."""
 
+# `shoal cluster remove board-3` calls `tokens_before`, removes the member, and then calls `report`. The cluster itself
+# revokes the board's *own* tokens, which `board_of` recognises by names such as "agent on board-3". This module revokes
+# nothing. It also lists other tokens that a stolen card may hold, on which only the owner can decide.
+
 from __future__ import annotations
 
 import asyncio
@@ -48,6 +52,7 @@ async def report(client: ClusterClient, board: str, before: Sequence[ShownToken]
 
 async def _tokens_after(client: ClusterClient, board: str, own: Sequence[ShownToken]) -> list[ShownToken]:
     """Wait up to `ATTEMPTS` times for `own` to be revoked. Return the tokens that any other member still lists."""
+    # Ask the nodes that respond, except for the board itself, nodes that have not joined, and other removed nodes.
     urls = [
         each.url
         for each in await client.query_members()
@@ -75,6 +80,8 @@ def advice(board: str, own: Sequence[ShownToken], left: Sequence[ShownToken]) ->
         yield f"the tokens of {board} are revoked: {_listed(revoked)}"
     if valid := [each for each in own if each in left]:
         yield f"these tokens of {board} may still be valid, so run `shoal tokens revoke ID`: {_listed(valid)}"
+    # An agent's token that is not tied to a board has the general name `SERVICE_AGENT`. If the board has no token under
+    # its own name, any of those may be its agent's.
     agents = [] if own else [each for each in left if each.name == SERVICE_AGENT]
     if agents:
         yield (
@@ -82,6 +89,7 @@ def advice(board: str, own: Sequence[ShownToken], left: Sequence[ShownToken]) ->
             f"{_listed(agents)}. Revoke each with `shoal tokens revoke ID`, and then run "
             "`sudo shoal service install` on the other boards, which gives their agents new ones"
         )
+    # `created_by` is the id of the token with which another was created over the network, as a thief could do.
     creators = {each.id for each in (*own, *agents)}
     if made := [each for each in left if each.created_by in creators]:
         yield f"these tokens were created with an agent's token, so revoke any that is not yours: {_listed(made)}"
@@ -95,6 +103,8 @@ def advice(board: str, own: Sequence[ShownToken], left: Sequence[ShownToken]) ->
 
 
 def _may_be_of_program(token: ShownToken, board: str) -> bool:
+    """Guess whether the owner has made this token for a program on `board`."""
+    # A token without a recorded creator may have been made on any board, with --data-dir.
     is_made_on_a_board = token.created_by is None and token.role != "admin"
     return board_of(token) is None and (is_made_on_a_board or board in token.name.split())
 

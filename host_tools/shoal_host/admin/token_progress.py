@@ -1,5 +1,12 @@
 """Waits for the creation or revocation of an access token to reach all nodes of a cluster."""
 
+# `shoal tokens` with --data-dir only edits the file `tokens.json`. The running node notices the edit, passes it to the
+# cluster, and writes its progress into a second file, the `TokenRecord`, which this module polls:
+# - `seen` has the ids that the node has found in `tokens.json`. A revoked id stays until the cluster has recorded the
+#   revocation.
+# - `unshared` has the ids whose creation or revocation has not reached the cluster.
+# - `waits_for` names the nodes whose own `tokens.json` may still be out of date.
+
 from __future__ import annotations
 
 import time
@@ -37,6 +44,7 @@ def shares_tokens(
 
 
 def _on_jetstream(data_dir: Path) -> bool:
+    # Only a node whose log is in JetStream has this marker file.
     return (data_dir / CACHE).exists()
 
 

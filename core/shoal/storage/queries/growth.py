@@ -1,5 +1,12 @@
 """Samples a store's events, to find the streams that grow."""
 
+# The forecast of a full disk (shoal.node.forecast.watch) needs to know which streams fill it. It picks random positions
+# from each day, and `sample_events` says whose events lie there. That finds a sensor that reports every second, but
+# would miss a camera that stores a few pictures a day. So `large_streams` looks for such streams directly, and counts
+# their events.
+#
+# In the SQL, the readable versions of a stream `s` are `s.visible_from` to `s.version`.
+
 from __future__ import annotations
 
 from bisect import bisect_right
@@ -16,10 +23,12 @@ from shoal.storage.extents import (
 
 LARGE_BYTES: Final = 4096
 """A stream with events of this size can fill a disk although it has too few of them to appear in a sample."""
+# `large_streams` examines the first `SEARCHED_STREAMS` streams, and returns at most `LARGE_STREAMS` of them.
 SEARCHED_STREAMS: Final = 1_000
 LARGE_STREAMS: Final = 8
 COUNTED_EVENTS: Final = 20_000
-"""A stream that has gained more events than this is left to the sample."""
+"""`large_streams` omits a stream that has gained this many events, and leaves it to `sample_events`."""
+# The forecast takes a large stream's mean event size from this many of its newest events (`LargeStream.latest`).
 _SIZED_EVENTS: Final = 16
 
 _LARGE: Final = """
@@ -46,7 +55,7 @@ class SampledEvent(NamedTuple):
     bytes: int
     """About how much space the event takes in the database."""
     share: float
-    """The stream's part of the store's events, from this event on."""
+    """The fraction of the positions from this event to the store's end that belong to this stream."""
     is_last: bool
     stream_events: int
     """How many readable events the stream has."""
@@ -91,6 +100,8 @@ def sample_events(
 def large_streams(connection: apsw.Connection, heads: Sequence[tuple[int, int]]) -> list[LargeStream]:
     """Count the events of streams whose last event is large. `heads` pairs times with the store's last position."""
     found = []
+    # `heads` has a pair (time in ms, last position) for each measurement of the forecast. Only the events after the
+    # earliest measurement count as growth.
     since = min(head for _, head in heads)
     arguments = (SEARCHED_STREAMS, since, LARGE_BYTES, LARGE_STREAMS)
     rows: list[Any] = connection.execute(_LARGE, arguments).fetchall()
@@ -99,6 +110,7 @@ def large_streams(connection: apsw.Connection, heads: Sequence[tuple[int, int]])
         positions = [each for (each,) in connection.execute(_POSITIONS, (stream, start)) if each > since]
         (latest,) = sample_events(connection, [positions[-_SIZED_EVENTS:]])
         if len(positions) < COUNTED_EVENTS and any(latest):
+            # The stream's positions up to a measurement's head are the events that it had gained by that time.
             counts = [(at_ms, bisect_right(positions, head)) for at_ms, head in heads]
             found.append(LargeStream([each for each in latest if each], counts, first > 0))
     return found

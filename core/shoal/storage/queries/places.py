@@ -3,6 +3,10 @@
 A read by position would otherwise scan the events of all other streams, and the deleted rows that are not removed yet.
 """
 
+# Suppose that a read asks for `door-*`. One door has many events between positions 5,000 and 90,000, and another has
+# two, at 17 and 400,000. The result is `Places([17], range(5_000, 90_001), [400_000])`: the read fetches two events
+# singly, and scans only the range. It must still apply its filter to each event.
+
 from __future__ import annotations
 
 import json
@@ -43,6 +47,7 @@ class Places(NamedTuple):
 
     def parts(self, bounds: Bounds) -> Iterator[tuple[Bounds, list[int] | None]]:
         """Yield the parts of `bounds` in the order of the read, each with its positions if they are listed."""
+        # Iterating over this tuple gives `before`, `scanned` and `after`. Each is clipped to `bounds`.
         for each in reversed(self) if bounds.direction == "backward" else self:
             if each and (low := max(bounds.low, each[0])) <= (high := min(bounds.high, each[-1])):
                 yield bounds._replace(low=low, high=high), None if isinstance(each, range) else each
@@ -83,17 +88,22 @@ def first_possible(connection: apsw.Connection, selection: EventFilter, bounds: 
 def _streams(connection: apsw.Connection, selection: EventFilter, bounds: Bounds) -> list[_Stream] | None:
     """Return the matching streams whose events overlap `bounds`, or None if a scan is the better way."""
     execute = connection.execute
+    # A stream must match both `wanted`, the pattern of the request, and one pattern of `scope`, which names the streams
+    # that the caller may read. An empty scope allows all streams.
     scope = scope_of(selection)
     wanted = selection.stream_pattern or "*"
-    # If all streams are wanted and no deleted rows await removal, there is nothing worth skipping.
+    # If all streams are wanted, only deleted rows are worth skipping. `reclaim` lists the streams that have some.
     if not scope and wanted == "*" and not execute("SELECT 1 FROM reclaim LIMIT 1").get:
         return None
     found: set[_Stream] = set()
     for pattern in scope or (wanted,):
+        # A matching name begins with the text before the first wildcard of each pattern. The longer of the two texts
+        # gives the narrower range in the index of names.
         start = max((re.split(r"[*?]", each)[0] for each in (pattern, wanted)), key=len)
         too_many = f"SELECT 1 FROM {_NAMES} LIMIT 1 OFFSET {MOST_NAMES}"  # noqa: S608 - constants
         if not scope and execute(too_many, {"start": start}).get:
             return None
+        # The query returns one JSON array, in which each item has the fields of `_Stream`.
         rows: Any = execute(
             "SELECT json_group_array(json(item)) FROM (SELECT json_array(s.version + 1 - s.visible_from, s.id, "  # noqa: S608 - constants
             f"s.visible_from, {_POSITION.format('s.visible_from')}, {_POSITION.format('s.version')}) AS item "
@@ -111,12 +121,14 @@ def _streams(connection: apsw.Connection, selection: EventFilter, bounds: Bounds
 
 def _places(connection: apsw.Connection, streams: list[_Stream], bounds: Bounds) -> Places:
     """Choose one range that covers the large streams, and list the events of the small ones that lie outside it."""
+    # Streams sort by their number of events. The smallest move to `small` while they fit into `LISTED_EVENTS`.
     large = sorted(streams, reverse=True)
     left = LISTED_EVENTS
     small = []
     while large and large[-1].events <= left:
         small.append(large.pop())
         left -= small[-1].events
+    # Without large streams, the range is empty and follows `bounds`, so all listed positions go into `before`.
     low = min((each.low for each in large), default=bounds.high + 1)
     high = max((each.high for each in large), default=bounds.high)
     outside = [(each.number, each.visible_from) for each in small if each.low < low or each.high > high]

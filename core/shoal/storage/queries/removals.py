@@ -1,5 +1,9 @@
 """Queries about the oldest events of streams, which retention or scavenging is about to remove, or has removed."""
 
+# A removal first only raises `stream.visible_from`, the stream's first readable version. The rows of the events are
+# deleted later, which is called reclaiming. Their ids and positions then stay in `deleted_id` for a while, so that late
+# retries are recognised. `deletion.life_from` is the version at which the stream was last created.
+
 from __future__ import annotations
 
 from functools import partial
@@ -76,7 +80,9 @@ def removable(connection: apsw.Connection, stream_id: str, low: int, high: int) 
 def has_cut(connection: apsw.Connection, definition: Definition) -> bool:
     """Return whether retention or scavenging has removed events that a subscription could have selected."""
     selector = compile_selector(definition)
-    # The file remembers the types and tags of removed events, but not for each stream. So there are two tests.
+    # The file remembers the types and tags of removed events only for the whole store. So this tests separately whether
+    # any removed event may have had the selected types and tags (`last_match` is 0 if none), and whether any selected
+    # stream was cut. Different removals may satisfy the two tests, which gives a false positive.
     query = _types_and_tags(selector.selection)
     if not (has_deletions(connection) and last_match(query, partial(last_removed, connection))):
         return False
@@ -87,6 +93,7 @@ def has_cut(connection: apsw.Connection, definition: Definition) -> bool:
 
 
 def _types_and_tags(selection: EventFilter) -> Query:
+    # A query matches if any of its items does, and an item requires all of its tags.
     if selection.tags and selection.tags_match == "any":
         return Query(tuple(QueryItem(selection.types, (tag,)) for tag in selection.tags))
     return Query((QueryItem(selection.types, selection.tags),))
@@ -95,10 +102,14 @@ def _types_and_tags(selection: EventFilter) -> Query:
 @reads(no_payloads)
 def cut_streams(connection: apsw.Connection, stream_pattern: str, after: int, count: int) -> list[str]:
     """Return up to `count` streams from which retention or scavenging may have removed events after a position."""
+    # With the kind "any", `last_removed` gives the highest position that was removed from the whole store.
     if not has_deletions(connection) or last_removed(connection, "any", "") <= after:
         return []
-    # The position of a stream's last removed event is in its row until that is reclaimed, and then beside its id until
-    # that is forgotten. After that, it is only known to precede the next event.
+    # The `coalesce` finds the position of the stream's last removed event, from the best source that remains:
+    # - The event's own row has it, until that row is reclaimed.
+    # - `deleted_id` has it, until the event's id is forgotten.
+    # - The position before the first readable event is an upper bound.
+    # - If nothing is known, `:after + 1` puts the stream into the result.
     sql = f"""
         SELECT s.name FROM {_CUT_STREAMS} AND {MATCHES_PATTERN} AND :after < coalesce(
             (SELECT position FROM event WHERE stream = s.id AND version = s.visible_from - 1),

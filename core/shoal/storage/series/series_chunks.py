@@ -5,6 +5,12 @@ at once, and yields one *chunk* of each. The chunks of a step cover the same pos
 values and bytes, but always advances by at least one position.
 """
 
+# A series (`SeriesQuery`) is a field of the events of one stream or one type, such as `celsius` in `kitchen`. A chart
+# of a year would have to decode all those events, so the node reads them once and caches summaries. For a gap from 1 to
+# 900,000, `read_chunks` may return chunks that stop at 20,000. The next step then begins there.
+#
+# A `Chunk` describes only the covered positions and their times. The readings themselves are in `Read.values`.
+
 from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
@@ -57,6 +63,7 @@ class Read(NamedTuple):
 
 def positions_of(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> range:
     """Return a range of positions that includes all stored events in the query's time span."""
+    # The time index is asked from both ends. `view.base` is the last position that is committed to SQLite.
     first, last = (
         next(candidate_ranges(connection, query.span(ALWAYS), 1, view.base, backward=backward), None)
         for backward in (False, True)
@@ -88,6 +95,7 @@ def event_positions(
         table = "stream"
         key = "version"
         name = query.stream_id
+        # A stream's index is sorted by version, so each end of the range becomes the first version at or after it.
         start, stop = (
             version_after(connection, name, end - 1) or 0 for end in (positions.start, positions.stop)
         )
@@ -134,7 +142,8 @@ def _plan_step(connection: apsw.Connection, queries: Sequence[SeriesQuery], gap:
     stop = min((each[-1] + 1 for each in listed.values() if len(each) == most), default=gap.stop)
     step = _Step(listed, gap.stop).ending_at(stop)
     positions = step.merged()
-    # The sizes come from a sample, because asking for all of them would read each page twice.
+    # `fitting` is how many events fill 90% of `CHUNK_BYTES`. Their mean size (`cost_of`) comes from a sample, because
+    # asking for all sizes would read each page twice.
     sample = positions[:: len(positions) // _SIZE_SAMPLES + 1]
     fitting = max(1, int(0.9 * CHUNK_BYTES * len(sample) / max(1, cost_of(connection, sample))))
     return step.ending_at(positions[fitting]) if fitting < len(positions) else step
@@ -148,6 +157,8 @@ def read_chunks(
     The queries' time ranges are ignored. Several queries must each name a stream.
     """
     step = _plan_step(connection, queries, gap)
+    # One read serves all series, so it must not filter by stream, type or time. `matching` then drops only the events
+    # that are deleted or outside the view's scope. Their positions are missing from `row_numbers` below.
     unlimited = queries[0]._replace(event_type=None, stream_id=None, since_us=None, until_us=None)
     rows = read_rows(connection, *matching(connection, view, unlimited), step.merged())
     # The true sizes are known now, and may be larger than the sample has suggested.
@@ -169,6 +180,7 @@ def read_chunks(
         found[stream_id, event_type] = _read_fields(
             connection, range(gap.start, step.stop), positions, own, fields
         )
+    # Each list in `found` is in the order of its queries, so taking from the front gives each query its own result.
     return [found[query.stream_id, query.event_type].pop(0) for query in queries]
 
 
@@ -180,7 +192,7 @@ def _read_fields(
     fields: Sequence[Fields],
 ) -> list[Read]:
     """Return a chunk for each of `fields`. `rows` has those events at `positions` that belong to the series."""
-    # The hash of the last event later shows whether the summary still belongs to this file.
+    # The anchor is the position of the last event. Its hash later shows whether the summary still belongs to this file.
     anchor = positions[-1] if positions else 0
     chunk = Chunk(
         covered.start,

@@ -10,6 +10,9 @@ incremental backup needs are at the end of the table. Members may give the same 
 the id out.
 """
 
+# Suppose that a stream with versions 0 to 99 is deleted, and then written again. Its old roll-ups have the life 0, and
+# its new ones the life 100. Removing the oldest events by retention does not change the life.
+
 from __future__ import annotations
 
 from collections.abc import Iterable
@@ -28,10 +31,12 @@ RECLAIM_ROWS: Final = 500
 """How many rows of deleted streams one commit removes."""
 _ID_BITS: Final = 20
 """The low bits of an id, which number the rows of one log index."""
+# This is the SQL form of `Head.recreated_from`: the recorded start of the life, or else the first readable version.
 LIFE: Final = (
     "coalesce((SELECT life_from FROM deletion WHERE stream = s.id AND NOT s.tombstoned), s.visible_from)"
 )
-"""SQL for the present life of the stream `s`. After a delete, it lies behind all earlier lives."""
+"""SQL for the present life of the stream `s`. After a delete, it is greater than all earlier lives."""
+# This condition holds if the row `e`, which has the columns `stream` and `life`, is from before a delete.
 HAS_ENDED: Final = f"e.life < (SELECT {LIFE} FROM stream s WHERE s.id = e.stream)"  # noqa: S608 - a constant
 
 
@@ -61,6 +66,7 @@ def save(connection: apsw.Connection, stream: int, change: RollUpsChanged, index
     A replaced row moves to the end of the table. If it grew in its place, it would split pages and leave them half
     empty.
     """
+    # A key is (start_us, interval_us). `change.dropped` has the keys to remove, and `change.rows` the rows to store.
     rows = {row.key: row for row in change.rows}
     removed = connection.executemany(
         "DELETE FROM roll_up WHERE stream = ? AND life = ? AND start_us = ? AND interval_us = ? "
@@ -82,6 +88,7 @@ def _count(
     connection: apsw.Connection, life: tuple[int, int], added: list[bytes], removed: list[Any]
 ) -> None:
     """Record in `rolled_up` the digests of added rows, and those that a DELETE has returned."""
+    # Here `life` is the pair (row id of the stream, life). Its totals are taken out, and put back unless both are zero.
     sql = (
         "DELETE FROM rolled_up WHERE stream = ? AND life = ? "
         "RETURNING CAST(count AS INTEGER), CAST(checksum AS BLOB)"
@@ -94,10 +101,12 @@ def _count(
 
 
 class DeletedRollUps:
-    """Removes the roll-ups of deleted streams from a store's file. It is true while some may remain."""
+    """Removes the roll-ups of deleted streams from a store's file. An instance is truthy while some may remain."""
 
     def __init__(self, connection: apsw.Connection) -> None:
         self._connection = connection
+        # These are the row ids of the streams that may have rows of an ended life. `load` and `add` enter a stream, and
+        # `reclaim` drops it once those rows are gone.
         self._streams: set[int] = set()
         self.load()
 
@@ -135,6 +144,8 @@ class DeletedRollUps:
                     (*life, left),
                 ).fetchall()
                 left -= len(removed)
+                # If the limit is used up, the life may have more rows, so its totals must stay correct for the next
+                # commit. Otherwise all its rows are gone, and its totals go too.
                 if not left:
                     _count(self._connection, life, [], removed)
                     return

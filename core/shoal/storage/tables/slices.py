@@ -1,4 +1,9 @@
-"""Reads a table or an index in key order, one slice at a time, and continues behind the parts that cannot be read."""
+"""Reads a table or an index in key order, one slice at a time, and skips the parts that cannot be read."""
+
+# A caller passes the empty key to `read_slice`, and then each returned key, until the result is None. Suppose that an
+# index is sorted by (stream, version), and the page after the row (7, 120) is destroyed. `_skip` tries to read after
+# (7, 121), (7, 122), (7, 124) and so on until a read works, and then bisects to find where the damage ends. The lost
+# range is reported, and the scan resumes after it.
 
 from __future__ import annotations
 
@@ -9,7 +14,7 @@ from typing import Any, Final, NamedTuple
 import apsw
 
 Key = tuple[Any, ...]
-"""Where a scan stands: behind all rows whose key begins with these values. The empty key is the beginning."""
+"""Where a scan stands: after all rows whose key begins with these values. The empty key is the beginning."""
 
 Report = Callable[[str, tuple[Key, Key | None] | None], None]
 """Receives what is wrong with a tree. For rows that cannot be read, it also gets the keys between which they lie."""
@@ -28,7 +33,7 @@ class Scan(NamedTuple):
     - `key` names the columns by which that tree is sorted. Together they are unique.
     - `check` receives the `columns` of a row. If the row was expensive, it returns how many more rows it counts as.
     - `only` is the condition of a partial index.
-    - `ends` says that a row's key is behind the wanted range.
+    - `ends` says that a row's key lies beyond the wanted range.
     """
 
     tree: Tree
@@ -56,9 +61,9 @@ class Tree(NamedTuple):
 
 
 def read_slice(connection: apsw.Connection, scan: Scan, after: Key, rows: int, report: Report) -> Key | None:
-    """Check about `rows` rows behind `after`. Returns the key to continue from, or None at the end.
+    """Check about `rows` rows that follow `after`. Returns the key to continue from, or None at the end.
 
-    Damage to the tree is passed to `report`. The returned key always lies behind `after`, so every scan ends.
+    Damage to the tree is passed to `report`. The returned key always lies beyond `after`, so every scan ends.
     """
     width = len(scan.key)
     reached = after
@@ -66,6 +71,7 @@ def read_slice(connection: apsw.Connection, scan: Scan, after: Key, rows: int, r
     try:
         with closing(connection.execute(*_select(scan, after))) as cursor:
             for row in cursor:
+                # A row has the key's columns, then whether a search for that key finds it, and then `scan.columns`.
                 key: Key = row[:width]
                 can_be_found = row[width]
                 if can_be_found and scan.ends is not None and scan.ends(key):
@@ -75,6 +81,7 @@ def read_slice(connection: apsw.Connection, scan: Scan, after: Key, rows: int, r
                     report(f"the row at {_shown(scan, key)} is out of order, so a search misses it", None)
                     continue
                 reached = key
+                # A damaged tree can return keys out of order. Stopping at an earlier key could make the scan loop.
                 if rows <= 0 and _order(key) > start:
                     return key
     except UNREADABLE as error:
@@ -85,7 +92,7 @@ def read_slice(connection: apsw.Connection, scan: Scan, after: Key, rows: int, r
         report(f"the rows {begin} {end} cannot be read: {error}", (reached, resumed))
         return resumed
     # The query covered only the rows that begin with `after[:-1]`. After (7, 120), for example, the scan continues from
-    # (7,), which is behind all rows that begin with 7.
+    # (7,), which comes after all rows that begin with 7.
     return after[:-1] or None
 
 
@@ -100,21 +107,23 @@ def _select(scan: Scan, after: Key) -> tuple[str, Key]:
         # With `>`, SQLite would begin on the page of the excluded row, which may be the damaged one.
         last = ">="
         after = (*after[:-1], after[-1] + 1)
-    behind = [
+    # For the key (7, 120), this gives `e.stream = 7` and `e.version >= 121`.
+    conditions = [
         f"e.{column} {'=' if n < len(after) else last} ?"
         for n, column in enumerate(scan.key[: len(after)], 1)
     ]
-    # A scan passes by the keys in inner pages, so each row is also searched for, as a read would do it.
+    # A scan does not compare the keys in the tree's inner pages, and so misses damage to them. The EXISTS therefore
+    # also searches for each row by its key, as a read would do.
     same = " AND ".join(f"y.{column} = e.{column}" for column in scan.key)
     return (
         f"SELECT {key}, EXISTS (SELECT 1 FROM {scan.tree.named('y')} WHERE {same} AND {scan.only}), "  # noqa: S608 - constants
         f"{scan.columns} FROM {scan.tree.named('e')} {scan.joins} "
-        f"WHERE {' AND '.join([scan.only, *behind])} ORDER BY {key}"
+        f"WHERE {' AND '.join([scan.only, *conditions])} ORDER BY {key}"
     ), after
 
 
 def _skip(connection: apsw.Connection, scan: Scan, failed: Key) -> Key | None:
-    """Return a key close behind `failed` from which the scan can continue, or None if none is found."""
+    """Return a key shortly after `failed` from which the scan can continue, or None if none is found."""
 
     def can_continue(key: Key) -> bool:
         try:
@@ -137,7 +146,7 @@ def _skip(connection: apsw.Connection, scan: Scan, failed: Key) -> Key | None:
 
 
 def _values_behind(value: Any) -> Iterator[Any]:
-    """Yield values that lie ever further behind `value`."""
+    """Yield values that lie ever further above `value`."""
     if isinstance(value, int):
         yield from (value + 2**n for n in range(63) if value + 2**n <= _LARGEST)
     elif isinstance(value, str):
@@ -149,7 +158,7 @@ def _values_behind(value: Any) -> Iterator[Any]:
 
 
 def _first(bad: Any, good: Any, is_good: Callable[[int], bool]) -> Any:
-    """Bisect for the first good number behind `bad`. Other values cannot be bisected, so `good` is returned."""
+    """Bisect for the first good number above `bad`. Other values cannot be bisected, so `good` is returned."""
     while isinstance(good, int) and good - bad > 1:
         middle = (bad + good) // 2
         bad, good = (bad, middle) if is_good(middle) else (middle, good)
@@ -157,7 +166,8 @@ def _first(bad: Any, good: Any, is_good: Callable[[int], bool]) -> Any:
 
 
 def _order(key: Key) -> list[tuple[int, Any]]:
-    """Return a value that sorts as the place in a scan does. A shorter key lies behind the keys that it begins."""
+    """Return a value that sorts as the place in a scan does. A shorter key comes after the keys that start with it."""
+    # The final pair outranks every value, so (7,) sorts after (7, 120).
     return [*((_RANKS[type(value)], value) for value in key), (len(_RANKS), 0)] if key else []
 
 

@@ -1,5 +1,14 @@
 """Tells users what roll-ups leave out, and why a stream cannot be rolled up, without repeating itself."""
 
+# Retention may meet the same problem each time that it removes events from a stream. There are three problems:
+# - Fields are *left out* if the roll-up has no room for them. `Merged.left_out` names the first of these fields, and
+#   `Merged.left_out_count` counts all.
+# - A stream is *blocked* if its roll-ups cannot be written, so that its old events stay.
+# - Roll-ups are *skipped* if the user forces the removal anyway.
+#
+# The first and the last lose data, so they are *recorded* as events in the stream `$retention` (`LOSSES`). A *note* is
+# the message for the user, and is kept only in memory.
+
 from __future__ import annotations
 
 import logging
@@ -78,6 +87,7 @@ class RollUpReports:
 
     def _known(self, stream_id: str, head: Head) -> _Recorded | None:
         known = self._recorded.get(stream_id)
+        # `recreated_from` changes when the stream is deleted, so a new stream of the same name is reported afresh.
         return known if known is not None and known.recreated_from == head.recreated_from else None
 
     async def left_out(self, stream_id: str, head: Head, merged: Merged) -> None:
@@ -85,6 +95,8 @@ class RollUpReports:
         fields = frozenset(map(hash, merged.left_out))
         now_ms = self._context.now_ms()
         if (known := self._known(stream_id, head)) is not None:
+            # Fields that were all recorded before need no report. New ones are reported and remembered while there is
+            # room. After that, the remembered set stops growing, and a report is made only once in `REPEAT_MS`.
             if fields <= known.fields:
                 return
             if len(known.fields) < FIELDS_REMEMBERED:

@@ -3,6 +3,9 @@
 A store remembers the ids of removed events, and answers an append that repeats them as it answers any duplicate.
 """
 
+# Suppose that a user imports a file again, after retention has removed half of its events. The store skips all of them
+# as duplicates, and `Duplicates.removed` tells how many of those have not come back.
+
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -22,10 +25,12 @@ class Duplicates:
         self.readable = 0
         self.removed = 0
         self.unchecked = 0  # duplicates in streams that the caller may not read
+        # This caches the *beginning* of each stream, which is its first readable version.
         self._beginnings: dict[str, int] = {}
 
     async def add(self, streams: Streams, result: Appended, events: Sequence[NewEvent]) -> None:
         """Count the duplicates among `events`, whose append returned `result`."""
+        # `duplicate` means that all events were stored before. Otherwise `skipped` counts those that were.
         count = len(events) if result.duplicate else result.skipped
         try:
             removed = count and await self._count_removed(streams, result, events)
@@ -38,12 +43,15 @@ class Duplicates:
     async def _count_removed(self, streams: Streams, result: Appended, events: Sequence[NewEvent]) -> int:
         stream_id = result.stream_id
         beginning = await self._beginning(streams, stream_id)
+        # If all events are duplicates, their versions lie from `result.first_version` to `result.version`. That settles
+        # the answer if the range is wholly readable or wholly removed.
         if beginning == 0 or (result.duplicate and result.first_version >= beginning):
             return 0
         if result.duplicate and result.version < beginning:
             return len(events)
-        # Only some of the events may be removed, so their ids are looked for. One page finds most of them. If it goes
-        # back to the stream's beginning, the missing ones are removed. Otherwise each is looked up.
+        # The versions do not tell which events were removed, so search for their ids. One page backwards from the
+        # append's last version finds most of them. If that page reaches the stream's beginning, the missing ids were
+        # removed. Otherwise each missing id is looked up.
         page = await streams.read_page(stream_id, result.version, len(events), "backward")
         missing = {str(event.event_id) for event in events} - {event.event_id for event in page.events}
         if page.events and page.events[-1].version <= beginning:

@@ -15,6 +15,7 @@ from shoal_host.bench.harness.processes import Environ, call
 from shoal_host.bench.harness.rows import Row
 
 T = TypeVar("T")
+# A phase is one repetition of a measurement. Some scenarios use this fixed number, and the others `Sizes.phases`.
 PHASES: Final = 3
 
 
@@ -22,30 +23,42 @@ class Sizes(msgspec.Struct, frozen=True):
     """The sizes and durations of the measurements. The defaults are those of a full run."""
 
     phases: int = 3
+    # A phase runs its load for `phase_s`. The disk's fdatasync rate is measured for `probe_s` before and after it.
     phase_s: float = 1.5
     probe_s: float = 0.25
+    # These size the shared large store, and a small one to compare it with. Each has `rare_events` of a rare type.
     large_events: int = 1_000_000
     small_events: int = 60_000
     rare_events: int = 5_000
+    # The large store has one stream of this length, to which `long_appends` appends are timed.
     long_stream_events: int = 100_000
     long_appends: int = 1_000
     read_events: int = 10_000
     starts: int = 7
+    # The wear scenarios append this many events singly, this many in batches, and one a second for `slow_s`.
     wear_single: int = 3_000
     wear_batched: int = 30_000
     slow_s: int = 7_200
+    # This sizes the MQTT scenarios that publish five readings a second.
     gathered_readings: int = 600
+    # This pause precedes a count, to measure the disk's background writes or to let a node become idle.
     quiet_s: float = 2.0
+    # This is the number of timed deliveries, and also that of decisions and of the shop's orders.
     latency_events: int = 1_000
+    # This is the backlog for consumers, connectors and exports.
     catch_up_events: int = 100_000
     push_s: float = 1.5
+    # Appends with and without idle subscriptions are compared this many times.
     idle_pairs: int = 120
     ack_s: float = 0.3
+    # These count the trials in which the leader is killed, and those in which it is paused or its disk hangs.
     kills: int = 20
     pauses: int = 5
     slow_disk_s: float = 300.0
+    # This is the size of the store whose streams are interleaved.
     sensor_events: int = 300_000
     idle_s: float = 20.0
+    # The roll-up scenario takes this many days for a year, so that a quick run can shorten it.
     year_days: int = 365
     earlier_orders: int = 30_000
 

@@ -88,6 +88,7 @@ async def rows(bench: Bench) -> list[Row]:
     sizes = bench.sizes
     async with shoald(large.data_dir) as node:
         await call(load.Load, load.run_load, [node.port], _CONNECTIONS, 0.3, "backup-warm")
+        # Each pair has a download of a backup and its baseline, a plain copy of the databases.
         copies = [
             (
                 await bench.run_job(Saved, save, node.port),
@@ -95,6 +96,8 @@ async def rows(bench: Bench) -> list[Row]:
             )
             for _ in range(sizes.phases)
         ]
+        # Each turn maps the three cases to their p99 in ms. The number of turns has no size of its own, and borrows
+        # `idle_pairs`: a full run has 12 turns, and a quick one 3.
         turns = [
             {
                 name: await _p99_s(node.port, sizes.phase_s, f"backup-{name}-{turn}", name) * 1000
@@ -145,10 +148,13 @@ async def minutes(directory: str, events: int, count: int) -> list[Minute]:
         await fill(store, "old", events)
         for version in range(events // 100):
             await store.snapshots.save("old", version, {"sum": version})
+        # `path.stat` serves as the check that the backup disk is present, and the lambda ignores the progress.
         disk = BackupDirectory(path, path.stat, lambda _: None, node.dependencies.files)
+        # `keeper.add` stores whatever the directory lacks. Its first call backs up the old events, and is not measured.
         keeper = Keeper(disk, node.jobs.backups.source, worker, now_us=lambda: 0, warn=lambda _: None)
         await keeper.add()
         for minute in range(count):
+            # `written` is the running total of the bytes that this process has written to disk.
             before = written()
             await fill(store, f"minute-{minute}", _READINGS_A_MINUTE, batch=1)
             recorded = written()

@@ -84,12 +84,17 @@ def invite(
     load({"node_id": name, "listen": listen}, {}, None)  # checks both before anything is changed
     url_source = click.get_current_context().get_parameter_source("url")
     has_service = data_dir is None and is_root() and SETTINGS.exists()
-    # Without URLs, the command uses the node on this machine. Its service takes precedence over SHOAL_URL.
+    # Empty `target.urls` mean the node on this machine. That node is used if the user named no URL, or if only
+    # SHOAL_URL names one and this machine has a service. An explicit --url is always kept.
     if url_source is ParameterSource.DEFAULT or (url_source is ParameterSource.ENVIRONMENT and has_service):
         target = replace(target, urls=())
+    # `board` is the inviting node on this machine, from --data-dir or the service, and not the new board. It is None if
+    # the cluster is reached only through URLs, as from a laptop.
     board = None if data_dir is None and target.urls else find_board(data_dir)
     board_ca_dir = None if board is None else board.data_dir / "shoal-ca"
+    # A single node is no cluster yet. `become_cluster` below gives it keys and restarts it.
     single = board is not None and first_member.is_single(board)
+    # Without --ca-dir, use the authority in the node's data directory if it exists or is about to be created there.
     ca_dir = ca_dir or (
         board_ca_dir if board_ca_dir and (single or board_ca_dir.exists()) else Path("shoal-ca")
     )

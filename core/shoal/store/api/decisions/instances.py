@@ -3,6 +3,10 @@
 A *plain* class declares no fields, unlike a dataclass. With `lines = []` in its body, all instances share one list.
 """
 
+# A state is an instance of the user's class to which `store.load` and `store.decide` apply events. If `Order.apply`
+# calls `self.lines.append(...)` on a shared list, one order's lines show up in all others. So each state gets a copy of
+# every such container as an instance attribute, which hides that of the class. A `ClassVar` stays shared.
+
 from __future__ import annotations
 
 import re
@@ -24,12 +28,15 @@ _MUTABLE: Final = (list, dict, set)
 
 def initial(cls: type[S]) -> S:
     """Return `cls()`, with its own copy of the class's containers."""
-    if not _containers(cls) or type(cls).__call__ is not type.__call__:  # A metaclass must not be passed by.
+    # The class is called normally if it has nothing to copy, or if its metaclass has a `__call__` that must run.
+    if not _containers(cls) or type(cls).__call__ is not type.__call__:
         return unshared(cls())
-    # `__dictoffset__` is 0 if instances have no `__dict__`.
+    # The copies need a `__dict__`, and `__dictoffset__` is 0 if instances have none. A subclass then provides one,
+    # unless the class or one of its bases declares fields.
     made: Any = cls if cls.__dictoffset__ or any(map(_declares_fields, cls.__mro__)) else _with_dict(cls)
+    # The copies are made between `__new__` and `__init__`, because `__init__` may already add to the containers.
     state: S = unshared(made.__new__(made))
-    made.__init__(state)  # It may already add to the containers.
+    made.__init__(state)
     return state
 
 
@@ -96,6 +103,9 @@ def _is_class_var(cls: type, name: str) -> bool:
 
 def _kept(shared: dict[str, Any]) -> dict[int, object]:
     """Return a memo that makes `deepcopy` keep `object()` sentinels, and what it cannot copy, such as a lock."""
+    # The memo of `deepcopy` maps an object's id to its copy, so an object that is entered as its own copy stays shared.
+    # A trial copy shows which parts need that. Inner parts are tried first, so that of a tuple with a lock and a list,
+    # only the lock is shared.
     kept: dict[int, object] = {}
     for part in _innermost_first(shared, set()):
         try:
