@@ -2,6 +2,8 @@
 
 The SQL works on scratch tables. `kept` has the events of the new store, and a position that it lacks is *free*.
 `by_stream`, `by_id` and `by_type` have what is left of the damaged file's indexes. `guess` holds a trial placement.
+An event's `candidate` is the number of its recovered copy, or NULL if it is lost. `stream` has each stream's `first`
+version to keep, its last `version`, and whether that is `certain`. A row of `run` is a `_Run`.
 
 A *run* is a range of missing versions of one stream. If versions 3 and 6 are kept at positions 10 and 20, the run of
 versions 4 and 5 needs two free positions between these. The caller takes two steps:
@@ -113,6 +115,7 @@ class Gaps:
 
     def _from_versions(self, before: int, stream: int, last: int, first: int, after: int) -> None:
         """Place those versions of a run whose positions the index by stream still has."""
+        # An entry may itself be damaged. So if the index of ids is whole (the last parameter), that must agree.
         sql = (
             "SELECT version, position FROM by_stream x WHERE stream = ? AND version BETWEEN ? AND ? "
             "AND NOT EXISTS (SELECT 1 FROM kept WHERE position = x.position) AND (EXISTS (SELECT 1 FROM by_id "
@@ -158,20 +161,25 @@ class Gaps:
         wanting: list[tuple[int, int, int]] = []  # the run that must end soonest is first
         for position in pool:
             self._tick()
+            # A run becomes active once the pool has come down to its range of positions.
             while following is not None and following.before > position:
                 run, following = following, next(runs, None)
                 # The stream's later run is unfinished, although the pool has already passed its positions.
                 if active.setdefault(run.stream, run) is not run:
                     return False
                 size = run.last - run.first + 1
-                hints[run.stream] = hinted and min(size, self._one(_HINTS, run.stream, run.after, run.before))
+                hints[run.stream] = (
+                    min(size, self._one(_HINTS, run.stream, run.after, run.before)) if hinted else 0
+                )
                 if size > hints[run.stream]:
                     heapq.heappush(wanting, (-run.after, run.stream, size - hints[run.stream]))
             if not active:
                 if following is None:
                     break
                 continue
-            stream = hinted and self._one("SELECT stream FROM by_id WHERE position = ?", position)
+            stream = self._one("SELECT stream FROM by_id WHERE position = ?", position) if hinted else 0
+            # A position without a known stream goes to the most urgent run. One with a stream goes to that stream if it
+            # awaits any, and is otherwise passed over.
             if not stream and wanting:
                 bound, stream, wanted = heapq.heappop(wanting)
                 if wanted > 1:
@@ -267,7 +275,9 @@ class Gaps:
         """Add the positions in the table `guess` to the stream `$lost`."""
         stream = names.add_stream(LOST_STREAM)
         self._execute(
-            "INSERT OR IGNORE INTO stream VALUES (?,?,-1,0,0,0,1,?,NULL)", (stream, LOST_STREAM, GENESIS)
+            "INSERT OR IGNORE INTO stream (id, name, version, visible_from, tombstoned, first, certain, chain) "
+            "VALUES (?, ?, -1, 0, 0, 0, 1, ?)",
+            (stream, LOST_STREAM, GENESIS),
         )
         # The placeholders of an earlier salvage are numbered again, because versions must ascend with positions.
         first = self._one("SELECT first FROM stream WHERE id = ?", stream)
@@ -298,6 +308,7 @@ class Gaps:
         )
         if counted >= self.end and not (recounted and doubtful):
             return
+        # The first tree is the event table, and the others are its indexes.
         indexed = any(map(self._evidence.is_whole, EVENT_TREES[1:]))
         # An index that looks whole may be outdated, so it is believed only if it explains enough positions.
         enough = indexed and sum(1 for _ in self._unowned(self._listed())) >= self.end - counted

@@ -245,6 +245,7 @@ class Replayer:
         store = self._store
         version = head.version
         removed = Removed()
+        # A file of the first format has no records of removals, so only the first readable version moves.
         if not has_deletions(store.connection):
             store.apply([StreamDeleted(stream_id, Head(version, before))], store.state)
             return
@@ -259,7 +260,11 @@ class Replayer:
             if before > version:
                 self._lose(stream_id, 1)
                 version += 1
-        new_head = Head(version, before, deletion=Deletion(0, 0, before, recreated_from, 0))
+        # The time of the removal is lost, so none of its event ids is remembered.
+        deletion = Deletion(
+            epoch_us=0, total=0, known_from=before, recreated_from=recreated_from, uncounted=0
+        )
+        new_head = Head(version, before, deletion=deletion)
         self._cut(StreamCut(stream_id, new_head, removed))
         sql = "DELETE FROM snapshot WHERE stream = ? AND version < ?"
         store.connection.execute(sql, (stream_id, recreated_from))
@@ -298,6 +303,7 @@ class Replayer:
             state.position += 1
             head = replace(head, version=head.version + 1)
             row = placeholder(stream_id, head.version, state.position, state.epoch_us)
+            # False says that no client has chosen the placeholder's id.
             self._store.apply([RowsAppended([row], [False], [(stream_id, head)], state.epoch_us)], state)
             self._losses.lose(stream_id, head.version, state.position, estimated=True)
         note_new_placeholders(self._store.connection)
@@ -367,7 +373,9 @@ class Replayer:
         return roll_up_ms_of(self._store.state.policies, self._store.state.roll_up_ms, stream_id)
 
     def _may_have_been_accepted(self, command: RollUpAndCut) -> bool:
+        """Return whether a cut that the replay refuses may have succeeded originally, and had events to remove."""
         first = (self._view.head(command.stream_id) or Head(-1)).visible_from
+        # The versions may have moved, or an earlier cut is missing, from whose end this one continues.
         unsure = self._shifted or command.stream_id in self._doubted or command.first_version > first
         return unsure and command.before_version > first
 
@@ -404,12 +412,14 @@ class Replayer:
         if expected > head.version and not self._start.heads_known:
             self._evidence.execute("UPDATE stream SET certain = 0 WHERE name = ?", (stream_id,))
         certain = not self._shifted and self._knows_head(stream_id)
+        # The stream is exactly as it was, so the check gives its original result.
         if certain and stream_id not in self._doubted:
             return expected
         # The stream may be ahead only because the replay has stored events that were originally refused.
         if expected >= 0 and 0 < head.version - expected <= self._doubted[stream_id]:
             self._view.doubted = True
             return ANY_VERSION
+        # No loss can explain a difference, so the check stays.
         if certain or head.tombstoned or not 0 < expected - head.version <= _GAP_VERSIONS:
             return expected
         # The stream's row may be outdated, so the append may have been acknowledged, and is stored.

@@ -94,8 +94,9 @@ class Replacement:
         make_directory_like(to, config.data_dir)
         backups, rounds = open_files(files, progress)
         self._layout = layout_of(target)
-        self._origin = backups[-1].head.history
-        self._lineage = {self._origin, *backups[-1].head.origins}
+        # A history's *origins* are the histories from whose backups it was restored. Together they are its *lineage*.
+        self._backup_history = backups[-1].head.history
+        self._backup_lineage = {self._backup_history, *backups[-1].head.origins}
         self._node = restore(backups, target, Dependencies(), progress, rounds, replaces=True)
 
     def complete(
@@ -105,13 +106,15 @@ class Replacement:
 
         `own_input` names an input whose broker runs on this machine. The caller sets `former_data` in the result.
         """
+        # Passwords may come from any related folder's secrets. Tokens come only from `sealed.current`, which has those
+        # of the restored folder and of the nodes that have taken its tokens over.
         carried = sealed.newest_first if sealed else []
         # These are the histories whose tokens this node has had.
         token_histories = note_histories(tokens_dir, *former.histories)
         # The node is related to the backup if they have a history in common. The histories of its tokens are only a
         # fallback, because tokens are restored only with a key, and stay after an interrupted restore.
         lineage = token_histories if former.origins is None else (*former.histories, *former.origins)
-        is_related = not self._lineage.isdisjoint(lineage)
+        is_related = not self._backup_lineage.isdisjoint(lineage)
         set_again: list[str] = []
         with changing(self._layout, self._node, Dependencies()) as engine:
             for name, store in engine.stores.items():
@@ -125,13 +128,13 @@ class Replacement:
         left_out: list[LeftOutToken] = []
         if sealed and sealed.current:
             # If the node has had these tokens before, it may have revoked those that it lacks.
-            is_own = not {self._origin, *(each.histories[-1] for each in sealed.current)}.isdisjoint(
+            is_own = not {self._backup_history, *(each.histories[-1] for each in sealed.current)}.isdisjoint(
                 token_histories
             )
             added, doubtful = _add_tokens(tokens_dir, sealed.current, is_own=is_own, is_related=is_related)
             set_again += (f"the token {each.id} {each.name}, unless you have revoked it" for each in doubtful)
             left_out = _left_out(tokens_dir, carried, _REVOKED_HERE if is_own else _REVOKED_THERE)
-        elif self._origin not in token_histories:
+        elif self._backup_history not in token_histories:
             set_again.insert(0, _NO_TOKENS)
         node = self._node
         return Restored(node.node_id, node.cluster_id, "", [*map(shown, added)], set_again, left_out)
@@ -146,7 +149,9 @@ def _add_tokens(
     present_ids = {each.id for each in file.tokens()}
     tokens = without_those_of_boards([*dict.fromkeys(token for each in carried for token in each.tokens)])
     lacking = [each for each in tokens if each.id not in present_ids]
-    if is_own:  # An unrelated node has got them from a restore that was interrupted.
+    if is_own:
+        # The node has had these tokens, so none is added. If it is unrelated to the backup, it can only have got them
+        # from an interrupted restore, and so those that it has are reported as added.
         return [each for each in tokens if each.id in present_ids and not is_related], lacking
     if added := [token for token in lacking if all(token in each.tokens for each in carried)]:
         file.keep(*added)

@@ -65,20 +65,23 @@ class _Events(NamedTuple):
 def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> Series:
     """Compute the time series of a field. If the events exceed the row or byte limit, use a sample."""
     view = without_removed(connection, view)
+    # The indexes give the positions that may belong to the series, and `condition` selects those that do.
     positions, sampled = candidates(connection, view, query)
     condition, arguments = matching(connection, view, query)
     arguments["positions"] = json.dumps(positions)
     events = _Events(f"{LISTED} {condition}", arguments, happened_at(connection))
     roll_ups = RollUpReader(connection, view, query)
     timeline = roll_ups.timeline(_span(connection, events, view, query, roll_ups))
+    # No event after the last interval is read. That may narrow the requested range, but must not widen it.
     if query.span(ALWAYS).has(until_us := timeline.intervals.span.until_us):
         arguments["until_us"] = until_us
 
     def values_of(batch: list[int]) -> Values:
         return read_values(connection, read_rows(connection, condition, arguments, batch), [query.fields])[0]
 
-    loose = chain([tail_values(view, query.fields)], map(values_of, _batches(connection, sorted(positions))))
-    found = roll_ups.completed(timeline.series(roll_ups.parts(timeline), (), loose, sampled=sampled))
+    # A timeline merges roll-ups, cached summaries (none here) and single values, from memory and from SQLite.
+    values = chain([tail_values(view, query.fields)], map(values_of, _batches(connection, sorted(positions))))
+    found = roll_ups.completed(timeline.series(roll_ups.parts(timeline), (), values, sampled=sampled))
     if found.points or found.roll_up_us or found.ignored:
         return found
     return _explained(connection, events, view, found, roll_ups)
@@ -95,6 +98,7 @@ def _batches(connection: apsw.Connection, positions: list[int]) -> Iterator[list
 
 def tail_values(view: ScanView, fields: Fields) -> Values:
     """Return the values of the recent events that are only in memory."""
+    # `fields` begins with three paths: those of the value, the minimum and the maximum.
     columns: tuple[list[Any], ...] = [], [], []
     for row in view.tail:
         data = decode_payload(row[DATA], row[CONTENT_TYPE])
@@ -165,7 +169,8 @@ def read_rows(
     columns = ["e.position", happened_at(connection), "s.name", "e.version", "t.name", COST]
     # An altered event may not even be JSON. The series that could include it are refused, and the others must work.
     arguments = arguments | {"positions": msgspec.json.encode(without_altered(listed)).decode()}
-    # Unusually large events are left out, so that the memory is limited even if their sizes are not known yet.
+    # An event with over four times its share of a batch gets an empty text, and is read singly later. That limits the
+    # memory even if the sizes are not known yet.
     texts = json_texts("length(e.data) <= :longest")
     arguments["longest"] = 4 * BATCH_BYTES // max(1, len(listed))
     *found, joined = read_columns(connection, columns, f"{LISTED} {condition}", arguments, texts)

@@ -51,14 +51,15 @@ _TIMED_TOPICS: Final = 10_000
 class SavedSession(msgspec.Struct):
     """The saved state of an MQTT session. `filters` lists the current and former topic filters.
 
-    `subscribed` lists the filters that the broker has granted, and is None if an earlier release saved the state.
-    `began_ms` is None until the first connection, and 0 if it is unknown. `shows_retain` is fixed when a session
-    begins, because Mosquitto 2.0 does not change that option of an existing subscription. `one_connection` is true
-    if a second connection of the same user ends the session. `fetched` is false from the moment when messages may
-    have been missed, until the retained ones have been fetched.
-
-    `client_id` is left out of backups, so that no release makes a copy that takes over the original's session.
-    `carried_id` repeats it for a restore that replaces the original. `bridges` is `Bridges.waits`.
+    - `subscribed` lists the filters that the broker has granted. It is None if an earlier release saved the state.
+    - `began_ms` is None until the first connection, and 0 if it is unknown.
+    - `shows_retain` says that new messages keep their publisher's RETAIN flag. It is fixed when a session begins,
+      because Mosquitto 2.0 does not change that option of an existing subscription.
+    - `one_connection` is true if a second connection of the same user ends the session.
+    - `fetched` is false from the moment when messages may have been missed, until the retained ones are fetched.
+    - `client_id` is left out of backups, so that a restored copy cannot take over the original's session. `carried_id`
+      has the same value and is backed up, but only a restore that replaces the original uses it.
+    - `bridges` has what is known about each Zigbee2MQTT bridge (`Bridges.waits`).
     """
 
     input_id: str = ""
@@ -106,7 +107,7 @@ class Recorder:
     """Stores batches of messages, except those that are stored already. Only one call may run at a time.
 
     The caller sets `heard_ms` to the time at which it last heard from the broker, and clears `retries` when it stops.
-    `sparing` is as in `without_known` and `packed`.
+    With `sparing`, as for `--gather`, the state that accompanies each batch is saved in a smaller form.
     """
 
     def __init__(self, mapping: Mapping, context: ConnectorContext, *, sparing: bool) -> None:
@@ -202,7 +203,7 @@ class Recorder:
         await self.change_session(filters=known, subscribed=[each for each in filters if each not in denied])
 
     def unsubscribed(self, filters: Sequence[str]) -> None:
-        """Continue with the remaining `filters`, so that a message for one is no copy of one for its predecessor."""
+        """Continue with the remaining `filters`. A new message must not count as a copy of one for a former filter."""
         self._copies = Copies(filters, changing=self._mapping.discovers)
 
     async def _last_batch(self) -> Revision[_LastBatch]:
@@ -272,7 +273,7 @@ class Recorder:
         return pairs
 
     def _warn(self, message: Message, mapped: Mapped) -> None:
-        """Report a fallback. A missing time field is one only on a topic that has not had the field."""
+        """Report a message that is not stored as configured. A topic that has had its time field may omit it."""
         topic = hash(message.topic)
         warning = mapped.warning
         if mapped.event.occurred_us is not None and topic not in self._timed:
@@ -303,6 +304,7 @@ class Recorder:
                 for message, mapped in events:
                     if mapped.stream_id == error.stream_id:
                         self.problems.lose(message.topic, f"{error.detail}: exclude the topic")
+                        # The message is not stored, so it must not be remembered as its topic's last one.
                         batch.topics.last[short_digest(message.topic)] = Last()
                 events[:] = [each for each in events if each[1].stream_id != error.stream_id]
 
