@@ -17,6 +17,8 @@ class MemberProgress:
 
     moved_ms: int
     """When the member last made progress."""
+    # A member that cannot catch up from the log alone first receives a `copy` of the databases. It then verifies the
+    # copy (`check`, which the sender sets once all is sent), and finally receives the rest of the `log`.
     step: str = "log"
     _share: float = 0.0
     """How much of the copy or of the missing log is done, from 0 to 1."""
@@ -29,6 +31,8 @@ class MemberProgress:
 
     def begin_copy(self, index: int, now_ms: int) -> None:
         """Note that the member asks for a copy of the databases, which includes the entry `index`."""
+        # Only the first request starts afresh. If repeated ones counted as progress, a copy that keeps failing would
+        # never show as stalled.
         if self.step == "log":
             self.moved_ms = now_ms
             self._share = 0.0
@@ -39,7 +43,7 @@ class MemberProgress:
         self._attempts += 1
 
     def advance(self, now_ms: int, share: float = 0.0) -> None:
-        """Note work on the copy, of which `share` is sent."""
+        """Note work on the copy, of which `share` is sent. Without `share`, this is only a sign of life."""
         self.moved_ms = now_ms
         if share > self._share:
             self._share = share
@@ -47,6 +51,7 @@ class MemberProgress:
 
     def replicated(self, matched: int, commit: int, now_ms: int) -> None:
         """Note how much of the log the member has. That is progress only if the member gains on the leader."""
+        # The member has not installed its copy yet, so its log says nothing about its progress.
         if self.step != "log" and matched < self._copy_index:
             return
         if self._least_lag is None:

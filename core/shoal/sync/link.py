@@ -1,5 +1,7 @@
 """Ties a blocking store and its parts to an async store and the thread that runs it, in whichever process they are."""
 
+# The *parts* of a store are its groups of methods, such as `store.streams` and `store.snapshots`.
+
 from __future__ import annotations
 
 import os
@@ -35,9 +37,13 @@ class Link:
     """
 
     def __init__(self, make: Make) -> None:
+        # A thread does not survive a fork, so `_running` has an entry for each process id. `_latest` is the newest
+        # entry, from which a forked child takes the settings for its own.
         self._latest = _start(make)
         self._running = {os.getpid(): self._latest}
         self._closed = False
+        # The finalizer must not run at exit, because exit handlers may still need the store. `shoal.sync.loop` stops
+        # all threads after those handlers.
         weakref.finalize(self, _drop, self._running).atexit = False
 
     def _current(self) -> _Running:
@@ -45,6 +51,7 @@ class Link:
         if running is not None:
             return running
         if not isinstance(inherited := self._latest.store, RemoteStore):
+            # This has the parent's `LoopThread`, which notices the fork and refuses every call.
             return self._latest
         # A lock could be inherited while it is held, so threads race instead, and the losers stop what they started.
         started = _start(inherited.for_child)

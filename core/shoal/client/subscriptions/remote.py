@@ -1,5 +1,9 @@
 """The subscriptions of a remote store."""
 
+# A request's `Effect` tells the transport whether it may repeat the request: always with KEYED, which is idempotent,
+# and with ONCE only if it was certainly not applied. `needs_history` marks a request with positions or leases, which a
+# restore makes invalid. It is sent with the history id that the client knows, so that a restored store can refuse it.
+
 from __future__ import annotations
 
 import asyncio
@@ -76,7 +80,9 @@ class _RetryDelay:
                 self._failures = 0
                 _log.warning("subscription %r: the consumer has reached a node again", self._name)
                 self._options.on_tail(None)
-                # The consumer that was active before the outage must be able to return first.
+                # This is the consumer's first success, so it was started during the outage. A new leader does not know
+                # which consumer was active, and gives the turn to the first caller. So wait for the length of one
+                # keep-alive request, in which the formerly active consumer can reclaim its turn.
                 if not self._has_started:
                     await self._options.sleep(CLUSTER_KEEP_ALIVE_MS / 1000)
             self._has_started = True
@@ -194,7 +200,8 @@ class RemoteSubscriptions(Subscriptions):
 
     async def unsubscribe(self, *key: str) -> None:
         name, kind = _key(key)
-        # After a lost response, only this shows whether there was a subscription to delete.
+        # Raise NotFound now if the subscription is missing. A DELETE that is repeated after a lost response cannot tell
+        # whether it never existed, or was deleted by the first attempt.
         await (self.get(name) if kind is None else self.get(kind, name))
         try:
             await self._transport.call(Request("DELETE", _path(name), Effect.KEYED))
@@ -251,6 +258,7 @@ class RemoteSubscriptions(Subscriptions):
             except InvalidRequest as error:
                 if not lacks_field(error, "busy_streams"):
                     raise
+                # The node's release is too old to hold back the events of busy streams. The API allows for that.
                 events = await self._requests.pull(name, fields)
             if events or wait_ms <= 0:
                 return events

@@ -11,24 +11,41 @@ Releases must keep reading all versions of this format. Any change needs a new `
     data  = version (u8), CRC-32 (u32), length of the index (u32), index, parts
     index = MessagePack of `_Index`
 
-Numbers are little-endian. The CRC starts from the version minus 1.
-It covers the row's start and interval (i64 each), and all that follows the CRC. The
+Numbers are little-endian. The CRC covers the row's start and interval (i64 each), and all that follows the CRC. Its
+initial value is the version minus 1, so that it also protects the version, and is the usual 0 for version 1. The
 index and each part are compressed separately as raw deflate, so reading one field does not unpack the others. Equal
 parts are stored once. Part 0 lists the shapes, each as the ascending numbers of the columns that name its fields.
 A column refers to three parts, which have an item for each interval in which the field had a value:
 
 - Timing is five arrays of i64: the interval's number, the count, the time from the interval's start to the first
   value, the time from the last value to its end, and the last value's position minus that of the item before.
-- Values of numbers are a byte for each `head` and then each `tail` (see `roll_ups_runs`), and arrays of doubles:
+- Values of numbers are a byte for each `head` and then each `tail` (defined below), and arrays of doubles:
   minimum, maximum, sum, last, first and `extra`. Version 1 continues with the readings of the heads and of the
   tails, and version 2 with `area`, all `inner` readings and all `offsets_us`. Version 3 adds `blank_us`.
   Values of states are MessagePack arrays of minimum, maximum and last.
-  The part is empty if the column is an opening, and each of its items is the single number `first` of the whole.
+  An opening's part is empty if each interval has just one reading, which the field's *whole* column has as `first`.
 - Extremes are MessagePack. For the minimum and for the maximum, an item has the shapes of the `Extremes`, and their
   values after the first.
 
 Arrays are stored with the first bytes of all numbers, then the second bytes, and so on, which compresses better.
 """
+
+# Besides its first and last reading, a run is stored as the fields of `roll_ups_runs.Stored`. A run keeps readings at
+# both ends of its interval, and replaces those in the middle by one step that sums them up.
+#
+# - `head` and `tail` count the kept readings before and after that step. Without such a step, `tail` is 0.
+# - `inner` has the values of the kept readings other than the first and the last. `offsets_us` has their times, as
+#   distances from the first reading in the head, and from the last one in the tail.
+# - `extra` is what a counter has gained in that step beyond the difference of the values, as through a reset.
+# - `area` is the integral of the values over the time of that step. NaN means that it is not known.
+# - `blank_us` is how long the field had no value between the first and the last reading.
+#
+# Version 1 has no `offsets_us` or `area`. Its `head` and `tail` are 0 or 1, and say whether the second reading and the
+# last but one are kept. For example, the values of two intervals A and B, of which only B has an inner reading, are:
+#
+#     all versions   head A B, tail A B, minimum A B, maximum A B, sum A B, last A B, first A B, extra A B,
+#     version 1      inner B
+#     version 3      area A B, inner B, offsets_us B, blank_us A B
 
 from __future__ import annotations
 
@@ -62,6 +79,8 @@ _RAW_DEFLATE: Final = -15
 
 Shape = frozenset[str]
 """The names of the fields that had a number in one event."""
+# If events summarise several readings, a series can name the fields with their lowest and highest values, as
+# `min_field` and `max_field`. Some events may lack those fields, which is why extremes are kept with their shapes.
 Extremes = tuple[tuple[Any, Shape], ...]
 """The lowest or highest values of a field with the shapes of their events, the most extreme first.
 
@@ -93,7 +112,7 @@ class Key(NamedTuple):
 
 
 class Cell(NamedTuple):
-    """What one interval keeps of one column. States have no `run`. `gaps` are ignored periods without readings."""
+    """What one interval keeps of one column. States have no `run`."""
 
     events: int
     first_us: int
@@ -102,6 +121,7 @@ class Cell(NamedTuple):
     highs: Extremes
     total: float
     run: Run | None
+    # These are the periods whose readings were left out, because an admin has told series to ignore them.
     gaps: tuple[Span, ...] = ()
 
 
@@ -163,8 +183,8 @@ def encode(start_us: int, interval_us: int, content: Content, version: int) -> R
         )
         # Equal parts get the same number. The numbers begin at 1, because part 0 has the shapes.
         columns.append((*key, *(parts.setdefault(part, len(parts) + 1) for part in column_parts)))
-    numbers = {key.name: number for number, key in enumerate(content.columns) if not key.states}
-    shape_columns = [sorted(numbers[name] for name in shape if name in numbers) for shape in shapes]
+    column_of = {key.name: number for number, key in enumerate(content.columns) if not key.states}
+    shape_columns = [sorted(column_of[name] for name in shape if name in column_of) for shape in shapes]
     packed = [_deflated(part) for part in (msgspec.msgpack.encode(shape_columns), *parts)]
     lost = {(each - start_us) // interval_us: count for each, count in sorted(content.lost.items())}
     gaps = [
@@ -193,6 +213,7 @@ def _is_implied(key: Key, content: Content) -> bool:
 
 
 def _timing(numbers: Sequence[int], cells: Sequence[Cell], interval_us: int) -> bytes:
+    """Encode a column's timing. `numbers` has the place of each cell's interval in the row."""
     return _planes(
         "q",
         numbers,
@@ -205,6 +226,7 @@ def _timing(numbers: Sequence[int], cells: Sequence[Cell], interval_us: int) -> 
 
 def _numbers(cells: Sequence[Cell], version: int) -> bytes:
     runs = [cell.run for cell in cells if cell.run is not None]
+    # `untimed` and `timed` convert a run to `Stored`. `compacted` first drops the readings that are not worth keeping.
     stored = [*map(untimed, runs)] if version == FIRST_VERSION else [*map(timed, compacted(runs))]
     items = (
         (cell.lows[0][0], cell.highs[0][0], cell.total, run[-1].value, run[0].value)
@@ -227,8 +249,9 @@ def _states(cells: Sequence[Cell]) -> bytes:
 
 def _extremes(cells: Sequence[Cell], shapes: dict[Shape, int]) -> bytes:
     def stored(extremes: Extremes) -> tuple[list[int], list[float]]:
-        numbers = [shapes.setdefault(shape, len(shapes)) for _, shape in extremes]
-        return numbers, [value for value, _ in extremes[1:]]
+        shape_numbers = [shapes.setdefault(shape, len(shapes)) for _, shape in extremes]
+        # The first value is the cell's minimum or maximum, which the part with the values already has.
+        return shape_numbers, [value for value, _ in extremes[1:]]
 
     return msgspec.msgpack.encode([stored(cell.lows) + stored(cell.highs) for cell in cells])
 
@@ -316,20 +339,23 @@ class Reader:
         count, left = divmod(len(part), 5 * 8)
         self._require(0 < count <= RUN and not left, "a field has the wrong length")
         plain = _unpacked("q", part)
-        numbers, counts, heads_us, tails_us, position_steps = (
+        places, counts, to_firsts_us, from_lasts_us, position_steps = (
             plain[at : at + count] for at in range(0, 5 * count, count)
         )
         start_us, interval_us = self.row[:2]
         self._require(
-            0 <= numbers[0] <= numbers[-1] < RUN and [*numbers] == sorted({*numbers}) and min(counts) > 0,
+            0 <= places[0] <= places[-1] < RUN and [*places] == sorted({*places}) and min(counts) > 0,
             "a field's intervals are impossible",
         )
-        starts_us = [start_us + number * interval_us for number in numbers]
+        starts_us = [start_us + place * interval_us for place in places]
         return Timing(
             starts_us,
             counts,
-            [each + head_us for each, head_us in zip(starts_us, heads_us, strict=True)],
-            [each + interval_us - tail_us for each, tail_us in zip(starts_us, tails_us, strict=True)],
+            [each + offset_us for each, offset_us in zip(starts_us, to_firsts_us, strict=True)],
+            [
+                each + interval_us - offset_us
+                for each, offset_us in zip(starts_us, from_lasts_us, strict=True)
+            ],
             [*accumulate(position_steps)],
         )
 
@@ -344,8 +370,8 @@ class Reader:
             # Each interval has one reading, the first of the whole column, which serves as all five values.
             all_starts_us = self.timing(whole).starts_us
             firsts = dict(zip(all_starts_us, self.values(whole, all_starts_us)[4], strict=True))
-            numbers = [firsts[each] for each in starts_us if each in firsts]
-            arrays = [numbers] * 5
+            readings = [firsts[each] for each in starts_us if each in firsts]
+            arrays = [readings] * 5
         else:
             doubles = self._numbers(part, count)
             arrays = [doubles[start : start + count] for start in range(0, 5 * count, count)]
@@ -357,19 +383,22 @@ class Reader:
         part = self._part(self._parts[key][1])
         count = len(timing.counts)
         if not part:
+            # This is an opening whose values are not stored. Each run is one reading, at the start of its interval.
             area = math.nan if self.version == FIRST_VERSION else 0.0
             values = zip(timing.starts_us, self.values(key, timing.starts_us)[0], strict=True)
             return [(RunMark(*each, None, area),) for each in values]
-        numbers = self._numbers(part, count)
+        doubles = self._numbers(part, count)
         heads = part[:count]
         tails = part[count : 2 * count]
-        # `numbers` begins with six arrays of `count` items: (0) minimum, (1) maximum, (2) sum, (3) last, (4) first and
+        # `doubles` begins with six arrays of `count` items: (0) minimum, (1) maximum, (2) sum, (3) last, (4) first and
         # (5) extra. The slices need no end, because `map` stops with its shortest argument.
-        firsts = map(RunMark, timing.first_times_us, numbers[4 * count :])
-        lasts = map(RunMark, timing.last_times_us, numbers[3 * count :])
-        extras = numbers[5 * count :]
-        rest = iter(numbers[6 * count :])
+        firsts = map(RunMark, timing.first_times_us, doubles[4 * count :])
+        lasts = map(RunMark, timing.last_times_us, doubles[3 * count :])
+        extras = doubles[5 * count :]
+        rest = iter(doubles[6 * count :])
         if self.version == FIRST_VERSION:
+            # `edges` has a list of at most one reading for each head, and then for each tail. Adding its two halves
+            # item by item gives each interval's `inner`.
             edges = [[next(rest)] if each else [] for each in heads + tails]
             stored = map(
                 Stored, heads, tails, extras, repeat(math.nan), map(add, edges, edges[count:]), repeat(())
@@ -377,6 +406,7 @@ class Reader:
             return [*map(from_untimed, firsts, lasts, timing.counts, stored)]
         areas = [*islice(rest, count)]
         lengths = _inner_lengths(part, count)
+        # The first pass takes the inner readings of all intervals from `rest`, and the second their offsets.
         inner, offsets_us = ([[*islice(rest, length)] for length in lengths] for _ in range(2))
         # Nothing is left in version 2, which has no `blank_us`.
         blanks_us = [*rest] or [0] * count

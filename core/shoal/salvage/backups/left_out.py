@@ -1,4 +1,10 @@
-"""Finds what backups leave out in the directory of a stopped node, which may be damaged and is never changed."""
+"""Reads the secrets, which backups leave out, from a stopped node's directory, so that a restore can keep them.
+
+The directory may be damaged, and is never changed.
+"""
+
+# A *document* is internal data, such as a connector's definition, which is stored as a snapshot of a private stream.
+# Its metadata holds its secrets: passwords, keys, or the client id of an MQTT input's session.
 
 from __future__ import annotations
 
@@ -35,6 +41,7 @@ def rows_with_secrets(directory: DamagedDirectory, store: DamagedStore) -> Itera
     """
     with open_database(store.path, STORE_MIGRATIONS, opener=directory.opener) as file:
         rows = (item.values for item in file.walk("snapshot") if isinstance(item, Found))
+        # The last column is a checksum of the others.
         intact = (row[:-1] for row in rows if row_digest(row[:-1]) == row[-1])
         # The table is sorted by stream, so the walk can end after the private ones.
         leading = takewhile(lambda row: row[0][: len(PRIVATE_PREFIX)] <= PRIVATE_PREFIX, intact)
@@ -49,6 +56,8 @@ def former_node(config: Config) -> Former:
     """Return the secrets that can be read in a node whose data is about to be replaced."""
     try:
         directory = DamagedDirectory(config, open_source)
+        # A `Document` takes a row's version, data and metadata. The rows are sorted by version, so that the latest
+        # version of each document replaces the earlier ones.
         stores = {
             store.name: {
                 row[0].removeprefix(PRIVATE_PREFIX): Document(row[1], row[3], row[5])
@@ -59,5 +68,7 @@ def former_node(config: Config) -> Former:
     except StorageError:  # This may be why the node is restored. The restore lists each secret that it lacks.
         return Former((), {})
     identity = directory.identity
+    # The node's history id and its origins (the histories from which it descends) tell the restore whether the backup
+    # is related to this node. The 0 asks for the id of the whole log, instead of that of one store.
     histories = (history_id(directory.configuration, identity.cluster_id, 0),) if identity else ()
     return Former(histories, stores, origins_in(directory.catalog) if directory.catalog else None)

@@ -3,7 +3,7 @@
     "SHOALRND", history           8 bytes, 16 hexadecimal digits
     "SBLK", length, sum, block    4 bytes, u32, 8 bytes of the block's SHA-256, LZ4 of a msgpack list of entries
     ...
-    "SMEMBERS", number            8 bytes, u32: the members after the last entry; 0.6 passes over this
+    "SMEMBERS", number            8 bytes, u32: how many members the cluster had after the last entry
     digest                        32 bytes: SHA-256 of everything before
 
 An entry is `[kind, index, term, payload]`. Each block can be found and checked alone, so damage costs only its block.
@@ -30,6 +30,8 @@ _HEAD_BYTES: Final = len(MAGIC) + 16
 _BLOCK_MAGIC: Final = b"SBLK"
 _BLOCK: Final = struct.Struct("<4sI8s")
 _BLOCK_BYTES: Final = 64 * 1024
+# The number of members tells a restore whether the backup comes from a cluster. Release 0.6 does not write it, and
+# skips it when reading, as it skips anything that is not an intact block.
 _MEMBERS_MAGIC: Final = b"SMEMBERS"
 _MEMBERS: Final = struct.Struct("<8sI")
 
@@ -56,6 +58,7 @@ def encode_round(history: str, entries: Iterable[Entry], members: int = 0) -> by
     parts = [MAGIC, history.encode()]
     for block in blocks:
         packed = lz4.block.compress(msgspec.msgpack.encode(block))
+        # Packing cuts the digest to its first 8 bytes.
         parts += _BLOCK.pack(_BLOCK_MAGIC, len(packed), sha256(packed).digest()), packed
     content = b"".join((*parts, _MEMBERS.pack(_MEMBERS_MAGIC, members)))
     return content + sha256(content).digest()
@@ -83,6 +86,8 @@ def readable_records(content: bytes) -> Iterator[Record]:
         _, length, checksum = _BLOCK.unpack_from(content, at)
         packed = content[at + _BLOCK.size : at + _BLOCK.size + length]
         if not sha256(packed).digest().startswith(checksum):
+            # This is a damaged block, whose length cannot be trusted, or what follows the last block. If no further
+            # block is found, the result of -1 ends the loop.
             at = content.find(_BLOCK_MAGIC, at + 1)
             continue
         with suppress(lz4.block.LZ4BlockError, ValueError):  # the caller sees which entries are missing

@@ -1,5 +1,8 @@
 """Finds an event's causes, its effects and its correlated events, for a store in this process."""
 
+# A placeholder does not have the causation id or correlation id of its lost event, so any lost event might have been
+# related. Pages and graphs therefore include the placeholders, instead of looking complete when they may not be.
+
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -97,6 +100,7 @@ class LocalCausation(Causation):
         count = page_size("count", count, self._limits)
 
         def read(lookups: Lookups) -> Page:
+            # Several events can share an id. Only within these positions does the causation id refer to this one.
             low, high = effect_range(lookups, find(lookups, event_id, stream_id))
             return self._page(lookups, Relation(CAUSATION, event_id), max(low, after + 1), high, count)
 

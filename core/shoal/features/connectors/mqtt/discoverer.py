@@ -2,7 +2,7 @@
 
 A *description* is a message in which a device announces its sensors and their topics, and its own topic is the
 *source*. A *state* is a reading on an announced topic. To *fetch* is to ask the broker for the messages that it
-retains.
+retains. The *catalogue* holds this input's descriptions in memory, and is unrelated to the node's `catalog.db`.
 
 The input always subscribes to the `STANDING` filters. For each batch, `read` updates the catalogue, marks the messages
 that are to be stored, and adds newly announced topics to `filters`. Two cases need a fetch:
@@ -43,11 +43,14 @@ SAVE_AFTER_S: Final = 0.5
 _ZIGBEE_LIST: Final = "zigbee2mqtt/bridge/devices"
 _ZIGBEE_STATES: Final = "zigbee2mqtt/+"
 LARGEST_DESCRIPTION: Final = description_limit(_ZIGBEE_LIST) or 0
+# Zigbee2MQTT sends a state right after its description, and does not retain it. A subscription that waited for the
+# description would miss that state, so the input always subscribes to these states.
 STANDING: Final = (*FILTERS, _ZIGBEE_STATES)
-"""Zigbee2MQTT does not retain states, and sends one right after a description, which is too soon to subscribe."""
 
 _LAST_SAVE_S: Final = 2.0
+# A batch with more bytes of descriptions is parsed on a thread, so that it does not block the event loop.
 _INLINE_BYTES: Final = 1 << 14
+# These two limit each collection of topics, so that a broker's messages cannot fill the memory.
 _TOPICS: Final = 5_000
 _TOPIC_LENGTH: Final = 256
 _SHOWN: Final = 10
@@ -171,7 +174,7 @@ class Discoverer:
         """The topics of Zigbee2MQTT that were skipped, because its list of devices has not come."""
 
     async def load(self) -> None:
-        """Load what was discovered, which the messages in the broker's queue need. Raises Unavailable."""
+        """Load the stored descriptions, without which queued states would be passed over. Raises Unavailable."""
         context = self._context
         stored = await context.store.descriptions.of_input(context.name)
         catalogue = self._catalogue = await asyncio.to_thread(Catalogue, stored)
@@ -199,7 +202,8 @@ class Discoverer:
         self._caught_up = False
         if not resumed or session_began_ms != self._began_ms:
             self._began_ms = session_began_ms
-            # A broker that has lost the session has probably lost its retained messages too, which removes nothing.
+            # A broker that has lost the session has probably lost its retained messages too. The devices still exist,
+            # so `missing` must not report their descriptions as removed.
             self._retained = set()
 
     async def read(self, messages: Sequence[Message]) -> list[Message]:
@@ -219,16 +223,19 @@ class Discoverer:
             # replays the topics that it shares with others, and those may already have had a newer message.
             old = message.replayed and not message.shows_retain and message.topic in self.live
             marked.append(message._replace(outdated=True) if old else message)
+            # The catalogue can refuse a state too. Such a refusal is over once the topic has a good message.
             if message.discovered and topic not in result.problems:
                 self._refused.pop(topic, None)
         for topic, reasons in result.problems.items():
             self._refuse(self._refused, topic, "; ".join(reasons))
         if result.filters is not None:
             self._set_filters(result.filters)
+        # There are counts only if the catalogue has changed.
         if result.counts is not None:
             self._counts = result.counts
             sources = result.changes.sources
             changed = {source: self._with_streams(each) for source, each in sources.items()}
+            # If a device was renamed, `follow` adds a description that lets its new stream continue the former one.
             self._unsaved |= changed | self._renames.follow(changed)
             self._changed.set()
             described = {each.topic for found in sources.values() for each in found if each.topic}
@@ -239,8 +246,9 @@ class Discoverer:
 
     def _note(self, message: Message, topic: str) -> None:
         """Record a message's topic as a source, as one with a new state, or as one that was passed over."""
-        # Without `shows_retain`, a new message lacks the flag `retained` even if its publisher has set it. Only the
-        # topics of descriptions have a `description_limit`, and a message with a `size` of 0 removes a description.
+        # `shows_retain` says that the broker passes on the publisher's flag `retained` in new messages, which needs
+        # MQTT 5. Otherwise any new message may be a retained one. Only the topics of descriptions have a
+        # `description_limit`, and a message with a `size` of 0 removes a description.
         may_be_retained = not message.retained and not message.shows_retain
         if description_limit(topic) is not None:
             _add(self._seen, topic)
@@ -254,6 +262,7 @@ class Discoverer:
             if self._caught_up and not message.replayed:
                 _add(self.live, message.topic)
         elif topic and (message.retained or may_be_retained) and not self._mapping.excludes(topic):
+            # A fetch skips the topics in `live`. This state is not stored, so a later fetch must be able to bring it.
             self.live.discard(message.topic)
             _add(self._passed_over, topic)  # Its description may follow.
 
@@ -293,12 +302,15 @@ class Discoverer:
         self.live = {each for each in self.live if _text(each) in exact or matches(_text(each))}
 
     def _with_streams(self, descriptions: Iterable[StreamDescription]) -> list[StreamDescription]:
-        """Give each description the stream id of its topic. Those of excluded topics still describe their history."""
+        """Give each description the stream id of its topic. Drop those whose topic gives no valid id."""
+        # The descriptions of excluded topics are kept, because their streams may have readings from before.
         with_ids = []
         for each in descriptions:
+            # A description without a topic, such as that of a rename, already has its stream id.
             if each.topic is None:
                 with_ids.append(each)
             elif (stream := self._mapping.stream_of(each.topic)) is not None:
+                # MQTT's wildcard `+` becomes the `*` of a stream pattern, unless the stream id omits that level.
                 is_pattern = has_wildcard(each.topic) and "+" in stream
                 with_ids.append(
                     replace(
@@ -371,6 +383,7 @@ class Discoverer:
         for attempt in count(1):
             try:
                 async with self._saving:
+                    # The failed attempt may have been committed after all, and this one must build on its result.
                     if attempt > 1:
                         await self._context.store.read_barrier(None)
                     await self._save_changes()

@@ -21,8 +21,10 @@ from shoal.outbound.urls import Server
 SILENCE_S = 30.0
 """A broker that responds to nothing for this long, not even to pings, counts as unreachable."""
 
+# Until a ping confirms that the broker has read an acknowledgement, the broker may repeat the message. To recognise it,
+# an input saves a few bytes about each such message with every batch that it stores. More frequent pings would avoid
+# those bytes, but each response wakes the process.
 _ACKS_PER_PING: Final = 8
-"""A ping costs a wake-up, and an unconfirmed acknowledgement costs a few bytes in each write."""
 _PING: Final = b"\xc0\0"
 _PONG: Final = b"\xd0\0"
 _WOULD_BLOCK: Final = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
@@ -73,6 +75,8 @@ class Link:
 
     def mark(self) -> None:
         """Send the queued packets and a ping. Until its response, `receive` sets `in_response` for what it returns."""
+        # An input calls this after acknowledging a batch. Messages that arrive before the response were probably held
+        # back for those acknowledgements, which shows how many unacknowledged messages the broker allows.
         self._send_ping()
         self._marked = self._pings
 
@@ -140,7 +144,9 @@ class Link:
         return messages
 
     def _on_readable(self) -> None:
-        """Wake `receive`. The socket stays watched until data finds nobody waiting, which saves eight system calls."""
+        """Wake `receive`, or stop watching the socket if `receive` is not waiting."""
+        # The socket stays watched between calls of `receive`, because registering it anew costs eight system calls.
+        # But data that nobody reads would make the event loop call this method without end.
         if self._readable is None or self._readable.done():
             self._stop_reading()
         else:

@@ -37,7 +37,7 @@ _RULES: Final = (
     "Implementation specific error",
     "Unspecified error",
 )
-"""The reasons with which a broker may refuse either some messages or all of them."""
+"""The reasons that may come from a broker's own rules, such as an ACL, which can refuse some messages or all."""
 
 
 class _Disconnected(Exception):
@@ -50,6 +50,12 @@ class _Published(event_json.RecordedEvent, frozen=True):
     origin: str = ""
 
 
+# This is a `Target`. `send` returns the reason for each refused event by its position, and has delivered the others.
+# Its exceptions tell the output what is to blame:
+#
+# - `Outage` and `WrongSetup` blame no event. An outage ends by itself, whereas a wrong setup needs an operator.
+# - `Refused` blames an unknown event of the batch. The output halves the batch until it finds the event, and parks it.
+# - `Suspect` blames either events or the setup, so the output parks the events only if the broker accepts others.
 class MqttBroker:
     """Publishes to `mqtt(s)://HOST/TEMPLATE`. The constructor raises ValueError for a wrong URL."""
 
@@ -82,13 +88,14 @@ class MqttBroker:
         """Publish the events, on a new connection if the broker has ended the previous one."""
         with _as_target_error():
             link = self._link = self._link or await open_link(self._server)
-        doubt = None
+        first_suspect_refusal = None
         refused: dict[int, str] = {}
         waiting = deque(events)
         in_flight: dict[int, Event] = {}
         responses = link.client.publish_results
         responses.clear()
         while waiting or in_flight:
+            # A broker may allow up to 65,535 messages in flight. The cap bounds how many the client holds in memory.
             while waiting and len(in_flight) < min(link.limit("ReceiveMaximum", _WINDOW), 1_000):
                 event = waiting.popleft()
                 try:
@@ -105,15 +112,15 @@ class MqttBroker:
             if in_flight:
                 await self._receive(link)
             while responses:
-                number, reason = responses.pop(0)
-                event = in_flight.pop(number)
+                packet_id, reason = responses.pop(0)
+                event = in_flight.pop(packet_id)
                 if reason.is_failure:
                     refused[event.position] = _refusal(reason, self._topic(event))
                     # This is one of `_RULES`, so it is in doubt whether the event or the setup is at fault.
                     if str(reason) not in MESSAGE_REFUSALS:
-                        doubt = doubt or refused[event.position]
-        if doubt is not None:
-            raise Suspect(doubt, refused)
+                        first_suspect_refusal = first_suspect_refusal or refused[event.position]
+        if first_suspect_refusal is not None:
+            raise Suspect(first_suspect_refusal, refused)
         return refused
 
     async def _receive(self, link: Link) -> None:
@@ -138,6 +145,7 @@ class MqttBroker:
 
     def _payload(self, event: Event) -> bytes:
         shown = event_json.event_as(_Published, event, JSON, origin=self._origin)
+        # `event_as` omits `clock_time` if it equals `timestamp`, but a published message always has it.
         return msgspec.json.encode(msgspec.structs.replace(shown, clock_time=event.clock_time))
 
     async def close(self) -> None:
