@@ -70,16 +70,19 @@ def _read_parts(kind: Any, data: Any, refusal: Exception) -> Any:
     plain = _decode_exactly(data) if isinstance(data, Raw) else data
     if origin in {Union, UnionType}:
         return _read_union(arguments, data, plain, refusal)
-    # A larger float may have been rounded.
+    # Try a whole number such as 500.0 again as an `int`. From 2**53 on, a float may have been rounded, so the `int`
+    # could differ from the number that was meant.
     if isinstance(plain, (float, Decimal)) and -_EXACT_FLOATS < plain < _EXACT_FLOATS and plain == int(plain):
         with suppress(*MISFITS):
             return _reader(kind)(int(plain))
     if origin in {Annotated, Final, Required, NotRequired} and arguments:
         if any(isinstance(each, msgspec.Meta) for each in arguments):
-            # The constraints of a container concern only its length.
+            # The `read` below drops the constraints, so this call raises if one is violated. Those of a container
+            # concern only its length, so `list[int]` is checked as a bare `list`, which refuses no item.
             _reader(Annotated[get_origin(arguments[0]) or arguments[0], *arguments[1:]])(data)
         return read(arguments[0], data)
-    if named := getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None):  # NewType, `type`
+    # A `NewType` has the underlying type in `__supertype__`, and an alias from a `type` statement in `__value__`.
+    if named := getattr(kind, "__supertype__", None) or getattr(kind, "__value__", None):
         return read(named, data)
     return _read_container(kind, data, refusal) if _fields_of(kind) is None else _read_record(kind, data)
 
@@ -113,6 +116,8 @@ def _read_at(step: str, kind: Any, data: Any) -> Any:
     try:
         return read(kind, data)
     except MISFITS as error:
+        # With the step `.lines`, the ending "at `$[0]`" becomes "at `$.lines[0]`". `place` includes the closing
+        # backtick, so a message without a place needs a new one.
         reason, _, place = str(error).partition(_AT)
         raise ValidationError(f"{reason}{_AT}{step}{place or '`'}") from error
 
@@ -172,13 +177,16 @@ def _fields_of(kind: Any) -> dict[str, _Field] | None:
             )
             for f in dataclasses.fields(cls)
         }
-    if hasattr(cls, "__attrs_attrs__"):  # its constructor names a missing field
+    # No field of an attrs class or a NamedTuple is marked as required, because their constructors raise a TypeError
+    # that names a missing field.
+    if hasattr(cls, "__attrs_attrs__"):
         hints = _hints_of(kind)
         return {
             f.name: _Field(f.alias, hints.get(f.name, Any), required=False, init=f.init)
             for f in cls.__attrs_attrs__
         }
     if is_typeddict(cls) or hasattr(cls, "_field_defaults"):  # the latter is a NamedTuple
+        # `__required_keys__` overlooks `NotRequired` in an annotation that is a string, so the hint is checked too.
         needed = getattr(cls, "__required_keys__", ())
         return {
             name: _Field(name, hint, name in needed and get_origin(hint) is not NotRequired)
@@ -199,6 +207,8 @@ def _hints_of(kind: Any) -> dict[str, Any]:
         return hint[*map(filled, variables)] if variables else hint
 
     hints = get_type_hints(cls, include_extras=True)
+    # With `class Child(Base[int])`, `get_type_hints` leaves Base's fields as `T`. Only `__orig_bases__` has the `int`,
+    # so the inherited fields get their hints from there.
     for base in reversed(vars(cls).get("__orig_bases__", cls.__bases__)):
         if dataclasses.is_dataclass(get_origin(base) or base):
             hints |= {name: hint for name, hint in _hints_of(base).items() if name not in cls.__annotations__}
@@ -275,7 +285,8 @@ def _reader(kind: Any) -> Callable[[Any], Any]:
         parts = _parts_of(kind)
     except TypeError as error:
         if not pydantic_models.names_model(kind):
-            return partial(_refuse, str(error))  # the cache would not keep an error
+            # `lru_cache` keeps no exceptions, so raising here would repeat the inspection for every value.
+            return partial(_refuse, str(error))
         parts = []  # msgspec knows no unions of models
     for field in (each for each in parts if isinstance(each, inspect.Field)):
         # This makes Python keep the name's UTF-8 form. Without that form, msgspec 0.22 overlooks a dataclass field
@@ -285,6 +296,7 @@ def _reader(kind: Any) -> Callable[[Any], Any]:
     # pydantic knows no Structs.
     by_pydantic = has_model and not any(isinstance(each, inspect.StructType) for each in parts)
     decoded = Any if by_pydantic else kind
+    # pydantic gets values that are already decoded. The hook keeps each number's digits for a model's `Decimal` fields.
     float_hook = pydantic_models.number_of if has_model else None
     decoder = msgspec.json.Decoder(decoded, dec_hook=_read_class, float_hook=float_hook)
 

@@ -4,6 +4,12 @@ Event payloads pass through as encoded bytes, and binary payloads are sent as ba
 metadata contains binary data. Fields that older nodes omit have defaults here.
 """
 
+# Throughout, a payload's content type is None if the payload is JSON. `exact_value(raw, content_type)` decodes a
+# payload without rounding its numbers.
+#
+# Event data can go into a JSON body as `data_base64`. Metadata and snapshots are always sent as values within the body,
+# so bytes in them require CBOR, and the JSON values beside them must then be decoded first (see `_value`).
+
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -280,8 +286,8 @@ def append_many_body(
     body: dict[str, Any] = {
         "writes": [
             {"stream_id": write.stream_id}
-            | _write_fields(write.events, write.expected_version, deletion, cbor=cbor)
-            for write, deletion in zip(writes, reuse_ids, strict=True)
+            | _write_fields(write.events, write.expected_version, its_reuse_ids, cbor=cbor)
+            for write, its_reuse_ids in zip(writes, reuse_ids, strict=True)
         ]
     }
     if condition is not None:
@@ -295,6 +301,7 @@ def _query_fields(query: Query) -> dict[str, Any]:
 
 def query_body(query: Query, further: dict[str, Any], after: int | None, count: int) -> bytes:
     """The JSON body of a query for events."""
+    # `further` has the filters on types and tags that apply in addition to the query.
     return _encode(
         _query_fields(query) | further | {"limit": count} | ({} if after is None else {"after": after})
     )

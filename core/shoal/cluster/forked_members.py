@@ -38,6 +38,8 @@ class ForkedMembers:
         """Look for a proof in a hello."""
         hello = seen.hello
         own = self._driver.own
+        # This has two of the sender's lists of members: the `committed` one, and the `latest`, which may yet be
+        # discarded.
         announced = decode_announcement(hello.members)
         # A sender is compared only if it lists this node as a member, or at least comes from the same cluster's past.
         if announced is None or not (
@@ -53,26 +55,25 @@ class ForkedMembers:
         elif self._members.is_member(hello.node_id, hello.incarnation) and self._proves_fork(announced):
             self._note(hello.node_id, [hello.incarnation])
 
-    # `mark_of` gives a configuration's random value, which a recovery replaces. It is unrelated to `announced.mark`,
-    # which is the sender's last committed entry.
     def _is_kin(self, announced: Announcement) -> bool:
-        """Return whether a node that does not list this one may have been rolled back to before this one joined.
-
-        The rules of admission deal with a recovery, and with an old copy of a cluster's only voter.
-        """
+        """Return whether a node that does not list this one may have been rolled back to before this one joined."""
+        # The conditions exclude two cases that `shoal.cluster.admission` handles. The first is a forced recovery, which
+        # replaces the random value that `mark_of` returns (unrelated to `announced.mark`). The second is an old copy of
+        # a cluster's only voter, whose quorum is 1.
         return (
             mark_of(announced.latest) == mark_of(self._driver.configuration) and announced.latest.quorum > 1
         )
 
     def _proves_fork(self, announced: Announcement) -> bool:
         core = self._driver.core
+        # This is the (index, term) of the last entry that the sender knows to be committed.
         mark = announced.mark
         if self._driver.own.incarnation in announced.proofs:
             return True
         if mark is None:
             return False
-        # `mark` is (index, term). A leader that was rolled back together with its memory continues its term, but lacks
-        # entries that it had committed in that term.
+        # A leader has written every entry of its term. If this node leads and lacks one, it was rolled back without a
+        # restart, as when a virtual machine returns to a snapshot that includes its RAM.
         has_forgotten = core.role == "leader" and mark[1] == core.term and mark[0] > core.log.last_index
         return has_forgotten or self._forks.contradicts(mark)
 

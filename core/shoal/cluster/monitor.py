@@ -7,6 +7,13 @@ first reason that keeps this node from serving, in this order: it has not joined
 it was removed, its data or hardware is in doubt, it knows no leader, or it lags. `view` and `stats` feed the HTTP API.
 """
 
+# A *configuration* is Raft's list of members. `members.configuration` is the one in this node's log, and
+# `members.newest` is the latest that the node has heard of. `admission.is_outdated` says that the log lacks changes of
+# the members, so that conclusions from its list could be wrong.
+#
+# `driver.serves` is true only on a leader that accepts writes. A *hello* is the message with which a node introduces
+# itself on each connection.
+
 from __future__ import annotations
 
 import logging
@@ -89,6 +96,7 @@ class ClusterMonitor:
         """This node has applied every entry that was committed before this time."""
 
     def _applied(self) -> int:
+        # Despite its name, `journal_only` has this index on every node, with or without databases.
         return self._node.journal_only.applied_index
 
     def _conflict(self) -> str:
@@ -196,6 +204,9 @@ class ClusterMonitor:
 
     def _report_split_brain(self) -> None:
         """Report a possible split brain if two or more non-members hold this cluster's data."""
+        # After a forced recovery, the dropped members may return and elect a leader of their own. One of them alone has
+        # no quorum, so it takes two. Three kinds of nodes are harmless: those that a quorum has removed, empty ones,
+        # and those that no recovery separates from this node (`shares_history`), for which Raft's rules still hold.
         others = (s for s in self._members.non_members() if s.key_hash not in self._removed_keys)
         shares_history = self._members.admission.shares_history
         found = {s.hello.node_id: s for s in others if not (s.hello.empty or shares_history(s))}
@@ -234,6 +245,8 @@ class ClusterMonitor:
         """On the leader, follow each learner and each receiver of a copy until it has caught up."""
         core = self._driver.core
         now_ms = self._clock.monotonic_ms()
+        # `CatchUp` enters a member here when it sends that member a copy of the databases. This loop adds the learners,
+        # and drops the members that have finished.
         tracked, self._copies.progress = self._copies.progress, {}
         for node_id, (matched, _) in core.followers().items():
             if node_id in tracked or node_id not in voters(core.configuration):
@@ -451,7 +464,10 @@ class ClusterMonitor:
             "conflict": self._conflict(),
             **dict(zip(("forked", "disputed"), self._forked.sides(), strict=True)),
             "plain_http": config.plain_http,
+            # These are the fingerprints of the certificate authorities whose nodes this node accepts.
             "authorities": self._transport.identity.authorities,
+            # This tells the tools to suggest `shoal cluster invite` for replacing a member. It holds for a system
+            # service, and for a node whose keys came from an invitation.
             "invites": is_service() or config.tls_dir == config.data_dir / MEMBER_DIR,
             "status": self._node.journal_only.status or ("" if obstacle is None else obstacle.detail),
         }

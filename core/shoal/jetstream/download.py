@@ -59,6 +59,8 @@ async def prepare(
     # has lost the node's entries.
     created = await remembered(config.data_dir)
     copies = [copy for copy in await recorded_copies(connection) if copy.index + 1 >= log.first_seq]
+    # After LOST, the node may have the only copy of some events, so no download may replace them. Without copies, a log
+    # that still has its first entry can simply be replayed.
     if created == LOST or (not copies and log.first_seq <= 1):
         return []
     async with copy_thread(dependencies) as worker:
@@ -70,6 +72,7 @@ async def prepare(
             if last_index and not purged:
                 return []
             why = "the log names no copy"
+            # The copies are sorted newest first, and the leader keeps only the two newest.
             for copy in copies[:2]:
                 _log.info("downloading the databases as of entry %d (%d bytes)", copy.index, copy.size)
                 try:
@@ -132,6 +135,7 @@ class _Cache:
         require_supported(copy.state.configuration.feature_level)
         files = self._files
         places = self._places
+        # A copy has a file for each store, and then the catalogue. These are their directories, in the same order.
         directories = [places.of_store(self._next, store.name) for store in copy.state.stores]
         directories.append(places.directory(self._next))
         try:
@@ -160,17 +164,20 @@ class _Cache:
         """Raise LogLost if the downloaded copy belongs to another history, which the purged log can no longer show."""
         if not self._paths:
             return
+        # The empty arguments stand for a cluster and a store, which do not matter for the comparison.
         histories = {history_id(each.configuration, "", 0) for each in (state, self._journal)}
-        # These are the downloaded and the local file of each store that both sides have.
+        # These are the downloaded and the local file of each store that both sides have. `zip` ends before the
+        # catalogue.
         both = (
             (directory / name, self._paths[store.key])
             for directory, name, store in zip(directories, file_names(state), state.stores, strict=False)
             if store.key in self._paths
         )
         if (
-            # The copy is refused if its term is older than the node's, if both its stream and its history id differ
-            # from the node's, or if one of its stores does not continue the local one.
+            # The copy is of a later entry, and terms never decrease within one log.
             state.term < self._journal.last_term
+            # NATS can change the creation time of an intact stream, so a stream that looks new is accepted if the
+            # history id is unchanged.
             or not (self._same_stream or len(histories) == 1)
             or not all(_continues(copied, cached, self._dependencies.vfs) for copied, cached in both)
         ):
@@ -185,6 +192,7 @@ class _Cache:
     def _install(self, state: TransferState) -> None:
         at = (state.index, state.term, state.configuration, state.configuration_index)
         install = Install(*at, self._next, self._current, self._old_stores)
+        # The switch takes several steps. Once the intent is on the disk, the next start finishes them after a crash.
         write_intent(self._files, self._places, install)
         complete(self._files, self._places, self._journal, install)
 

@@ -14,6 +14,13 @@ events, and the field index adds a few older ones. `_described` then judges each
 `rolled_up_fields` does the same for the fields whose events retention has removed.
 """
 
+# A `Sample` has two times. `own_us` is the event's time, and `time_us` is the same but never later than the event's
+# arrival. Samples are tuples that sort by `time_us` and then by position. The field index keeps only a field's newest
+# `KEPT_VALUES` values of each kind.
+#
+# `DEVICE_REPORTS` are shoal's own events about a microcontroller, such as `device.booted`. They are not readings, and
+# do not prove that its sensor works, so they count neither for the fields nor for the pace.
+
 from __future__ import annotations
 
 import re
@@ -36,6 +43,7 @@ from shoal.types import timestamp
 
 ROLLED_UP_ROWS: Final = 8
 """How many of the newest rows of roll-ups with numbers are searched for fields."""
+# Rows that have only states do not count towards `ROLLED_UP_ROWS`, so this limits the search as a whole.
 SEARCHED_ROWS: Final = 400
 _DAY_US: Final = 86_400_000_000
 _STATE_WORDS: Final = frozenset(
@@ -151,6 +159,7 @@ def latest_fields(
     # Put fields that are inside arrays last, so that a long array cannot displace other fields in a list.
     for key in sorted(values, key=lambda key: any(map(is_index, key[1]))):
         samples = ordered[key]
+        # For a rare field that none of the newest events has, the latest sample counts as recent.
         recent_count = len([each for each in samples if each >= oldest]) or 1
         if field := _described(key, samples, needed, recent_count, sender):
             fields.append(field)
@@ -165,6 +174,9 @@ def rolled_up_fields(
     fields = []
     rows_with_numbers = 0
     for reader in map(Reader, islice(rows, SEARCHED_ROWS)):
+        # A row has a column for each field, with a name such as `/ENERGY/Power`. Other columns repeat those readings,
+        # and are skipped: a dotted name is another way to ask for a field, an `opening` column has only the readings at
+        # the very start of an interval, and the event type None stands for all types together.
         keys = [key for key in reader.column_keys() if key.name.startswith("/") and not key.opening]
         # A boolean is kept both as a state and as a number, and only the state shows its kind.
         for key in sorted(keys, key=lambda key: not key.states):
@@ -215,11 +227,12 @@ def _described(
     if radio and radio.sends_copies:
         usable, values = zip(*_readings(kind, _each_once(usable)), strict=True)
     if kind == "number":
-        # Count how many of the newest values in a row are 0.
+        # Count how many of the newest values in a row are 0. A plug may send 0 twice as its load ends, but a third 0
+        # shows that it also reports while it is idle, and so does not rest.
         zeros = next((at for at, value in enumerate(values) if value), len(values))
         resting = zeros <= 2 and _rests(values, times_us, heard_us, sender.mean_us)
         if zeros > 2:
-            # A plug that keeps repeating 0 has another pace than under load.
+            # An idle plug has another pace than under load, so only the times of the zeros count.
             times_us = tuple(each for each in times_us if each >= usable[zeros - 1].time_us)
     else:  # a state that is never repeated is sent only when it changes
         resting = all(one != other for one, other in pairwise(values))
@@ -233,6 +246,7 @@ def _described(
             repeats=_repeats(usable),
             others_repeat=sender.repeats,
         )
+    # A state that is sent only when it changes has no steady pace, even if its changes happen to be evenly spaced.
     regular = pace.regular and (kind == "number" or not resting)
     return LatestField(
         name,
@@ -243,6 +257,7 @@ def _described(
         pace.interval_us,
         regular=regular,
         lossy=(regular and pace.lossy) or msgspec.UNSET,
+        # One or two values are too few to show that the sensor does not repeat itself.
         resting=(resting and len(values) > 2) or msgspec.UNSET,
         unusable_since_us=_unusable_since_us(kind, samples, latest),
     )
@@ -275,13 +290,18 @@ def _rests(values: Sequence[float], times_us: Times, heard_us: Times, mean_us: f
     interval_us = median_pace(times_us)[0] or 0
     is_in_every_event = times_us == heard_us
     if not is_in_every_event and (later_us := [each for each in heard_us if each > times_us[0]]):
-        values = values[:KEPT_VALUES]  # the verdict must not change when the others are forgotten
+        # The stream continues without this field, so in time only the values in the field index will be left. Judging
+        # by those alone keeps the result from changing then.
+        values = values[:KEPT_VALUES]
+        # In a burst, the readings came quickly, and more than twice as often as the stream's events since.
         was_burst = interval_us < min(BURST_US, (median_pace((*later_us, times_us[0]))[0] or 0) / 2)
         if was_burst and all(one != other for one, other in pairwise(values)):
             return True
     elif is_in_every_event and abs(mean_us - interval_us) < interval_us / 4:
-        return False  # it has never paused
-    # A plug may send 0 twice as its load ends. A third time shows that it also reports while it is idle.
+        # Pauses would have raised the stream's mean interval above the recent one, so this sensor never rests.
+        return False
+    # A value counts as idle if it is tiny beside the highest one, like a standby load. A sensor that has sent the same
+    # idle value three times in a row also reports while nothing changes.
     idle_limit = NEAR_ZERO * abs(max(values))
     return 0 <= values[0] <= idle_limit and all(
         each > idle_limit or len([*run]) < 3 for each, run in groupby(values)
@@ -319,7 +339,8 @@ def _unusable_since_us(kind: Kind, samples: list[Sample], latest: Sample) -> int
     later = samples[: samples.index(latest)]
     if not later or not is_unusable(kind, later[0].value):
         return msgspec.UNSET
-    # Of many unusable values, the first may no longer be known.
+    # The result is the time of the first unusable value. If there are many, the field index may have dropped that one,
+    # so the time of the last usable value stands in.
     return later[-1].time_us if len(later) < KEPT_VALUES else latest.time_us
 
 

@@ -12,6 +12,11 @@ A restore must not bring back a revoked token. A carried token is therefore adde
 tokens of that history, and if every node that is known to have taken them over still has it.
 """
 
+# Every restore begins a new history, and each history has its own folder of backups and sealed secrets. Suppose that
+# node B was restored from A's folder, and thereby *took over* A's tokens. The `histories` in B's secrets are then
+# (A, B), with its own last. If B revokes a token, A's folder still has it. So another restore of A's folder reads B's
+# secrets too, and leaves that token out.
+
 from __future__ import annotations
 
 import ctypes
@@ -104,17 +109,22 @@ class Replacement:
     ) -> Restored:
         """Add the secrets of the stopped `former` node and the `sealed` ones. Tokens go to `tokens_dir`.
 
-        `own_input` names an input whose broker runs on this machine. The caller sets `former_data` in the result.
+        `own_input` names an input whose broker runs on this machine, and so knows the former node's MQTT session
+        instead of the backup's. The caller sets `former_data` in the result.
         """
-        # Passwords may come from any related folder's secrets. Tokens come only from `sealed.current`, which has those
-        # of the restored folder and of the nodes that have taken its tokens over.
+        # Passwords may come from all secrets that were opened. Tokens come only from `sealed.current`, which has the
+        # secrets of the nodes that have taken over the chosen folder's tokens, newest first, and then that folder's
+        # own.
         carried = sealed.newest_first if sealed else []
-        # These are the histories whose tokens this node has had.
+        # A file lists the histories whose tokens this node has had. This adds the former node's, and returns them all.
         token_histories = note_histories(tokens_dir, *former.histories)
-        # The node is related to the backup if they have a history in common. The histories of its tokens are only a
-        # fallback, because tokens are restored only with a key, and stay after an interrupted restore.
+        # The former node is *related* to the backup if their lineages overlap. Their device registries are then
+        # versions of the same one, and the newest wins. Otherwise the registries are merged. The histories of the
+        # tokens stand in only if damage hides the origins, because they can mislead: a restore without the key of the
+        # secrets adds none, and an interrupted restore adds some although the data was never replaced.
         lineage = token_histories if former.origins is None else (*former.histories, *former.origins)
         is_related = not self._backup_lineage.isdisjoint(lineage)
+        # This tells the owner which secrets could not be restored.
         set_again: list[str] = []
         with changing(self._layout, self._node, Dependencies()) as engine:
             for name, store in engine.stores.items():
@@ -127,7 +137,8 @@ class Replacement:
         added: list[Token] = []
         left_out: list[LeftOutToken] = []
         if sealed and sealed.current:
-            # If the node has had these tokens before, it may have revoked those that it lacks.
+            # The carried tokens are the node's *own* if it has had the tokens of the backup's history, or of a node
+            # that took them over. It may then have revoked those that it lacks.
             is_own = not {self._backup_history, *(each.histories[-1] for each in sealed.current)}.isdisjoint(
                 token_histories
             )
@@ -144,9 +155,12 @@ def _add_tokens(
     directory: Path, carried: Sequence[Secrets], *, is_own: bool, is_related: bool
 ) -> tuple[list[Token], list[Token]]:
     """Return the tokens that were added, and those that were not because one of the nodes may have revoked them."""
+    # Here `carried` is only `sealed.current`.
     file = TokenFile(directory)
+    # A token file that has lost its content cannot be read, so it is replaced by a valid one without tokens.
     file.clear_if_wiped()
     present_ids = {each.id for each in file.tokens()}
+    # Boards and commands make new tokens for themselves, so theirs are not restored.
     tokens = without_those_of_boards([*dict.fromkeys(token for each in carried for token in each.tokens)])
     lacking = [each for each in tokens if each.id not in present_ids]
     if is_own:
@@ -155,6 +169,8 @@ def _add_tokens(
         return [each for each in tokens if each.id in present_ids and not is_related], lacking
     if added := [token for token in lacking if all(token in each.tokens for each in carried)]:
         file.keep(*added)
+    # Record that this node has now had these tokens, so that a later restore brings back none that it revokes. The
+    # first secrets are the newest, and their histories include the chosen folder's.
     note_histories(directory, *carried[0].histories)
     return added, [each for each in lacking if each not in added]
 

@@ -79,6 +79,7 @@ class Dispatcher:
         self._loop = context.loop
         self._calls = OpenCalls()
         self._keep_alives = KeepAlives(partial(self.leave, lost=True))
+        # This records when consumers last called and made progress, so that a stalled subscription can be reported.
         self.activity = Activity(context.now_ms(), self._keep_alives.open)
         self._timer: Timer | None = None
         self._timer_ms: int | None = None
@@ -95,6 +96,8 @@ class Dispatcher:
         # Any event up to here may have been in flight when the previous leader stopped, and may have crashed it.
         through = context.memory.state.position if resumed else 0
         term = context.leadership.term
+        # `blocked` has the blocked streams by their ids. `extended` has, by position, the deadlines of the leases that
+        # a previous leader extended. Consumers may still work on those events, so their redelivery must wait.
         self._begin(
             state, Delivery(state, term, maybe_poison_through=through, blocked=blocked, extended=extended)
         )
@@ -128,6 +131,7 @@ class Dispatcher:
         whose response nobody reads.
         """
         call = self._enter(consumer, former)
+        # The consumer is still working on these streams, so their events are left for a later call.
         call.busy_streams = frozenset(busy_streams)
         try:
             # A *grant* records the events that one pull leases. With the key, a repeat of that pull can find them.
@@ -138,10 +142,11 @@ class Dispatcher:
                 self.delivery.consumers.remember_pull(consumer, key)
             return batch  # noqa: TRY300 - a cancellation concerns each of these steps
         except asyncio.CancelledError:
-            # The request broke while the consumer held no events. A client *hedges* a slow pull by sending another, and
-            # may cancel the first. So a pull that names a `former` consumer only puts its sender in doubt.
+            # A consumer that holds events may still be working on them, so a broken pull counts only against one that
+            # holds none. Even that one may be alive, because shoal's client *hedges* a slow pull: it sends another, and
+            # may cancel the first. It is that client which sends `former`, so such a caller is only put in doubt.
             if not call.left and not self.delivery.consumers.leased(consumer):
-                self._keep_alives.broke(consumer, proves_exit=not former)  # a client abandons hedged pulls
+                self._keep_alives.broke(consumer, proves_exit=not former)
             raise
         finally:
             self.activity.called_ms = self._context.now_ms()
@@ -165,7 +170,8 @@ class Dispatcher:
         now_ms = self._context.now_ms()
         delivery = self.delivery
         self.activity.begin_call(delivery, now_ms)
-        # This consumer is new. It may be one in doubt that has restarted, so it must not wait for those.
+        # A caller that has seen nobody active may be a restarted program, whose earlier consumer is in doubt. The
+        # consumers in doubt are given up now, so that the program does not wait for its own predecessor.
         if not former:
             self._keep_alives.end_doubts(consumer)
         former = former if delivery.options.strategy == "single" else ""
@@ -380,6 +386,7 @@ class Dispatcher:
         While the subscription is caught up and no new event matches, this position can advance to the end of the store.
         """
         if self._batches.cursor.listening:
+            # A listening cursor has seen no match up to the end of the store. An offer of no rows records that.
             self.delivery.offer((), self._context.memory.state.position)
         return self.delivery.settled_through
 
@@ -493,6 +500,8 @@ class Dispatcher:
                     for position, stream_id in parked.items()
                     if position not in being_delivered
                 }
+                # The command names only positions. This notes their streams, so that `changed` can unblock them once
+                # the command has succeeded.
                 delivery.expect_skipped(streams)
                 command = Settle(
                     context.name, self._name, delivery.generation, delivery.checkpoint, unpark=[*streams]

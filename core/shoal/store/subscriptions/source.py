@@ -4,6 +4,12 @@ A single cursor covers all three sources, so no event is missed or repeated. Eve
 does not fill memory.
 """
 
+# A selector has parts that indexes can evaluate (`stream_id` and `selection`), and may have a `residual` test for the
+# rest. Its `routes` are the keys, such as a tag, under which the `WakeupIndex` passes new rows to `receive`.
+#
+# The rows of deleted events can still be read until SQLite has committed the deletion. Meanwhile memory *hides* them,
+# so the reads here filter their rows through it.
+
 from __future__ import annotations
 
 import asyncio
@@ -110,9 +116,11 @@ class EventCursor:
         context = self._context
         selector = self._selector
         high = context.memory.base
-        # Memory may forget a deletion that is committed during the read, although the read does not see it.
+        # This filter drops the rows that are hidden now. It must be taken before the read: if SQLite commits a deletion
+        # meanwhile, memory stops hiding its rows, although the read may still return them.
         readable = context.memory.readable_now()
         limit = max(count, AHEAD_ROWS) if selector.residual is None else RESIDUAL_ROWS
+        # With `until_damage`, the events before a damaged place are still delivered, and only the next read fails.
         bounds = Bounds(
             self._reached + 1, high, "forward", limit, max(AHEAD_BYTES, count * 1024), until_damage=True
         )
@@ -195,6 +203,8 @@ def _matching_of_stream(
     head = queries.head(connection, stream_id)
     if head is None or not head.live:
         return [], bounds.high
+    # The bounds are positions, but a stream is read by versions. So find the first version to read, and drop the rows
+    # beyond `bounds.high` afterwards.
     version = queries.version_after(connection, stream_id, bounds.low - 1)
     low = max(version or 0, head.visible_from)
     rows = queries.stream_rows(connection, stream_id, low, head.version, bounds)

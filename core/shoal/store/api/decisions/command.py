@@ -71,11 +71,14 @@ class Command(Generic[S]):
         self._stream_id = plain_text(stream_id)
         self._clock = clock
         self._streams = fold.calls.streams
+        # Every call of the store and every wait goes through this function. For `shoal.sync`, it sends them to the
+        # store's thread. It also raises if the store is restored during the command, which makes the state invalid.
         self._run = fold.calls.run
         self._id = str(command_id) if isinstance(command_id, (UUID, int)) else plain_text(command_id)
         self._seen = False
         """Whether the fold has read an event with the command's id. The last event of a command has that id."""
         check_writable_stream_id(self._stream_id, UNLIMITED)
+        # The fold's source is the `query` that the caller gave to `Store.decide`, or else the stream id.
         if not isinstance(fold.source, Query) and fold.source != stream_id:
             raise InvalidRequest("`query` must be a Query", pointer="query")
         if self._id is not None:
@@ -111,7 +114,9 @@ class Command(Generic[S]):
         """Decide once, and return the result or the conflict."""
         fold = self._fold
         state = await fold.catch_up()
-        # This follows the read, or else the decision could refuse a command because of the command's own events.
+        # Look for an earlier run of this command only after catching up. Otherwise its events could arrive in between,
+        # and the decision could refuse the command because of its own effects. The look-up is needed only if the fold
+        # has seen the command's id, or may have skipped it by starting from a snapshot or by reading a query.
         result = await self._earlier() if self._seen or fold.skips_events else None
         if result is None:
             try:
@@ -124,6 +129,7 @@ class Command(Generic[S]):
             try:
                 result = await self._append(events)
             except EventIdReused:
+                # Another run of this command may have stored its events since the check above.
                 if (result := await self._earlier()) is None:
                     raise
             except (WrongExpectedVersion, ConditionFailed) as conflict:
@@ -141,6 +147,8 @@ class Command(Generic[S]):
             return None
         with suppress(NotFound):  # The command had only one event.
             first = await self._run(self._streams.find_event(self._id_of(0), self._stream_id))
+        # The caller may pass the result's position to `wait_for`, for which a remote client must know the position's
+        # history. An append would have recorded that, but none has taken place.
         self._fold.calls.span.allow_wait(last.position)
         return Appended(self._stream_id, first.version, last.version, last.position, duplicate=True)
 
@@ -169,6 +177,7 @@ class Command(Generic[S]):
         trial = copy_of(fold.state)
         now_us = self._clock.epoch_ms() * 1_000
         for number, new in enumerate(events, 1):
+            # The number serves as a provisional UUID for an event that has no id yet.
             stored = prepare(new, UNLIMITED, number.to_bytes(16), refuse_if_unreadable)
             event = Event(
                 self._stream_id,
