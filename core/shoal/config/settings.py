@@ -1,5 +1,7 @@
 """The settings of a node as immutable values, with their defaults."""
 
+# Each setting is explained in docs/reference/configuration.md.
+
 from __future__ import annotations
 
 import re
@@ -20,6 +22,7 @@ HTTPS_ADVICE: Final = (
     "Clients then need https:// URLs, and the cluster's ca.pem in SHOAL_CA_FILE"
 )
 """How to make a cluster's nodes serve HTTPS with the certificates that they have."""
+# This sentence follows `HTTPS_ADVICE` if the cluster may have microcontrollers, which must change to HTTPS too.
 CABLE_ADVICE: Final = "Each microcontroller then needs a cable, for `shoal mp provision` and `deploy`"
 _MIB: Final = 1024 * 1024
 
@@ -168,6 +171,8 @@ class Config(msgspec.Struct, frozen=True):
     @property
     def plain_http(self) -> bool:
         """Whether this node of a cluster serves other machines without HTTPS, although it has a certificate."""
+        # Every member has a certificate in `tls_dir` for its peers. With `http.tls = "cluster"`, loading the
+        # configuration sets `tls_cert` to that file, so `tls_cert` alone tells whether HTTPS is on.
         unencrypted = self.mode == "cluster" and self.http.tls_cert is None
         return unencrypted and not is_loopback(split_address(self.listen)[0])
 

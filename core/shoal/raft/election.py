@@ -1,5 +1,13 @@
 """Leader election: requesting and granting pre-votes and votes (paper 5.2 and 5.4.1; thesis 4.2.3, 9.6)."""
 
+# Unlike the paper, shoal expects that a disk may be erased, or set back to an earlier state. That adds four rules:
+#
+# - `next_term` gives each term a random part, so that a node that was set back does not lead the same term twice.
+# - A node that may have lost a vote or entries *abstains*: it neither votes nor campaigns.
+# - A request names the incarnation that it expects of the voter, so that an erased node cannot vote as its former self.
+# - For a while after a crash, the cluster sets `least_log` to the most up-to-date log among the connected voters.
+#   Otherwise two members that were set back could outvote the one that has all acknowledged entries.
+
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -31,7 +39,9 @@ class Election:
         state = self._state
         state.leader = None
         self.transfer = transfer
+        # This restarts the election timer, so that the node tries again if no leader emerges.
         state.wait_for_leader()
+        # `votes` says that this node is a voter and does not abstain.
         if not state.votes or (state.log.last_term, state.log.last_index) < self.least_log:
             return
         self._granted = set()
@@ -123,5 +133,6 @@ class Election:
         """Shorten the election timeout, because the leader's process is known to be gone."""
         state = self._state
         state.leader = None
+        # Treat the last contact as expired, because a node with a recent leader ignores candidates.
         state.leader_contact_ms = state.now_ms - state.timeout_ms
         state.election_ms = min(state.election_ms, state.now_ms + state.random.randrange(LOST_MS))

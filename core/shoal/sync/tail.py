@@ -17,7 +17,8 @@ class Tail(Iterator[Event | CaughtUp]):
     """A blocking iterator over new events. Use it with `with`, or call `close`, to end its connection."""
 
     def __init__(self, loop: Runner, events: AsyncIterator[Event | CaughtUp]) -> None:
-        self._runner = loop  # keeps the store open
+        # This reference only keeps the store open. Calls go to `_loop`, the thread that runs the store's event loop.
+        self._runner = loop
         self._loop = thread_of(loop)
         self._ready: deque[Event | CaughtUp] = deque()
         """The next items. They wait here, so that none is lost if Ctrl-C interrupts the call that has read them."""
@@ -25,6 +26,8 @@ class Tail(Iterator[Event | CaughtUp]):
         self._waiting: asyncio.Task[Any] | None = None
         self._closed = False
         self._failure: ShoalError | None = None
+        # A remote tail without a start position must ask the node for the store's last position. `__aenter__` does so
+        # now, because the tail would otherwise miss the events that are appended before the first `next`.
         if isinstance(events, BatchedTail) and events.asks_start:
             try:
                 self._loop.call(events.__aenter__())
@@ -33,6 +36,8 @@ class Tail(Iterator[Event | CaughtUp]):
 
     def __next__(self) -> Event | CaughtUp:
         while True:
+            # If the loop refuses calls, as after a fork or once it stops, skip the buffer so that `call` raises the
+            # error.
             if self._loop.is_usable:
                 try:
                     return self._ready.popleft()

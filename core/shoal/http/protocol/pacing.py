@@ -56,8 +56,10 @@ class ChargedReads:
         self._giving_back: asyncio.Handle | None = None
 
     def needed_bytes(self, max_bytes: int | None, max_rows: int | None) -> int:
-        """The most memory that the rows of a read take, together with their encoded form."""
+        """Estimate the most memory that the rows of a read take, together with their encoded form."""
         limits = self._limits
+        # A page ends with the event that exceeds its byte limit. The result is doubled for the encoded form, so
+        # half of `event_bytes` here becomes room for one whole event beyond the limit.
         size = (limits.page_bytes if max_bytes is None else max_bytes) + limits.event_bytes // 2
         return 2 * (size if max_rows is None else min(size, max_rows * limits.event_bytes))
 
@@ -65,6 +67,7 @@ class ChargedReads:
         # If the share still includes the previous read, `_before` stays the size from before that read.
         if not self._keep_reserved():
             self._before = self._share.size
+        # A share grows to the given size, and not by it.
         if self._share.try_grow(self.needed_bytes(max_bytes, max_rows)):
             return True
         self._give_back()
@@ -79,7 +82,9 @@ class ChargedReads:
     def hold(self, size: int) -> bool:
         """Hold `size` bytes for an encoded response, instead of the memory of its read. Return whether they fit."""
         self._keep_reserved()
-        # A share that is `admitted` to the main budget is never refused here, even if `size` is more than it holds.
+        # A small share comes from a separate reserve, and any other is *admitted* to the main budget. An admitted share
+        # has had its turn, and its response is already in memory, so `keep` records the size even if it is more than
+        # before.
         if not (self._share.admitted or self._share.try_grow(size)):
             return False
         self._share.keep(size)

@@ -65,7 +65,8 @@ def _assigned(
 
 def _closed_by(later: RunMark, intervals: Intervals, last_us: float) -> int | None:
     """Return the start of the range's last interval, if it includes `last_us` and `later` lies on its boundary."""
-    # `every` is set for intervals of the calendar. A span includes its end, so its boundary is at `until_us + 1`.
+    # `every` is set for intervals of the calendar. The last of these ends at `until_us`, so a reading on its boundary
+    # lies one microsecond outside the range. Other intervals have their last boundary at `until_us`, inside the range.
     if intervals.every is None or later.time_us != intervals.whole.until_us + 1:
         return None
     start_us, until_us = intervals.every.around(intervals.whole.until_us)
@@ -91,6 +92,8 @@ def may_begin_asleep(earlier: Series, later: Sequence[Series]) -> bool:
     # If the result is true, the caller searches further back, for the value that the counter had before the zeros.
     marks = without_blanks(chain(*earlier.runs.values()))
     following = (mark for each in later for run in each.runs.values() for mark in run if mark.value > 0)
+    # `may_sleep` says that a mark stands only for zeros. Only the first positive reading after them can end the sleep,
+    # and `may_wake` requires it to be large, because the zeros of a small counter count as a reset.
     return all(may_sleep(marks[at]) for at in true_readings(marks)) and any(
         map(may_wake, islice(following, 1))
     )
@@ -121,7 +124,7 @@ def _time_mean(earlier: Run, run: Run, window: Span, blanks_us: list[int]) -> fl
     first, last = run[0], run[-1]
     area, held_us = integral(run)
     # Add the two edges: the last value holds until the window ends, and the previous run's last value holds until this
-    # run begins. A blank ends either sooner, and so does `HOLD_US`.
+    # run begins. A blank ends either sooner, and no value holds for longer than `HOLD_US`.
     for mark, until_us in [(last, window.until_us), *((mark, first.time_us) for mark in earlier[-1:])]:
         blank = bisect_left(blanks_us, mark.time_us)
         end_us = min(until_us, mark.time_us + HOLD_US, *blanks_us[blank : blank + 1])
@@ -129,7 +132,8 @@ def _time_mean(earlier: Run, run: Run, window: Span, blanks_us: list[int]) -> fl
         if hold_us > 0:
             area = area + mark.value * hold_us
             held_us = held_us + hold_us
-    # An `area` of NaN says that the times of the readings are unknown. `integral` skips that of the first mark.
+    # A mark's `area` is the integral of the readings that were condensed into it, or NaN if their times are unknown.
+    # `integral` leaves out the first mark's area, so that is checked here too.
     if not math.isfinite(area + first.area):
         return math.nan
     mean = area / held_us if held_us else last.value
@@ -152,6 +156,7 @@ class Total:
     """Merges the series of several sensors. Their increases are added, and their time means averaged."""
 
     def __init__(self, like: Series) -> None:
+        # `like` is the series of all the sensors' events together. The result keeps its range and interval length.
         self._like = like
         self._merged = like._replace(points={}, sampled=False)
         self._increases: dict[int, float] = defaultdict(float)
@@ -161,6 +166,7 @@ class Total:
 
     def add(self, one: Series) -> None:
         """Add a series that has the same intervals as the others."""
+        # `then` merges the points of the intervals that both series have.
         self._merged = self._merged.then(one)
         self._sensors.update(one.points.keys())
         self._ends_us += one.covered or ()
@@ -175,6 +181,7 @@ class Total:
         merged = self._merged
         ends_us = self._ends_us
         found = self._like._replace(points=dict(sorted(merged.points.items())), ignored=merged.ignored)
+        # A sampled series has read only some of its events, but increases and time means need all of them.
         if found.sampled or merged.sampled:
             return found._replace(sampled=True)
         means = {at: total / self._sensors[at] for at, total in self._means.items() if math.isfinite(total)}

@@ -12,6 +12,11 @@ Every function raises DatabaseCorrupt if a row is damaged.
 # `Reader` decodes the parts of a row on demand.
 #
 # A `Run` is unrelated to `RUN`. It is the few readings of one interval that `increase` and `time_mean` need.
+#
+# Each field also has a column for all event types together, whose key has the event type None.
+#
+# An admin can declare a range of valid values and *ignored periods*. A `Sieve` takes out the readings that these rules
+# exclude.
 
 from __future__ import annotations
 
@@ -99,6 +104,8 @@ def column(row: RollUp, fields: Fields, event_type: str | None, *, opening: bool
 
     With `opening`, only the readings count that are dated exactly at the start of their interval.
     """
+    # A series whose range ends at the start of an interval includes the opening readings, but no others of that
+    # interval. That is why they have their own column.
     return column_in(Reader(row), fields, event_type, opening=opening)
 
 
@@ -120,6 +127,7 @@ def column_in(reader: Reader, fields: Fields, event_type: str | None, *, opening
         maxima,
         totals,
         lasts,
+        # States have no runs, and `list` is a function that returns an empty list.
         list if key.states else partial(reader.runs, key, timing),
         partial(reader.gaps, key),
     )
@@ -162,6 +170,7 @@ def _extremes(
         values = [value for value, shape in side(cell) if other.name not in shape]
         if start_us in others:
             values += (value for value, shape in side(others[start_us]) if key.name in shape)
+        # A cell keeps a limited number of extremes, so none may qualify. The field's own extreme then stands in.
         found.append(best(values, default=side(cell)[0][0]))
     return found
 
@@ -171,12 +180,14 @@ def intervals(row: RollUp) -> list[int]:
     reader = Reader(row)
     columns = (reader.timing(key).starts_us for key in reader.column_keys() if key.event_type is None)
     blanks = (at_us - at_us % row.interval_us for each in reader.blanks().values() for at_us, _ in each)
+    # `lost` has the intervals in which placeholders of lost events were rolled up.
     return sorted(set(reader.lost()).union(blanks, *columns))
 
 
 def field_names(row: RollUp, event_type: str | None) -> list[str]:
     """Return the names of the numeric fields, in the syntax of a series' `field`."""
     keys = (key for key in Reader(row).column_keys() if not key.states and key.event_type == event_type)
+    # Every field has a column named by its JSON pointer. Dotted and opening columns only repeat such fields.
     return [plain_name(key.name) for key in keys if key.name.startswith("/") and not key.opening]
 
 

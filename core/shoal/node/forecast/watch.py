@@ -152,6 +152,7 @@ class GrowthWatch(Job):
         self._after_pause = True
         """True until this process has seen a trusted clock, which tells for how long the node was off."""
         self._is_unsaved = False
+        # The timer is set from `start` until `close`, so it also tells whether the job is running.
         self._timer: asyncio.TimerHandle | None = None
         self._task: asyncio.Task[None] | None = None
         self._samples: dict[str, _Sample] = {}
@@ -169,9 +170,8 @@ class GrowthWatch(Job):
             with suppress(OSError):  # the next measurement reports it
                 self._measure(await run_job(self._helper, self._read_spaces))
                 self._save()
-                await run_job(
-                    self._helper, lambda: None
-                )  # wait for the file: this process may end within seconds
+                # This process may end within seconds, so wait for the save: the helper runs its jobs in order.
+                await run_job(self._helper, lambda: None)
         self._timer = self._loop.call_later(LOOK_S, self._look)
 
     async def close(self) -> None:
@@ -201,6 +201,7 @@ class GrowthWatch(Job):
         days = self.days
         if days is None or days >= advice.WARNING_DAYS:
             return []
+        # The remedy names streams, so `names` is false for a caller whose token does not cover all streams.
         text, policies = await asyncio.to_thread(self._remedy) if names else advice.WITHOUT_NAMES
         data = {"days": days, "policies": policies}
         return [Finding("disk-filling", "warning", advice.summary(days), text, data=data).due_to("disk-full")]
@@ -217,6 +218,7 @@ class GrowthWatch(Job):
 
     def committed(self) -> None:
         """Begin a measurement in the background, if the last one is an hour old."""
+        # The node calls this after each commit of its databases. An idle node commits nothing, so `_look` calls it too.
         if self._timer is not None and self._is_due():
             self._refresh()
 
@@ -286,7 +288,8 @@ class GrowthWatch(Job):
     async def _estimate(self, spaces: Mapping[str, _Space]) -> None:
         state = self._state()
         rules = self._rules(state)
-        # Alarms and the page ask every few seconds, so a sample is renewed early only while the owner may be acting.
+        # Alarms and the page ask every few seconds, so a sample is normally reused for an hour. During a warning or
+        # with new policies, the owner may be making changes, and should see their effect at once.
         is_watched = rules.are_new or (self.days is not None and self.days < advice.WARNING_DAYS)
         if self._loop.time() - self._sampled_s >= (FRESH_S if is_watched else HOUR_MS / 1000):
             self._samples = {}
@@ -319,25 +322,32 @@ class GrowthWatch(Job):
             saved.policies_ms = timeline.now_ms
             self._sampled_s = -math.inf
             self._is_unsaved = True
-        # After a long pause, working policies are behind too.
+        # The estimate takes a policy for blocked if its removals are days overdue. That would be wrong just after the
+        # policies have changed, or after the node was off for over a day (`resumed_ms`), so they get an hour to catch
+        # up.
         are_new = timeline.now_ms - max(saved.policies_ms, timeline.resumed_ms) < HOUR_MS
-        wait_days = state.clock.wait_ms / DAY_MS if state.clock.reading.quality == "ntp" else math.inf
+        # Retention removes events by age only once the clock has stayed synchronised for another `wait_ms`.
+        age_wait_days = state.clock.wait_ms / DAY_MS if state.clock.reading.quality == "ntp" else math.inf
         rolling_up = {(name, policy) for name, store in state.stores.items() for policy in store.rolling_up}
-        return Rules(policies, wait_days, are_new, rolling_up)
+        return Rules(policies, age_wait_days, are_new, rolling_up)
 
     async def _disk(self, name: str, space: _Space, state: NodeState) -> Disk:
         stores = self._stores_on(space, state.stores)
         history = self._saved.history
-        # The reserve is already allocated, and appends stop while half as much again is still free.
+        # Only the data directory's disk, named "", has the *reserve*: a file that the node deletes when it needs space.
+        # Appends stop once the room beside that file falls below half of its size.
         floor_bytes = 0 if name else self._config.storage.reserve_bytes // 2
         room_bytes = space.free_bytes + sum(each.reusable_bytes for each in stores.values()) - floor_bytes
         measurements = [each for each in history if name in each.used_bytes]
         own_per_day = growth_per_day([(each.at_ms, each.used_bytes[name]) for each in measurements])
         foreign_per_day = growth_per_day([(each.at_ms, each.foreign_bytes[name]) for each in measurements])
         disk = Disk(max(0, room_bytes), own_per_day, foreign_per_day)
-        is_near = state.is_full or (own_per_day + foreign_per_day) * (advice.WARNING_DAYS + 1) > room_bytes
+        # A sample is needed only to name the streams in a warning that is at most a day away, or to apply policies.
+        is_warning_near = (
+            state.is_full or (own_per_day + foreign_per_day) * (advice.WARNING_DAYS + 1) > room_bytes
+        )
         has_policies = any(each.policies for each in stores.values())
-        if not own_per_day or not (is_near or has_policies):
+        if not own_per_day or not (is_warning_near or has_policies):
             return disk
         if name not in self._samples:
             try:
@@ -345,8 +355,11 @@ class GrowthWatch(Job):
             except (ShoalError, apsw.Error):  # a store that is damaged or busy must not prevent the warning
                 return disk
         streams, met_removal = self._samples[name]
-        # What a policy removed throughout the measurements is not part of the measured growth.
+        # Growth that the sampled streams do not explain normally counts as endless. But a policy that was set after the
+        # first measurement may have removed the events that caused it, and `was_cut` then discards that growth. An
+        # older policy needs no such correction, because the measurements already reflect its removals.
         was_cut = has_policies and met_removal and self._saved.policies_ms > measurements[0].at_ms
+        # `calibrated` raises the streams' growth towards the measured one, because events do not fill SQLite's pages.
         return disk._replace(streams=calibrated(streams, own_per_day), was_cut=was_cut)
 
     async def _sample(self, stores: Mapping[str, StoreState], now_us: int) -> _Sample:
@@ -358,11 +371,14 @@ class GrowthWatch(Job):
         met_removal = False
         for name in sorted(rates, key=lambda name: -rates[name])[:SAMPLED_STORES]:
             if rates[name] and (readers := self._readers.get(name)) is not None:
-                days = await readers.run(sample_events, _positions(curves[name], rates[name]))
+                # Each day gets a list of its sampled events, with None for an event that has been removed.
+                daily_samples = await readers.run(sample_events, _positions(curves[name], rates[name]))
+                # The sample may miss a stream with few but large events, such as a camera's, so those are counted
+                # directly.
                 large = await readers.run(large_streams, curves[name])
-                sampled = growing_streams(name, days, rates[name], now_us)
+                sampled = growing_streams(name, daily_samples, rates[name], now_us)
                 streams += with_large_streams(name, sampled, large, now_us)
-                met_removal |= any(None in day for day in days) or any(each.is_cut for each in large)
+                met_removal |= any(None in day for day in daily_samples) or any(each.is_cut for each in large)
         return _Sample(streams, met_removal)
 
 
@@ -373,14 +389,15 @@ def _days_until_full(disk: Disk, rules: Rules) -> float | None:
 def _positions(heads: Curve, events_per_day: float) -> list[list[int]]:
     """Choose positions of each day. Even steps could meet the same one of several sensors that report in turn."""
     random = Random(0)  # noqa: S311 - the same sample keeps the warning steady
-    days = (
+    # Each day is the range of the positions that it added. One is drawn from each of `SAMPLED_PER_DAY` equal parts.
+    daily_positions = (
         range(int(before) + 1, int(after) + 1) for before, after in pairwise(values_at_steps(heads, DAY_MS))
     )
     return [
         [day[int((step + random.random()) * len(day) / SAMPLED_PER_DAY)] for step in range(SAMPLED_PER_DAY)]
         if 0 < len(day) <= IMPORT_FACTOR * events_per_day
         else []
-        for day in days
+        for day in daily_positions
     ]
 
 

@@ -3,6 +3,13 @@
 If the events are not indexed, they are scanned instead. Each page of results scans a limited range of positions.
 """
 
+# A `Relation` is a metadata key and the value to find. A `ScanView` divides the events: SQLite has those up to the
+# position `base`, and `tail` has the later ones. In the SQL, `e` is an event and `s` its stream. `:globs` has the
+# access token's stream patterns, and is empty if it may read all streams. `VISIBLE` leaves out the events that are
+# deleted, or that the caller may not see.
+#
+# SQL only finds candidates. `_is_related` decodes the metadata of each, and decides.
+
 from __future__ import annotations
 
 from collections.abc import Iterable
@@ -43,6 +50,7 @@ _WITH_METADATA: Final = "e.position BETWEEN :low AND :high AND e.metadata IS NOT
 _IN_SCOPE: Final = f"(:globs = '[]' OR (SELECT {in_scope(':globs')} FROM stream s WHERE s.id = e.stream))"  # noqa: S608 - constants
 
 
+# The result depends only on the positions that the page has searched, so damage elsewhere does not prevent it.
 @reads(lambda found, _view, _relation, bounds: search(found, bounds))
 def related_rows(
     connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
@@ -51,8 +59,8 @@ def related_rows(
 
     The page includes placeholders, because the metadata of a lost event is unknown.
     """
-    # The index covers only the keys in `KEYS`, and only the positions above `unindexed`. A page uses it if the page
-    # begins there.
+    # The index covers only correlation and causation ids (`KEYS`). Events that are older than the index are added to it
+    # gradually, newest first, so it lacks the positions up to `unindexed`. A page uses it if it begins above them.
     unindexed = unindexed_through(connection) if relation.key in KEYS else MAX_VERSION
     if (bounds.high if bounds.direction == "backward" else bounds.low) > unindexed:
         bounds = bounds._replace(low=max(bounds.low, unindexed + 1))
@@ -71,7 +79,7 @@ def _indexed_rows(
 ) -> Iterable[Row]:
     """Return the rows that the index of related ids lists for `relation`.
 
-    For a long id, the result may include unrelated rows.
+    The index shortens a long id with a hash, so the result may include unrelated rows.
     """
     return sound_rows(
         connection,
@@ -102,6 +110,9 @@ def _likely_rows(
     connection: apsw.Connection, view: ScanView, relation: Relation, bounds: Bounds
 ) -> Iterable[Row]:
     """Return the rows whose metadata may match `relation`. CBOR metadata can give false positives."""
+    # NOT INDEXED makes SQLite walk the range of positions. The CASE tests the scope first, so that no metadata is
+    # parsed that `_limited` has not counted. A `metadata_type` of NULL means JSON. SQLite cannot parse CBOR, so there
+    # it searches for the value's bytes.
     return sound_rows(
         connection,
         f"SELECT s.name, {fields(connection)} FROM event e NOT INDEXED {JOINS} WHERE {_WITH_METADATA} "  # noqa: S608 - constants

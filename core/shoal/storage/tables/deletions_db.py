@@ -17,7 +17,10 @@ A file at feature level 1 has none of these tables, so it keeps the rows of soft
 # Ids expire with time, and as the store removes further ids. A `Deletion` therefore has the time of the removal
 # (`epoch_us`) and the store's count of removed ids just after it (`total`). `known_from` is the first version whose id
 # was remembered then, and `first_known` computes the first that is remembered now. `recreated_from` is None after a
-# delete. After a removal of only the oldest events, it is the first version since the stream's last delete.
+# delete. After a removal of only the oldest events, it is the first version since the stream's last delete. Its
+# column is named `life_from`. `uncounted` is the store's count just before the oldest remembered id was removed.
+#
+# A `Head` is a stream's current state, and `visible_from` is the stream's first readable version.
 
 from __future__ import annotations
 
@@ -126,7 +129,8 @@ def save_ids(
         known_from = head.deletion.first_known(head.visible_from, state.epoch_us, state.deleted_ids)
         recreated_from = head.deletion.recreated_from
     # The versions before this one were removed by a delete, and keep only their ids. The later ones were *cut* from a
-    # stream that still exists, and also keep their position and a digest of their content.
+    # stream that still exists. They also keep a digest of their content, to tell a retry from another event with the
+    # same id, and their position, for the response to a retry.
     deleted_before = through + 1 if recreated_from is None else min(recreated_from, through + 1)
     deleted = (
         (stream, short_id(event_id), version, None, None)
@@ -152,7 +156,8 @@ def save_ids(
             "stored = excluded.stored WHERE excluded.version > version",
             [value for row in batch for value in row],
         )
-    # `_forget_ids_of` scans all the stream's deleted ids, so call it only if some of them may have expired.
+    # `forget_oldest` waits until all ids of a stream have expired, which never happens while it is cut regularly. So a
+    # cut removes expired ids here. That scans all the stream's deleted ids, and is skipped if none can have expired.
     if recreated_from is not None and known_from > 0:
         _forget_ids_of(connection, stream, known_from)
 
@@ -166,6 +171,7 @@ def forget_id(connection: apsw.Connection, stream: int, event_id: bytes | str) -
     connection.execute(
         "DELETE FROM deleted_id WHERE stream = ? AND event_id = ?", (stream, short_id(event_id))
     )
+    # The caller next removes the deleted event's row, which may be the only place that has this hash.
     if deletion_of(connection, stream) is None:
         last: list[Any] = connection.execute(
             "SELECT e.version, e.chain FROM event e JOIN stream s ON s.id = e.stream "

@@ -1,5 +1,8 @@
 """Builds a new set of database files from a received Raft snapshot. The build can resume after a restart."""
 
+# A transfer begins with a *manifest*. It has the sender's *schemas*, each of which is a number of applied migrations,
+# and a *plan* for each store, with its size and the position after which its events will be sent.
+
 from __future__ import annotations
 
 from contextlib import closing
@@ -22,12 +25,14 @@ COMMIT_BYTES = 8 * 1024 * 1024
 HEADROOM_BYTES = CHECKPOINT_BYTES + COMMIT_BYTES
 """The disk space needed in addition to the databases, for the WAL of the database that is being written."""
 
+# This is a store's name and the index of the log entry that created it. A dropped store's name can be used again.
 StoreKey = tuple[str, int]
 
 
 class IncomingGeneration:
     """The database files being built from a Raft snapshot. Events committed to SQLite survive a crash."""
 
+    # The verification of backups substitutes a class that does not keep the events.
     store_class: type[IncomingStore] = IncomingStore
 
     def __init__(self, files: Files, layout: DataLayout, replaces: str, *, vfs: str | None) -> None:
@@ -47,6 +52,7 @@ class IncomingGeneration:
             self.abandon()
             return
         try:
+            # Apply no migrations yet, because only the next manifest tells the sender's schemas.
             self._catalog = self._open_catalog(0)
             for key in self._catalog.stores():
                 self.stores[key] = self.store_class(self.path_of(key), (), vfs=self._vfs)
@@ -68,7 +74,9 @@ class IncomingGeneration:
         """Create the missing database files, and prepare the existing files so that the transfer can resume."""
         catalog_schema, store_schema = manifest.schemas
         if self._catalog is not None:
+            # Discard the incomplete rows that an interrupted transfer may have left in the catalogue.
             self._catalog.rollback()
+            # Rows arrive in the sender's schema, and migrations cannot be undone, so newer files are of no use.
             if self._catalog.schema > catalog_schema or any(
                 store.schema > store_schema for store in self.stores.values()
             ):
@@ -165,6 +173,7 @@ class IncomingGeneration:
         for path in paths:
             sync_file(self._files, path)
         for directory in dict.fromkeys(path.parent for path in paths):
+            # The directory and its parent may be new too, and a new name is durable only once its parent is synced.
             for each in (directory, directory.parent, directory.parent.parent):
                 self._files.sync_dir(each)
 

@@ -20,6 +20,8 @@ class LeaseExtensions:
 
     def __init__(self, now_ms: Callable[[], int]) -> None:
         self._now_ms = now_ms
+        # This maps a subscription's name to its generation, which a reset renews, and to the time at which the lease of
+        # each position was last extended.
         self._extended: dict[str, tuple[int, dict[int, int]]] = {}
 
     def changed(self, change: SubscriptionChanged) -> None:
@@ -32,8 +34,10 @@ class LeaseExtensions:
             now_ms = self._now_ms()
             known = self._of(state)
             for position in change.extended:
+                # Inserting the position anew keeps the dict ordered by time, so the slice below drops the oldest.
                 known.pop(position, None)
                 known[position] = now_ms
+            # A lease lasts for one timeout. The second covers a lease that ran out while no leader could extend it.
             lasting = [each for each in known.items() if now_ms - each[1] < 2 * state.options.ack_timeout_ms]
             self._extended[state.name] = (state.generation, dict(lasting[-MAX_EXTENDED:]))
 

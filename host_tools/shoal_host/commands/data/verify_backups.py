@@ -45,16 +45,19 @@ def report_on_backups(paths: Sequence[Path], *, as_json: bool) -> None:
     found = Verification()
     with ProgressBar("checking the files", in_bytes=True) as work:
         backups = [backup for path in paths if (backup := _opened(path, work, found))]
+        # The user may name only the latest increment, so follow its bases back to the full backup.
         while found.ok and (base := _base_of(backups[0], paths, work, found)):
             backups.insert(0, base)
-    bases = [each.path.parent / Path(each.head.base_name).name for each in backups]
-    bases = [each for each in bases if each.is_file()]
+    # The advice on damage must name all files to salvage, including a base that was too damaged to join `backups`.
+    base_paths = [each.path.parent / Path(each.head.base_name).name for each in backups]
+    base_paths = [each for each in base_paths if each.is_file()]
     if found.ok:
         paths = [backup.path for backup in backups]
         found = _verified(backups)
     counts = {name: getattr(found, name) for name in _COUNTED}
     with exiting_with(0 if found.ok else DAMAGED):
         if as_json:
+            # `shoal verify` prints `signed` for every kind of file. A backup has a digest, but no signature.
             files = {"file": str(paths[-1]), "signed": False, "kind": "backup", "files": [*map(str, paths)]}
             print_json({"ok": found.ok, **files, **counts, "problems": found.problems})
         elif found.ok:
@@ -66,7 +69,7 @@ def report_on_backups(paths: Sequence[Path], *, as_json: bool) -> None:
             click.echo(
                 "the backup is damaged: use another copy, or verify the node and make a new full backup"
             )
-            click.echo(one_line(advise(BackupsDamaged([*dict.fromkeys([*bases, *paths])]))))
+            click.echo(one_line(advise(BackupsDamaged([*dict.fromkeys([*base_paths, *paths])]))))
 
 
 def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool) -> None:
@@ -85,14 +88,16 @@ def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool)
             made_at = timestamp(chosen.made_us)
         _check_every_file(directory, until_us, work, found)
         appended = sum(map(_appended, rounds))
-    verdict = (
+    verdict_if_damaged = (
         "the backup is damaged: use another copy, or move the damaged files away and back up again. "
         + one_line(advise(BackupsDamaged([directory])))
     )
     if backups:
         found.merge(content := _verified(backups))
         if content.ok and chosen.is_latest:
-            verdict = f"earlier backups are damaged, but that of {made_at} can be restored: check the disk"
+            verdict_if_damaged = (
+                f"earlier backups are damaged, but that of {made_at} can be restored: check the disk"
+            )
         for warning in chosen.warnings:
             note(one_line(f"warning: {warning}"))
     counts = {name: getattr(found, name) for name in _COUNTED}
@@ -109,7 +114,7 @@ def report_on_directory(directory: Path, until_us: int | None, *, as_json: bool)
         else:
             for problem in found.problems:
                 click.echo(one_line(f"{problem.where}: {problem.what}"))
-            click.echo(verdict)
+            click.echo(verdict_if_damaged)
 
 
 def _check_every_file(directory: Path, until_us: int | None, work: ProgressBar, found: Verification) -> None:
@@ -123,7 +128,8 @@ def _check_every_file(directory: Path, until_us: int | None, work: ProgressBar, 
                     if point.parent in ids
                     else "continues a file that is missing"
                 )
-                if flaw and point.path.exists():  # a keeper may have pruned it meanwhile
+                # The process that writes these backups also removes old ones, perhaps during this check.
+                if flaw and point.path.exists():
                     found.add(str(point.path), f"it {flaw}")
 
 
@@ -168,6 +174,8 @@ def _base_of(
 ) -> BackupFile | None:
     """Return the backup that an increment continues, if it lies beside the increment under its original name."""
     path = backup.path.parent / Path(backup.head.base_name).name
+    # A full backup has an empty `base_name`, which makes `path` a directory. The `given` files are already in the
+    # caller's list, and must not be added twice.
     if not path.is_file() or any(map(path.samefile, given)) or kind_of(path) != BACKUP:
         return None
     base = _opened(path, work, found)

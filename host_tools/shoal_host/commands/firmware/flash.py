@@ -80,10 +80,12 @@ def flash(
     paths = _paths(image, devices, count or max(len(devices), len(node_ids)))
     if file is None and (len(paths) > 1 or node_ids):
         raise click.UsageError("add --provision FILE, so that each card gets its own name and keys")
+    # `pieces` maps offsets on the card to the bytes to write there. *Provisioning* gives a card one board's name,
+    # settings and keys, by replacing the pieces of a few *blocks*, which are areas at fixed offsets.
     pieces = image_pieces(card_layout(), image)
     if file is None:
         card = _write(paths[0], _confirm(paths[0], yes=yes, any_disk=any_disk), pieces, quiet=as_json)
-        # The block holds only zeros until the image is provisioned.
+        # The provisioning block holds only zeros until the image is provisioned.
         provisioned = any(pieces[card_layout().blocks["provisioning"].offset])
         if as_json:
             print_json({"cards": [card], "provisioned": provisioned, "environment": {}})
@@ -124,12 +126,14 @@ def flash(
 
 
 def _list_disks(*, as_json: bool) -> None:
+    # The path is the root below which these functions look for /sys.
     require_linux(Path("/"))
     disks = writable_disks(Path("/"))
     if as_json:
         print_json({"disks": [disk._asdict() for disk in disks]})
         return
     for disk in disks:
+        # `doubt` says why a disk may not be an SD card, such as "is larger than most cards".
         click.echo(one_line(f"{disk} {disk.doubt or 'is removable'}"))
     note("If your card is not listed, insert it, and unmount it if your desktop has mounted it.")
 
@@ -150,6 +154,7 @@ def _paths(image: Path, devices: Sequence[Path], count: int) -> list[Path]:
     for path in paths:
         if path.exists() and path.samefile(image):
             raise Failure(f"{path} is the image itself: choose another file", USAGE)
+        # This raises Failure if writing is unsafe, as for a mounted disk.
         examine(path)
     return paths
 
@@ -172,6 +177,7 @@ def _confirm(path: Path, *, yes: bool, any_disk: bool) -> Disk | None:
 
 def _swap(path: Path, board: BoardRecords, finished: Sequence[BoardRecords]) -> None:
     """Prompt for the next card until the reader contains a usable card that this command has not written yet."""
+    # Each board has its own keys, so this block identifies a card that was just written.
     block = card_layout().blocks["credentials"]
     while True:
         note(one_line(f"Put the card for {board.provisioning.node_id} into {path}, and press Enter."))
@@ -196,6 +202,7 @@ def _write(path: Path, disk: Disk | None, pieces: Sectors, *, quiet: bool) -> di
         ProgressBar("Writing and verifying", in_bytes=True, total=2 * size) as work,
     ):
         try:
+            # `write_card` uses the random bytes to test that the card has the capacity that it claims.
             write_card(target, pieces, os.urandom(16), work.advance)
         except KeyboardInterrupt:
             interrupted = Interrupted()

@@ -1,5 +1,11 @@
 """Writes events as points in InfluxDB's line protocol."""
 
+# A line has the form `measurement,tag=value field=value time`. The event type becomes the measurement, the stream id
+# the tag `stream`, and the data the fields.
+#
+# InfluxDB refuses a value if its field already has another type in that measurement. The output then calls `rename`,
+# and sends the points again. The error of InfluxDB 3 names no measurement, so `measurements_with` finds the candidates.
+
 from __future__ import annotations
 
 import re
@@ -27,6 +33,7 @@ MAX_NAME_LENGTH: Final = 1024
 Without them, flattening nested data could make a point thousands of times larger than its event.
 """
 
+# Tags and fields must avoid these names: `stream` is this module's own tag, and the others belong to InfluxDB.
 _RESERVED: Final = frozenset({"time", "stream", "_field", "_measurement", "_name"})
 _UNWRITABLE: Final = re.compile(r'[\x00-\x1f]|\\(?![^\x00-\x1f\\,=" ])')
 """Matches the characters that an InfluxDB name cannot contain.
@@ -136,6 +143,8 @@ def _series_tags(event: Event) -> str:
     """
     if event.metadata_raw is None or "," not in event.stream_id:
         return ""
+    # Requiring both places keeps ordinary metadata from becoming tags. Only the stream id has the tags in escaped form,
+    # so the comparison ignores backslashes.
     series = event.stream_id.replace("\\", "") + ","
     return "".join(
         f",{_key(name, ',= ')}={_escape(value, ',= ')}"
@@ -176,6 +185,7 @@ def _quote(text: str) -> str:
 
 
 def _key(name: str, special: str) -> str:
+    # This is the name of a tag or field. `special` has the characters that need a backslash in that part of the line.
     return f"{name}_" if not name or name in _RESERVED else _escape(name, special)
 
 
