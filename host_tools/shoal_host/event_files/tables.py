@@ -18,6 +18,10 @@ back rows that look like totals or are too short. If such a row is passed on aft
 line. Every other row passes all steps before the next line is read.
 """
 
+# Event ids are derived from the rows, so that a file that is imported again is stored once. Older releases derived each
+# id from all preceding rows, stored rows of units as events, and misread some times. To reproduce their ids, this
+# module also passes on the rows of units (`Record.is_units`) and the wrong times (`_Table.misread_time`).
+
 from __future__ import annotations
 
 import csv
@@ -132,7 +136,7 @@ def _open(
     if len(table.times) > len(form.time_columns):
         lines.warn(f"times are read from the columns {table.named(table.times)} together")
     headings = [header.cells]
-    # These rows are not stored, but the ids of the later rows depend on them (see `Record.is_units`).
+    # These records are not stored. They only serve to reproduce the ids that older releases gave to the later rows.
     unit_records = []
     for at, units in enumerate(islice(rows, len(layout.unit_rows) + layout.has_dashes)):
         lines.warn(f"left out line {units.line}, a row of units: {shown(layout.separator.join(units.cells))}")
@@ -238,8 +242,11 @@ def _complete(rows: Iterator[_Row], lines: Lines, table: _Table, headings: list[
         elif short is not None:
             lines.warn(f"left out line {short.line}, which has too few cells")
         short = None
+        # A logger that restarts may write its headings again. They are dropped only if they cannot be data, because
+        # they have no valid time, or if NUL bytes show the restart. Otherwise `_Table.event` refuses repeated names.
         if row.cells in headings and (table.times or lines.follows_zeros):
             lines.warn(f"left out line {row.line}, which repeats the column names or units")
+        # `fitted` drops surplus empty cells at the end, and adds empty ones for last columns that have no name.
         elif len(fitted(row.cells, table.names)) < table.fewest_cells:
             if lines.follows_zeros:
                 lines.warn(f"left out the rest of line {row.line}, which has too few cells")
@@ -317,6 +324,7 @@ class _Table:
         )
         self.fewest_cells = len(_HISTORY if is_history else self.names)
         # Name each field as the caller spelled its column, even if the file's header uses a different letter case.
+        # `literal_names` has the column names in the caller's options, except for those with wildcards.
         spelled = {self._find_columns(name)[0]: name for name in form.literal_names}
         self._fields = [spelled.get(at, name) for at, name in enumerate(self.names)]
         self._keys = [_encode(name) + b":" for name in self._fields]

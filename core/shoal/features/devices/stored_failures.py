@@ -1,5 +1,8 @@
 """Finds the devices' latest failures through the index of event types. Each report is read once."""
 
+# A *report* is an event about a failure, such as `device.crashed`, in the stream `device-NAME` or `$device-NAME`. The
+# keys of `WORDS` are the types of these events. Each is kept as a `Failure`, which sorts by its position.
+
 from __future__ import annotations
 
 import asyncio
@@ -36,10 +39,12 @@ class StoredFailures:
         """Read the new reports, and then ever older ones. The next call continues one that was cancelled."""
         async with self._lock:
             head = self.store.head
+            # The reports of unknown devices were skipped, so a new device makes the backward search begin again.
             if any(name not in self.devices for name in devices):
                 self._after = head
                 self._before = head + 1
             self.devices = {name: self.devices.get(name, {}) for name in devices}
+            # This counter rises whenever the store removes events, among which may be reports that are kept here.
             if (deletes := self.store.deletes) != self._deletes:
                 await self._forget_removed()
                 self._deletes = deletes

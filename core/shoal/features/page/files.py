@@ -57,7 +57,8 @@ class PageFiles:
         """Respond with the file for a path that matches. Raises Forbidden, MethodNotAllowed, NotFound."""
         is_open = await self._context.authenticator.allows_anyone()
         if is_open:
-            # The origin is not checked, so that other sites can link to the page.
+            # Without tokens, another site could pass as this page by pointing its own name at the node (DNS rebinding),
+            # so unknown host names are refused. The origin is not checked, so that other sites can link to the page.
             self._context.browsers.check_host(request)
         if request.method not in {"GET", "HEAD"}:
             raise MethodNotAllowed(["GET", "HEAD"])
@@ -72,7 +73,8 @@ class PageFiles:
         self._digest = self._digest or await asyncio.to_thread(_digest_of_files)
         compressed = _accepts_gzip(request)
         etag = sha256(content).hexdigest()[:16] + ("-gzip" if compressed else "")
-        # By the digest, an open page notices that it would load views of another release.
+        # The digest covers all files. If it changes, a page that was loaded before an update notices that it would mix
+        # the scripts of two releases.
         headers = _HEADERS | {"ETag": f'"{etag}"', "Shoal-Page-Digest": self._digest}
         if any(known.value == etag for known in request.if_none_match or ()):
             return web.Response(status=304, headers=headers)

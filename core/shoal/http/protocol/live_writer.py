@@ -56,12 +56,14 @@ class LiveWriter:
         size = sum(map(len, blocks))
         sent = 0
         time = asyncio.get_running_loop().time
-        # Blocks for which the budget has no room are dropped as soon as the socket is full.
+        # All requests have one memory budget. `hold` charges the blocks to this request's `_share` of it, until
+        # `keep(0)` gives that back. Blocks for which the budget has no room are dropped as soon as the socket is full.
         held = size <= _JOINED_BYTES or self._reads.hold(size)
         began = time()
         try:
             while sent < len(blocks):
                 if self._connection.writing_paused:
+                    # A client that reads slowly but steadily must not keep memory for which other requests are waiting.
                     overdue = self._share.budget.waiting and time() - began > HOLD_S
                     if not held or overdue or not await self._becomes_writable():
                         break

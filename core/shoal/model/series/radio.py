@@ -7,6 +7,9 @@ packets are three transmissions. They keep to a schedule, because each pause is 
 # All `Times` are sorted newest first. A `Pace` has the usual interval between readings, whether they keep to it
 # (`regular`), and whether some are lost on their way (`lossy`). `radio_of` judges the times of a whole stream, and
 # `Radio.pace` then corrects the pace of each field, which copies would make too short and losses irregular.
+#
+# The pace decides when a sensor counts as silent: after three missed readings if it is regular, and after twelve if it
+# is also lossy. Overlooked losses therefore cause false warnings, and an overlooked schedule delays a true one.
 
 from __future__ import annotations
 
@@ -22,7 +25,7 @@ _TRANSMISSION_US: Final = 3_000_000
 _SHORTEST_INTERVAL_US: Final = 4_000_000
 """Changes that are sampled every second or two would look like a schedule with losses."""
 _JUDGED_TRANSMISSIONS: Final = 48
-"""A radio that loses 30 % of its packets gets 16 through in a row about once a day, but hardly ever so many."""
+"""Fewer can look lossless: a radio that loses 30 % of its packets gets 16 through in a row about once a day."""
 _MAX_PACKETS: Final = 256
 _PROVING_PAUSES: Final = 12
 """Fewer pauses may be multiples of one interval by chance."""
@@ -62,6 +65,8 @@ class Radio(NamedTuple):
         lossy = self.skips or (has_copies and self.loses_copies)
         if not (has_copies or lossy):
             return plain
+        # This field has the times of the whole stream, and so its pace. A sender of copies is taken to be a radio,
+        # whereas one that only skips may be a sensor that sends changes, which the checks below must rule out.
         if has_copies and is_in_all:
             return Pace(self.interval_us, self.is_steady, lossy)
         interval_us = self.interval_us if is_in_all else median_pace(own_us).interval_us
@@ -82,6 +87,7 @@ def without_copies(times_us: Times) -> Times:
 
 def packets_to_judge(recent_us: Times) -> int:
     """Return how many of a stream's newest times `radio_of` needs, given the last few. 0 means that these will do."""
+    # Estimate how many packets make `_JUDGED_TRANSMISSIONS`, from the recent number of packets per transmission.
     transmissions = len(without_copies(recent_us))
     return (
         min(_MAX_PACKETS, _JUDGED_TRANSMISSIONS * len(recent_us) // transmissions) if transmissions > 1 else 0
@@ -121,6 +127,7 @@ def radio_of(times_us: Times) -> Radio | None:
     return Radio(
         interval_us,
         sends_copies,
+        # Few pauses suffice if none of them has to be explained by a loss.
         is_steady=has_schedule and (len(pauses_us) >= _PROVING_PAUSES or max(multiples) == 1),
         skips=skips,
         # The newest transmission may not be over, and the oldest may be cut off.

@@ -24,6 +24,8 @@ _BEGINNING_WITH: Final = (
 
 def read_documents(connection: apsw.Connection, *, sessions: bool = False) -> dict[str, Document]:
     """Return the documents with credentials, and with `sessions` also those of inputs. Raises DatabaseCorrupt."""
+    # `WITH_CREDENTIALS` has the prefixes of the documents with passwords or keys: those of alarms, connectors and
+    # devices. Below "inputs/", each MQTT input keeps its session with the broker, whose secret is the client id.
     documents = {}
     for prefix in (*WITH_CREDENTIALS, "inputs/") if sessions else WITH_CREDENTIALS:
         for row in [*connection.execute(_BEGINNING_WITH, (PRIVATE_PREFIX + prefix,))]:
@@ -37,6 +39,7 @@ def write_documents(database: Database, documents: Documents) -> None:
     """Replace documents in a database that no node has used yet. The caller commits."""
     for name, document in documents.items():
         fields = (PRIVATE_PREFIX + name, document.version, 0, document.content, None, document.secrets, None)
+        # This does nothing if a transaction is open, so all documents share one.
         database.begin()
         database.connection.execute("DELETE FROM snapshot WHERE stream = ?", fields[:1])
         database.connection.execute(

@@ -10,6 +10,10 @@ it. `Given` sorts what it finds into three collections:
   salvage, and those that have forked from it.
 """
 
+# A folder's `line` has its path and history, and a point's `entry` is the index of its last log entry. The rounds of an
+# earlier folder do not lead up to the journal, so `shoal.salvage.backups.earlier` restores such a folder separately,
+# and uses it only for events that would otherwise be placeholders.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
@@ -72,8 +76,8 @@ class Given:
         folders = folders_in(path)
         history = self._history
         origins = origins_in(self._directory.catalog or {})
-        # Prefer a folder of the node's history that agrees with its journal. Next come one that has forked, and one of
-        # an origin, which is a history from which the node descends.
+        # `latest` becomes the folder that fits the node best. That is the last one that has the node's history and
+        # agrees with its journal, or else the last one that has forked from the node or belongs to an origin.
         if agreeing := [each for each in folders if each.line.history == history and self._agrees(each)]:
             latest = agreeing[-1]
         elif related := [each for each in folders if each.line.history in (history, *origins)]:
@@ -81,9 +85,13 @@ class Given:
         elif is_own and (history or not folders):
             raise InvalidRequest("it has none of this node, so check that the right disk is mounted")
         else:
-            family, warnings = choose(path, folders)
+            # No folder is known to be the node's, so choose as a restore does. The lineage ends with the newest folder,
+            # after those of its origins. If the choice is in doubt, `choose` raises an error that lists the folders.
+            lineage, warnings = choose(path, folders)
             self.notes += [f"{warning}." for warning in warnings]
-            latest = family[-1]
+            latest = lineage[-1]
+        # The damaged catalogue may have lost its origins. Those of `latest` are the node's too if it is the node's own
+        # folder, or if it must stand for a node whose history is unreadable.
         if agreeing or not history:
             origins |= {name: max(last, origins.get(name, 0)) for name, last in latest.origins.items()}
         for folder in folders:
@@ -94,11 +102,16 @@ class Given:
         """Read a folder, list it in `earlier`, or both, unless it is of no use. `latest` fits the node best."""
         history = folder.line.history
         path = folder.line.path
-        # A salvage that keeps the history records it as an origin too, and the node then begins another folder.
         is_same_history = history == (self._history or latest.line.history)
+        # A salvage that keeps the history records it as an origin too, and the node then begins another folder. A
+        # folder that ends by that origin's last entry was therefore ended by a salvage, and not by a fork.
         precedes_salvage = is_same_history and folder.points[-1].entry <= origins.get(history, -1)
+        # Even the best folder may have forked. The journal can show that only for a folder of its own history.
         is_current = folder == latest and (history != self._history or self._agrees(folder))
+        # A folder from before a salvage is read too, if the node's readable history shows that it is the node's.
         if is_current or (precedes_salvage and self._history):
+            # A backup that shares neither the history nor an event with the node makes the salvage fail, unless it is
+            # optional. Nobody has asked for the node's own backups, and those of an origin are known to be related.
             self._read(folder, is_optional=is_own or history in origins)
         elif is_same_history and not precedes_salvage:
             self.notes.append(f"{path} has forked from this node, so only the events that both had are used.")
@@ -108,7 +121,8 @@ class Given:
             )
         # A folder is earlier if it precedes a salvage, has the node's history without being current, or is an origin's.
         if precedes_salvage or (not is_current if is_same_history else history in origins):
-            # A salvage that began a new history has ended the former one just before its own entry, or at it.
+            # A salvage that began a new history has ended the former one just before its own entry, or at it. The
+            # folder of that history may have appends and deletes that the salvage lost without leaving a placeholder.
             salvage_index = int((self._directory.catalog or {}).get(SALVAGED, -1))
             lost_entries = not is_same_history and origins[history] in (salvage_index - 1, salvage_index)
             self.earlier.append(
@@ -120,6 +134,7 @@ class Given:
         """Add the rounds of a folder and its latest chain of files, or all its files if that chain is damaged."""
         history = folder.line.history
         files = [each for each in folder.points if each.kind != "round"]
+        # A *chain* is a full backup with the increments that lead from it to the given file.
         chain = needed(files[-1], files) if files else []
         backups = [Backup(Chunks(each.path, self._progress), self._history, history) for each in chain]
         # A chain whose first file has a parent lacks its full backup.
@@ -150,8 +165,9 @@ class Given:
         if self._last_command is None:
             return True
         index, term = self._last_command
+        # The same index with another term means a fork. First compare the last point up to the command, if the journal
+        # still has that point's entry. A point's `mark` begins with the random part of that entry's term, in hex.
         last_points = [each for each in folder.points if each.entry <= index][-1:]
-        # A point's mark begins with the random part of its last entry's term.
         for point in (each for each in last_points if each.mark):
             record = next(self._directory.journal.entries(point.entry - 1), None)
             if (
@@ -160,6 +176,7 @@ class Given:
                 and not point.mark.startswith(f"{record.term % TERM_IDS:04x}")
             ):
                 return False
+        # The command's own index may lie within the next point. Only a round has single entries to compare it with.
         next_point = next((each for each in folder.points if each.entry > index), None)
         records = (
             self._directory.journal.records_in(next_point.path)

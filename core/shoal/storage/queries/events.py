@@ -7,6 +7,9 @@
 # 2. `_page_from_places` skips those where the wanted streams have no events. `Places` has one range that must be
 #    `scanned`, and lists single positions before and after it.
 # 3. `_page_from_range` runs the SQL, with one *branch* for each range of an index that the types and tags need.
+#
+# `@reads` declares on which events a result depends, so that a damaged store refuses only the affected reads. Its
+# function gets the result (None after a failure) and the query's arguments. `search` declares all searched positions.
 
 from __future__ import annotations
 
@@ -77,6 +80,7 @@ def event_rows(connection: apsw.Connection, selection: EventFilter, bounds: Boun
     span = span_of(selection)
     places = places_of(connection, selection, bounds)
     read = partial(_page_from_places, connection, selection, places)
+    # If all places are listed singly, there is no scan that the time index could shorten.
     rows, reached = (
         read(bounds) if span is None or not places.scanned else read_within(connection, span, bounds, read)
     )
@@ -188,12 +192,15 @@ def matching_positions(
             "SELECT e.position FROM stream s CROSS JOIN event e ON e.stream = s.id WHERE s.name = ? "
             "AND NOT s.tombstoned AND e.version >= max(s.visible_from, ?) ORDER BY e.version LIMIT ?"
         )
+        # A stream is indexed by version, so the lower bound is translated into one. The upper bound is applied last.
         first = max(version_after(connection, stream_id, bounds.low - 1) or 0, hidden.get(stream_id, 0))
         statements = [(sql, (stream_id, first, bounds.limit))]
     found: set[int] = set()
     for sql, arguments in statements:
         listed = connection.execute(f"SELECT json_group_array(position) FROM ({sql})", arguments).get  # noqa: S608 - constants
         found.update(json.loads(listed))
+    # A lost event could have had any type or tags, so its placeholder is added. The query of a single stream filters by
+    # neither, and has found that stream's placeholders already.
     if stream_id is None:
         found.update(row[POSITION] for row in placeholders(connection, selector.selection, bounds, hidden))
     return sorted(position for position in found if position <= bounds.high)[: bounds.limit]

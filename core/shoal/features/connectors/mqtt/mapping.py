@@ -49,6 +49,8 @@ def is_own(payload: bytes, store: str, history: str, origin: bytes) -> bool:
     # object.
     if b'"origin":"%s"' % origin in payload:
         return True
+    # `marked_id` replaces the end of an id with a hash that depends on the store. Only an id that this store has
+    # already marked stays the same.
     found = _NOTIFICATION.match(payload)
     return found is not None and marked_id(found[1].decode(), store, history) == found[1].decode()
 
@@ -89,6 +91,7 @@ class Mapping:
 
     def event_of(self, message: Message, event_id: bytes, now_us: int) -> Mapped | None:
         """Return the event for a message, or None if it is empty or not wanted. Raises InvalidRequest."""
+        # Long topics bypass the cache, so that its memory stays small.
         short = len(message.topic) <= self._limits.stream_id_bytes
         find = self._cached_names if short else self._names
         names = find(message.topic, discovered=message.discovered) if message.size else None
@@ -99,6 +102,8 @@ class Mapping:
                 f"the message has {message.size} bytes, but the limit is {self.max_bytes}: raise the input's limit, "
                 "or exclude the topic"
             )
+        # `size` is the payload's length as it was sent, but only the beginning of an oversized packet is kept. This
+        # payload is within its limit, so the MQTT properties before it must have taken its room.
         if len(message.payload) < message.size:
             raise InvalidRequest("the properties of the message are too large")
         stream_id, event_type, metadata = names
@@ -106,6 +111,7 @@ class Mapping:
         if len(data) + len(metadata) > self._limits.event_bytes:
             raise InvalidRequest(f"the event would have more than {self._limits.event_bytes} bytes")
         occurred_us = None
+        # This warns of a payload that looks like JSON or text, but could only be stored as text or bytes.
         warning = fallback_of(message.payload, value)
         if self._time_path and (time := value_at(value, self._time_path)) is not None:
             try:
@@ -119,6 +125,8 @@ class Mapping:
                 stream_id = self._named_by_fields(message.topic.decode(), value) or stream_id
             except InvalidRequest as error:
                 warning = f"stored in its topic's stream, because {error.detail}: correct the sender or the template"
+        # False is `own_id`: the sender did not choose the id, so it cannot be a duplicate. The two Nones mean metadata
+        # in JSON, and no tags.
         event = TimedEvent(event_id, False, event_type, data, content_type, metadata, None, None, occurred_us)  # noqa: FBT003
         return Mapped(stream_id, event, warning)
 
@@ -165,6 +173,7 @@ class Mapping:
             topic = encoded_topic.decode()
         except UnicodeDecodeError:
             raise InvalidRequest("the topic is not valid UTF-8") from None
+        # `discovered` says that the discovery of sensors wants the message, even if the definition lacks its topic.
         if not (discovered or self.is_own_topic(topic)) or self.excludes(topic):
             return None
         stream_id = self._by_topic.fill(topic)

@@ -66,6 +66,7 @@ ROUTES: Final = RouteTable()
 )
 async def backup(call: Call, query: BackupQuery) -> web.StreamResponse:
     """Stream a backup file as it is created. The file ends with a digest, so that truncation is detected."""
+    # Sending stops if the client leaves or its token is revoked. The result is None if the node shuts down first.
     response = await cancellation.run(call, _send(call, query), None)
     if response is None:
         raise ShuttingDown("the node is shutting down: request the backup again after it has restarted")
@@ -84,6 +85,7 @@ async def backup(call: Call, query: BackupQuery) -> web.StreamResponse:
 )
 async def backup_changes(call: Call, query: ChangesQuery) -> web.StreamResponse:
     """Respond with the next log entries, without tokens and secrets."""
+    # This call only serves to refuse the request on a node that has no data on disk.
     _maker(call)
     await _catch_up(call, query)
     folder = FolderFacts(query.last_index, query.made_us, query.members, query.is_unreported)
@@ -116,11 +118,11 @@ def _maker(call: Call) -> BackupSource:
 
 
 async def _catch_up(call: Call, query: BackupQuery | ChangesQuery) -> None:
-    """Wait for the read barrier. By default, do without it if a log in JetStream is full or lost.
+    """Wait until this node is as up to date as `query.consistency` demands."""
 
-    A backup is needed most then, and the node has every entry that it can get.
-    """
-
+    # A log in JetStream that is full or lost can confirm no read, but a backup is needed most then. `has_all_entries`
+    # says that the log is in such a state, and has nothing that this node lacks. The wait is then left out, unless the
+    # caller has asked for a consistency explicitly.
     def may_skip() -> bool:
         is_default = "consistency" not in call.request.query
         return is_default and bool(call.context.cluster.view().get("has_all_entries"))
@@ -130,6 +132,7 @@ async def _catch_up(call: Call, query: BackupQuery | ChangesQuery) -> None:
         try:
             await store.read_barrier(query.consistency)
         except Unavailable:
+            # The node may have learned of that state only during the wait.
             if not may_skip():
                 raise
 
@@ -141,10 +144,12 @@ async def _send(call: Call, query: BackupQuery) -> web.StreamResponse:
     if call.head_only:
         return response
     async with (
+        # Once the status is sent, damage can be reported only in the body, as a line of JSON after the binary data.
         telling_of_damage(response, lambda line: b"\n" + line),
         aclosing(maker.parts(query.since)) as parts,
     ):
         async for part in parts:
+            # Only the first call sends the headers. Until then, an error can still get a response with its own status.
             await response.prepare(call.request)
             await response.write(part)
         if not query.reports:
