@@ -86,8 +86,10 @@ class CheckingClient(Client):
         )
         self.server = "NATS"
         """Names the server of the latest attempt to connect."""
+        # The *greeting* is the INFO message with which a server begins each connection, before the login.
         self.greeting: dict[str, Any] = {}
         self._logged_in = self._is_greeted = False
+        # Releases up to 0.6.0 could put the log into the account of guests, so a node must be able to look there.
         self.is_guest = is_guest
         self.key_is_optional = False
         """`key_is_optional` says that a key is the only login, and that the latest server does not demand it."""
@@ -148,6 +150,7 @@ class CheckingClient(Client):
         """
         error = errors.Error(err_msg.strip("'"))
         await self._report_error(error)
+        # A permissions violation refuses only one operation, and the server keeps the connection open.
         if "permissions violation" not in err_msg:
             await self._process_op_err(error)
 
@@ -199,8 +202,9 @@ class CheckingClient(Client):
             self._signature_cb = key.sign
             self._public_nkey = key.public_key
             self._user_jwt_cb = None if jwt is None else lambda: jwt
-            # A server with `no_auth_user` demands no credentials, and nats-py would then not send the key.
+            # A URL with "@" has a user or a token, so the key is then not the only login.
             self.key_is_optional = not (greeting.get("auth_required") or "@" in "".join(settings.servers))
+            # A server with `no_auth_user` demands no credentials, and nats-py then sends the key only if this is set.
             self._auth_configured = not (self.is_guest and self.key_is_optional)
 
     def _connect_command(self) -> bytes:

@@ -87,11 +87,14 @@ class Dialler:
         self.bulk: Link | None = None
         self._round_trips = RoundTrips()
         self._connect = connect
+        # Both callbacks get the peer's id. `lost` reports that its process has ended, and `broken` only that a working
+        # connection has closed.
         self._lost = lost
         self._broken = broken
         self._clock = clock
         self._random = source
         self._sleep = sleep
+        # This is the address of the last connection that worked, or "" if there is none.
         self._good = ""
         self._received_ms = self._pinged_ms = clock.monotonic_ms()
         self._pauses: set[asyncio.Future[None]] = set()
@@ -162,18 +165,20 @@ class Dialler:
     async def _maintain(self, *, bulk: bool) -> None:
         """Keep one connection open. The peer is `lost` if the control connection breaks and a new one is refused."""
         failures = 0
-        broken = False
+        # This says that a connection has worked since the peer last exited, so that each exit is reported only once.
+        peer_was_up = False
         while True:
             link, refused = await self._attempt()
             if link is not None:
                 await self._use(link, bulk=bulk)
-                broken = broken or link.was_ready
+                # The link has closed by now. `was_ready` says that the two nodes had accepted each other on it.
+                peer_was_up = peer_was_up or link.was_ready
                 # A connection that ends before its first tick counts as a failure, so the backoff applies to it.
                 if link.was_ready and link.age_ticks:
                     failures = 0
                     continue  # reconnect at once, to find out quickly whether the peer has exited
-            elif refused and broken:
-                broken = False
+            elif refused and peer_was_up:
+                peer_was_up = False
                 if not bulk:
                     self._lost(self.node_id)
             failures += 1

@@ -410,7 +410,8 @@ class LocalRetention(Retention):
         self, policy: RetentionPolicy, before_us: int | None, most: int, *, amounts: bool
     ) -> tuple[builtins.list[StreamInfo], bool]:
         """Return up to `most` streams that may get a note or add to the `amounts`, and whether there may be more."""
-        # For a plan, one event beyond a limit is enough, and a stream counts even if its snapshot keeps that event.
+        # The first lambda says that one event beyond a limit is enough for a plan. The second accepts every such
+        # stream, even if its snapshot keeps that event, because the plan has to say so.
         beyond = await self._near.beyond(policy, before_us, lambda _: 1, lambda _: True, most)
         # In a *misdated* stream, an expired event follows one that has not expired.
         misdated = [] if before_us is None else await self._near.misdated(policy.pattern, before_us, most)
@@ -425,6 +426,7 @@ class LocalRetention(Retention):
         chosen = {each.stream_id: each for each in misdated}
         may_be_held = may_hold(self._context)
         for stream, _, has_snapshot in beyond:
+            # If only notes are wanted, a stream matters only if a snapshot or a subscription may keep its events.
             if amounts or has_snapshot or may_be_held(stream.stream_id):
                 chosen[stream.stream_id] = stream
         return [chosen[name] for name in sorted(chosen)[:most]], max(len(beyond), len(chosen)) > most
@@ -452,6 +454,7 @@ class LocalRetention(Retention):
 
         if end > first:
             unsettled = await backlogs(self._context, stream_id, first, end)
+            # `held` is the first version that the subscription protects from removal.
             if names := states.keys() & {each.subscription for each in unsettled if each.held < end}:
                 listing = command(store, "subscription", "list")
                 remedy = f"Let them catch up, or remove those that are no longer used: see {listing}"
@@ -568,6 +571,8 @@ class LocalRetention(Retention):
                 _, self._noted[policy.name], self._tried[policy.name] = await self._plan(
                     policy, self._context.steady_us(), REVIEW, tried
                 )
+        # The pause follows from the duration of an ordinary review. A review with trials takes longer and sets no
+        # pause, so the next round has an ordinary one.
         if has_trials:
             self._trials_at_s = began_s + TRIALS_S
         else:
@@ -640,6 +645,8 @@ class LocalRetention(Retention):
         self, policy: RetentionPolicy, before_us: int | None, divisor: int
     ) -> builtins.list[StreamInfo] | None:
         """Return the streams that may have 1/`divisor` of the events for a removal, or None if any stream may."""
+        # A `divisor` of 1 finds the due streams, and 2 also the nearly due ones. The lambda takes a stream's number of
+        # events, and rounds up. `is_due` leaves out the streams whose snapshot keeps the surplus.
         due = await self._near.beyond(
             policy,
             before_us,

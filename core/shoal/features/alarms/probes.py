@@ -110,6 +110,7 @@ async def last_event(store: LocalStore, stream_id: str) -> Event | None:
 async def uptime_behind(store: LocalStore, members: Members, stream_id: str) -> Uptime | None:
     """Return the uptime of the input through which a stream got its newest event, if it came through one."""
     last = await last_event(store, stream_id)
+    # An input recognises its events by the topic in their metadata, so an event without metadata came through none.
     return await members.input_uptime(store.name, last) if last and last.metadata_raw else None
 
 
@@ -138,6 +139,8 @@ class Probe(ABC, Generic[C]):
         self._stored_since_us = dict(state.pending)
         """The saved wall time since which each subject has met the condition without firing."""
         self._stored_since_ms = self._stored_waits()
+        # A condition with `equals` watches a state, such as an open door, and not a limit. `state.overflow` counts the
+        # firing subjects for which `state.firing` has no room.
         of_state = isinstance(condition, ValueCondition) and condition.equals is not None
         self.evaluator = Evaluator(
             state.rule.for_ms, state.firing, self._stored_since_ms, state.overflow, of_state=of_state
@@ -160,6 +163,8 @@ class Probe(ABC, Generic[C]):
             self.evaluator.backdate(name, since_ms, first_check_ms)
 
     def _stored_waits(self) -> dict[str, int]:
+        # A *wait* is how long a subject has met the condition without firing. Its start is saved as wall time,
+        # which another process can interpret. This converts each start to the monotonic time that the evaluator uses.
         now_ms = self._now_ms()
         now_us = self._clock.wall().epoch_us
         return {
@@ -255,21 +260,26 @@ class ProblemProbe(Probe[ProblemCondition]):
 
     async def poll(self) -> None:
         members = self._members.responding()
+        # Ask both before and after gathering the findings. If a target returns in between, the findings may
+        # still call it unreachable.
         was_cut_off = self.is_cut_off()
         reports = await asyncio.gather(*map(self._members.findings, members))
         missing = [node_id for node_id, found in zip(members, reports, strict=True) if found is None]
         self.warning = f"could not check {', '.join(missing)}" if missing else None
         # A subject has the form "LEVEL: CAUSE on NODE", or lacks the node. The problems of a member that could not be
         # asked stay open.
-        unknown = tuple(f" on {node_id}" for node_id in missing)
+        unchecked_suffixes = tuple(f" on {node_id}" for node_id in missing)
         found = [each for each in chain(*filter(None, reports)) if each.level != "info"]
         ignored = self._ignored_kinds(is_cut_off=was_cut_off or self.is_cut_off())
         lasting = {subject for each in found for subject in self._observe(each, ignored)}
-        # While the broker is away, nobody knows whether a dead bridge has returned.
+        # `hides` lists the causes that cannot be checked while a finding lasts, so their incidents stay open. For
+        # example, while the MQTT broker is away, nobody knows whether a dead Zigbee2MQTT bridge has returned.
         lasting |= {f"warning: {cause}" for each in found for cause in each.data.get("hides", ())}
         self._inherited -= lasting
         for subject in self.evaluator.holding:
-            if not (subject in lasting or subject.endswith(unknown) or self._may_recur(subject, found)):
+            if not (
+                subject in lasting or subject.endswith(unchecked_suffixes) or self._may_recur(subject, found)
+            ):
                 self._inherited.discard(subject)
                 message = await self._ending(subject, lasting, members)
                 self.evaluator.observe(
@@ -302,10 +312,12 @@ class ProblemProbe(Probe[ProblemCondition]):
 
     def _may_recur(self, subject: str, found: Sequence[Finding]) -> bool:
         """Return whether this is an earlier leader's incident that cannot be called over yet."""
-        # The kind of finding is the first word after "LEVEL:".
+        # A cause normally has the form "KIND NAME", so the kind of finding is the first word after "LEVEL:".
         kind = subject.split(" ")[1]
         patience_ms = SLOW_REDISCOVERY_MS if kind in _SLOW_KINDS else REDISCOVERY_MS
-        # Releases up to 0.5 had an incident for each symptom of a cause.
+        # A finding with "cause" in its data is a *symptom* of another problem, and shares that problem's subject.
+        # Releases up to 0.5 gave each symptom a subject of its own, which is never observed again. Such an incident
+        # stays open while a symptom of its kind is found, or else a lasting problem would be announced as solved.
         is_symptom = any(each.kind == kind and "cause" in each.data for each in found)
         return subject in self._inherited and (is_symptom or self._now_ms() - self._began_ms < patience_ms)
 
@@ -317,11 +329,13 @@ class ProblemProbe(Probe[ProblemCondition]):
         firing_message = incident.message.removesuffix(incident.remedy) if incident else ""
         if f"warning: {name}" in lasting:
             return f"this is no longer critical, but still a warning: {firing_message}"
+        # These two causes have the form "KIND STORE/STREAM". Their messages name the sensor by its title.
         if (stream_id := name.removeprefix(f"alarm-sensor-lost {self._store.name}/")) != name:
             state = "reports again" if self._is_reporting(stream_id) else "is no longer watched"
             return f"{await self._title(stream_id)} {state}"
         if (stream_id := name.removeprefix(f"alarm-sensor-battery {self._store.name}/")) != name:
             return f"the battery warning of {await self._title(stream_id)} has ended"
+        # `all_clear` words the end of a cause as good news, or returns None if it has no wording for that cause.
         news = all_clear(name.removesuffix(on_node))
         return (
             f"this problem is solved: {firing_message}"

@@ -128,11 +128,13 @@ class StoreConnectors:
         check_name(name)
         key = f"{kind}/{name}"
         async with self._changing:
+            # An earlier write that failed may have been stored all the same. Make the store agree with memory first,
+            # because the following decisions go by memory.
             await self._writer.save_changes()
             former = self._connectors[key][1].definition if key in self._connectors else None
             definition = with_secrets(definition, former, kind)
-            others = sum(stored.kind == kind for stored, _ in self._connectors.values())
-            if former is None and others >= MAX_CONNECTORS:
+            existing_count = sum(stored.kind == kind for stored, _ in self._connectors.values())
+            if former is None and existing_count >= MAX_CONNECTORS:
                 raise InvalidRequest(
                     f"a store can have at most {MAX_CONNECTORS} {kind}s: remove one first", pointer="name"
                 )
@@ -154,6 +156,7 @@ class StoreConnectors:
 
     async def findings(self) -> list[Finding]:
         """Return the findings of all connectors. A bridge that several inputs hear has only one."""
+        # A bridge is a gateway such as Zigbee2MQTT. Each input that hears it reports its outage with the same `cause`.
         found = await asyncio.gather(
             *(each.findings(stored.kind) for stored, each in self._connectors.values())
         )
@@ -174,8 +177,9 @@ class StoreConnectors:
 
         If the change cannot be saved, restart the old connector.
         """
+        # `former` pairs the old stored state with the running connector, and `new` the new state with its definition.
         former = self._connectors.get(key)
-        said = None
+        change_message = None
         try:
             if former is not None:
                 await former[1].stop()
@@ -184,7 +188,8 @@ class StoreConnectors:
                 if new is None:
                     await former[1].remove()
                 else:
-                    saved, said = await former[1].carry_over(bytes(former[0].saved), new[1])
+                    # The new connector keeps the id, and as much of the progress as still applies to its definition.
+                    saved, change_message = await former[1].carry_over(bytes(former[0].saved), new[1])
                     new[0].id = former[0].id
                     new[0].saved = msgspec.Raw(saved)
             async with self._writer.lock:
@@ -196,7 +201,7 @@ class StoreConnectors:
             raise
         if new is not None:
             self._start(key, *new)
-            self._connectors[key][1].last_change = said
+            self._connectors[key][1].last_change = change_message
 
     def _start(self, key: str, stored: _Stored, definition: Definition) -> None:
         running = self._running(key, stored, definition)
@@ -211,7 +216,8 @@ class StoreConnectors:
 
         server = server_of(definition.url, stored.kind)
         store = self._store
-        # Without a password, the user is a token. Only in PostgreSQL is it the name of a role, which errors must show.
+        # `Activity` gets the URL's secret in order to mask it in error messages. In a URL without a password, the user
+        # is a secret token. Only in PostgreSQL is it the name of a role, which errors must show.
         token = "" if definition.url.startswith("postgres") else server.user
         activity = Activity(
             label(store.name, stored.kind, stored.name), self._clock, server.password or token, server.user

@@ -46,6 +46,8 @@ def capped_us(time_us: int, arrived_us: int, now_us: int | None, trusted_since_u
     The cap needs a trusted local clock. If the clock is not trusted, `now_us` is None and no cap applies. If the event
     arrived before the clock became trusted, the cap applies only to a timestamp that is still in the future.
     """
+    # An event cannot happen after it arrives. Without the cap, an event that its sender dated years ahead would not
+    # expire for years. But an arrival time from an untrusted clock may itself be too early, so it proves nothing.
     if now_us is not None and (time_us > now_us or arrived_us >= trusted_since_us):
         return min(time_us, arrived_us)
     return time_us
@@ -80,23 +82,29 @@ def evaluate_reading(
 
     `last_us` is the best estimate of when the store's last event happened, or 0 if the store is empty.
     """
-    now_us = monotonic_ms * 1000
-    offset = reading.epoch_us - now_us
+    monotonic_us = monotonic_ms * 1000
+    # The offset stays constant while the wall clock runs normally, and changes when that clock jumps.
+    offset = reading.epoch_us - monotonic_us
     if _is_trusted(known, reading, offset, last_us):
         if known.anchor is None or (reading.quality == "ntp" and not known.synchronised):
             known = known._replace(anchor=offset, synchronised=reading.quality == "ntp")
         return reading.epoch_us, known._replace(ceiling=offset + SLACK_US), True
+    # The reading is untrusted. Without an event or an earlier reading, there is no better time to continue from.
     if last_us <= 0 and known.ceiling is None:
         first_us = reading.epoch_us if _plausible(known, reading.epoch_us) else BUILD_EPOCH_US
-        return first_us, known._replace(ceiling=first_us - now_us + SLACK_US), False
+        return first_us, known._replace(ceiling=first_us - monotonic_us + SLACK_US), False
     # With this offset, the current time would be that of the last event.
-    reached = last_us - now_us
+    last_event_offset = last_us - monotonic_us
     if known.ceiling is None:
-        ceiling = reached + SLACK_US
-    else:  # if NTP has never synchronised the clock, raise `ceiling` to at least the last event's time
-        ceiling = known.ceiling if known.synchronised else max(known.ceiling, reached)
-    # Follow the untrusted clock only within the second below `ceiling`.
-    time_us = now_us + min(max(offset, ceiling - SLACK_US), ceiling)
+        # This is the first reading of the process, so time continues from the last event.
+        ceiling = last_event_offset + SLACK_US
+    else:
+        # A time that came from NTP or an operator is better evidence than the last event. Any other catches up with
+        # that event. The slack is not added again, or a thousand appends could gain a thousand seconds.
+        ceiling = known.ceiling if known.synchronised else max(known.ceiling, last_event_offset)
+    # Follow the untrusted clock only within the second below `ceiling`. However far that clock jumps, it then moves the
+    # time by at most a second. This matters because one event stamped in 2106 would keep `epoch_us` there for good.
+    time_us = monotonic_us + min(max(offset, ceiling - SLACK_US), ceiling)
     return time_us, known._replace(ceiling=ceiling), False
 
 
@@ -122,6 +130,7 @@ Disagreement = Literal["order-ahead", "clock-not-believed"]
 
 def disagreement(times: Times, reading_us: int, latest_us: int) -> Disagreement | None:
     """Return the clock problem to report to the operator, or None. `latest_us` is the latest event's `epoch_us`."""
+    # Here, `reading_us` is what the system clock shows, unchecked.
     if abs(reading_us - times.time_us) > APART_US:
         return "clock-not-believed"
     return "order-ahead" if latest_us - times.time_us > APART_US else None
@@ -144,9 +153,10 @@ class EventTime:
         time. The state machine keeps the stored timestamps (`epoch_us`) from decreasing.
         """
         time_us, self._known, self.trusted = evaluate_reading(self._known, reading, monotonic_ms, last_us)
-        steady_us = monotonic_ms * 1000 + (self._known.anchor or 0)
-        jumped = self._known.anchor is not None and time_us - steady_us > JUMP_US
-        return Times(time_us, steady_us if jumped else time_us)
+        # This is what the clock would show if it had not jumped since the reading that set `anchor`.
+        expected_us = monotonic_ms * 1000 + (self._known.anchor or 0)
+        jumped = self._known.anchor is not None and time_us - expected_us > JUMP_US
+        return Times(time_us, expected_us if jumped else time_us)
 
     def allow(self, reading: WallReading, monotonic_ms: int) -> None:
         """Trust a wall clock reading that an operator has confirmed, and use it as the baseline for later readings."""

@@ -25,6 +25,7 @@ YEAR_US: Final = 365 * 86_400 * 1_000_000
 
 _LEAST_SECONDS: Final = 10**8
 """March 1973, in seconds since 1970. A smaller number is unlikely to be a timestamp, whatever its unit."""
+# In seconds this would be the year 2286, so from here on a number is more likely to be in milliseconds.
 _LEAST_MILLISECONDS: Final = 10**10
 _EPOCH: Final = datetime(1970, 1, 1, tzinfo=UTC)
 _MICROSECOND: Final = timedelta(microseconds=1)
@@ -132,6 +133,7 @@ def read_iso_time(text: str) -> datetime | None:
 
 def _of_datetime(value: datetime) -> int:
     time_us = (value - _EPOCH) // _MICROSECOND
+    # Only a time within a year of the start of 1970 can be mistaken for another unit, so no other needs the marker.
     return Exact(time_us) if abs(time_us) < YEAR_US else time_us
 
 
@@ -149,6 +151,8 @@ def _looks_like_other_unit(time_us: int) -> bool:
 
 def is_doubtful_bound(time_us: int) -> bool:
     """Return whether the start or end of a time range was probably not given in microseconds."""
+    # Unlike `occurred`, this also doubts small positive numbers, such as 3600. That shuts out no events, because the
+    # caller accepts a doubtful bound if the store really has events from 1970.
     return _looks_like_other_unit(time_us) or (0 < time_us < YEAR_US and not isinstance(time_us, Exact))
 
 

@@ -31,6 +31,8 @@ MATCHES_PATTERN: Final = (
 )
 """A condition on `s`, which needs `pattern_bindings`."""
 _IS_LOST: Final = f"e.metadata_type IS '{LOST_MARK}'"
+# `stream_size` has the total bytes of each *block* of `BLOCK` consecutive versions of a stream. Blocks written before
+# feature level 2 have no row, so a stream with fewer rows than blocks may have any size.
 _MAY_BE_LARGE: Final = (
     f"(SELECT total(bytes) >= :bytes OR count(*) <= s.version / {BLOCK} - s.visible_from / {BLOCK} "  # noqa: S608 - a constant
     f"FROM stream_size WHERE stream = s.id AND block >= s.visible_from / {BLOCK})"
@@ -100,6 +102,7 @@ def _page_of_names(names: Sequence[str], after: str) -> _Page:
 
 def _may_be_old(connection: apsw.Connection) -> str:
     """Return the condition that the first event of `s` happened or arrived before `:horizon`, or has no known time."""
+    # The arrival counts too, because retention may go by it if the sender dated the event later (see `capped_us`).
     return f"""
         ifnull((
             SELECT {_IS_LOST} OR min({happened_at(connection)}, {CLOCK_US}) < :horizon
@@ -113,6 +116,7 @@ def has_expired(
     connection: apsw.Connection, stream_id: str, version: int, is_expired: Callable[[int, int], bool]
 ) -> bool:
     """Return whether an event is lost, or `is_expired` holds for its time and the time of its arrival."""
+    # A lost or missing event has no known time. It counts as expired, so that the search does not rule its stream out.
     row = connection.execute(
         f"SELECT {_IS_LOST}, {happened_at(connection)}, {CLOCK_US} FROM event e "  # noqa: S608 - constants
         "WHERE e.stream = (SELECT id FROM stream WHERE name = ?) AND e.version = ?",
@@ -127,6 +131,7 @@ def has_expired(
 @reads(no_payloads)
 def written_after(connection: apsw.Connection, position: int) -> list[str]:
     """Return the streams that have an event after `position`."""
+    # NOT INDEXED makes SQLite read just this range of positions, instead of scanning an index of all events.
     sql = "SELECT name FROM stream WHERE id IN (SELECT stream FROM event NOT INDEXED WHERE position > ?)"
     return [name for (name,) in connection.execute(sql, (position,))]
 
@@ -140,6 +145,8 @@ def misdated_streams(
     Retention removes only the beginning of a stream, so the newer event holds the expired one back. `near_limits`
     cannot see that. This skips the blocks in which the time index shows no event before `before_us`.
     """
+    # The time index has the earliest and latest time of each block of consecutive positions, across all streams.
+    # `candidate_ranges` yields the runs of blocks that may have an event within a span. `after` is 0 on the first page.
     last = connection.execute("SELECT max(position) FROM event").get or 0
     if not after:
         # No event can follow a newer one before the first block that has any newer event.
@@ -162,6 +169,7 @@ def misdated_streams(
 
 def _misdated_sql(time_us: str) -> str:
     """Return a query for the streams that have an expired event whose predecessor is lost or not expired."""
+    # NOT INDEXED and CROSS JOIN make SQLite start from the range of positions, so that the page limits the work.
     # `time_us` always refers to `e`, so the predecessor is called `e` too, and `later` carries the outer version in.
     return f"""
         SELECT DISTINCT s.name, s.version

@@ -1,5 +1,9 @@
 """Copies a node's databases while the node keeps running, and then switches to the copy."""
 
+# `compaction` uses this for the files of shoal's first release, which cannot shrink in place. The copy can shrink, and
+# becomes the next generation of the databases. An `Install` describes the switch to it. Once that description is stored
+# in the file `db/INSTALL`, it is called the *intent*, and a restart completes the switch.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator, Mapping
@@ -74,6 +78,7 @@ class Copy:
         after = self._engine.applied_index
         self._stores = dict(self._engine.created)
         replaces = current_generation(self._files, self._layout)
+        # Find the Raft configuration that was in force at entry `after`. The journal lists each with its index.
         index, configuration = max(
             (known for known in self._journal.configurations if known[0] <= after),
             default=(0, Configuration()),
@@ -86,6 +91,7 @@ class Copy:
         self._install = Install(
             after, term, configuration, index, next_generation(replaces), replaces, stores
         )
+        # The journal keeps the entries after `copied_after`. Setting it back to `MAX_VERSION` releases them.
         self._engine.copied_after = after
 
     # -- on a worker thread ----------------------------------------------------------------------
@@ -160,6 +166,7 @@ class Copy:
         """Return the reason to stop copying, such as a WAL that has grown too large, or None to continue."""
         if self._stopping():
             return "the node is closing, or is receiving a Raft snapshot"
+        # The copying is one long read, during which SQLite cannot reset the WAL, so every write makes the WAL grow.
         if wal_bytes(source) > self._engine.settings.wal_limit_bytes // 2:
             return "the write load is too high"
         if self._files.free_bytes(source.parent) < self._keep_free_bytes // 2:
@@ -168,6 +175,7 @@ class Copy:
 
     def _apply_again(self, copied: Engine) -> None:
         """Bring the database copy up to date, by replaying the entries that only the live databases have applied."""
+        # The files were copied at different moments, so the replay starts from the one that is furthest behind.
         after = copied.oldest_applied
         through = self._engine.applied_index
 
