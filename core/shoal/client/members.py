@@ -11,6 +11,11 @@ When an identity does not fit, `_choose` first asks the other addresses, and cho
 cluster, which is the first choice that accepted the token, and then the cluster at most addresses.
 """
 
+# For example, a client has the addresses of three boards, and one board gets a new card and starts a cluster of its
+# own. Appends to that board would land in the wrong store, so `admit` refuses it. The chosen and the known cluster are
+# normally the same. They differ while no responding address has the known one, and the client returns to that one as
+# soon as it finds it again.
+
 from __future__ import annotations
 
 import asyncio
@@ -106,6 +111,8 @@ class MemberDiscovery:
                 error = cast("ShoalError", asking.result())
                 raise copy(error) from error.__cause__  # each call sets the outcome of its own error
         chosen = self._chosen
+        # A refused token causes a new choice too, because only the other addresses can show whether the token or this
+        # node is the wrong one.
         if chosen is None or not identity.accepts or identity.objection(chosen):
             # The survey may take half of the timeout, converted to seconds.
             chosen = await self._choose(node, identity, min(SURVEY_S, timeout_ms / 2000))
@@ -134,8 +141,9 @@ class MemberDiscovery:
             if is_sure or not waiting or now_s() >= until_s:
                 break
             await self._wait(waiting, until_s - now_s())
-        # A cluster that accepts the token becomes the known one if none is known yet, or if there was no other address
-        # to ask. A client with several addresses thus keeps its first choice.
+        # A client with several addresses keeps its first known cluster, so that it can return there after an outage.
+        # With one address (`asked` is empty), there is nowhere to return to, so any cluster that accepts the token
+        # becomes the known one.
         if best.accepts and not (self.known_id and asked):
             self.known_id = best.cluster_id or None
         if self.known_id not in {None, best.cluster_id} and len(identities) < len(self._nodes):

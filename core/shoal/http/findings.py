@@ -31,6 +31,8 @@ _log = logging.getLogger("shoal.http")
 async def collect(context: Context, access: Access, board: Health | None = None) -> list[Finding]:
     """Return the findings that a token may see, not yet merged by cause. `board` has readings that were just taken."""
     node = context.node
+    # A token with `patterns` is limited to some streams, and must not learn the names of others. Only the leader checks
+    # the stores, because it runs their retention and their subscriptions.
     sources: list[tuple[str, _Source]] = [
         ("storage", partial(node.findings, names=not access.patterns)),
         ("board", partial(_of_board, context, board)),
@@ -41,8 +43,9 @@ async def collect(context: Context, access: Access, board: Health | None = None)
         *((f"feature {type(each).__name__}", partial(each.findings, access)) for each in context.reporters),
     ]
     found = await asyncio.gather(*(_checked(*each) for each in sources))
-    # A finding that concerns only this node gets the node's id. `in_cluster` adds advice for a URL that may work on
-    # only one of the members.
+    # A finding that concerns only this node gets the node's id, so that an alarm can tell the members' problems apart.
+    # `in_cluster` adds advice if a finding is about a URL that means something else on each member, such as that of a
+    # broker at localhost.
     node_id = node.info()["node_id"]
     return [
         each if _is_shared(each) else replace(each, data=each.data | {"node": node_id})

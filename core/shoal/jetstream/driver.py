@@ -14,6 +14,10 @@ that this node has. It calls `behind` if NATS has purged the next entry that thi
 # An entry's index is the sequence number of its first message in the stream. `_log.replay.sequence` is the last message
 # that was read, and `_log.replay.index` stays below it only while a large entry is incomplete. `_log.known` is how far
 # the stream is known to reach, so raising it makes the log fetch the missing messages.
+#
+# The stream is the real log. The node's journal is only a *cache* of it, which `_cache` writes in the background. To
+# *compact* the log, the leader uploads a *copy* of its databases to NATS, records that in the stream, and purges old
+# messages. A node that still needs those must install a copy instead.
 
 from __future__ import annotations
 
@@ -109,6 +113,7 @@ class _ApiError(msgspec.Struct):
         if self.err_code in _WRONG_SEQUENCE:
             return "sequence"
         if self.err_code == _SERVER_FULL:
+            # If the stream has replicas, the other servers may have stored the message. Only "full" rules that out.
             return "server full" if replicated else "full"
         # NATS checks its storage limits before replicating, so a message over a limit was certainly not stored. After
         # any other error, the outcome is unknown.
@@ -259,6 +264,8 @@ class JetStreamDriver:
 
     def hold(self, required: float, conflict: str) -> None:
         """Claim no term before `required` messages are read. With a `conflict`, neither lead nor use another leader."""
+        # This keeps the node from leading a log that lacks acknowledged entries. `required` is the highest index that
+        # another node has applied, and `conflict` describes entries that another node has but NATS has lost.
         self._log.required = math.inf if conflict else required
         if conflict != self._conflict:
             self._conflict = conflict
@@ -359,6 +366,7 @@ class JetStreamDriver:
 
     def propose(self, payload: bytes, done: Done, *, use_reserve: bool = False) -> None:
         """Propose one entry, and call `done` with the outcome."""
+        # A large entry is split into several messages, and each costs `MESSAGE_BYTES` of storage besides its data.
         size = len(payload) + MESSAGE_BYTES * (1 + len(payload) // self._log.part_bytes)
         if not self.serves:
             # The term 0 says that the entry never reached the log.
@@ -457,6 +465,7 @@ class JetStreamDriver:
         if not (sequence := _sequence(message)):
             return  # not a log entry: a NATS client published it directly, bypassing the stream
         if not self.accepts(_ANY_ENTRY):
+            # The node has no space. Note only that the message exists, so that it is fetched when there is space again.
             self._log.known = max(self._log.known, sequence)
             return
         record = decode(message.data)
@@ -471,6 +480,7 @@ class JetStreamDriver:
         if _sequence(message):
             self._on_stored(message, now_ms)
         elif message.subject.endswith(f".{self._fetching}"):  # a NATS status message ends the fetch
+            # If the first requested message has arrived, the fetch was not empty, and another one may bring more.
             self._log.fetched(now_ms, more=self._log.replay.sequence >= self._fetching)
 
     def _on_heartbeat(self, message: Msg, now_ms: int) -> None:
@@ -485,6 +495,7 @@ class JetStreamDriver:
                 if await self._check() > self._log.replay.sequence + 1:
                     self.stop()
                     self.changed()
+                    # The argument says where a copy of the databases can be had. With Raft, it is a node's id.
                     self.behind("nats")
                     return
             await asyncio.sleep(CHECK_S)
@@ -547,6 +558,7 @@ class JetStreamDriver:
             request = b"confirmed" if confirmed else b"lease"
             response = await self._client.request(subject, request, timeout=READ_MS / 1_000)
             self._leader_full_until_ms = self._now_ms() + READ_MS if response.data == _FULL_RESPONSE else 0
+            # `_FULL_RESPONSE` is no number, so it too ends as -1 below.
             return int(response.data)
         except (errors.Error, ValueError):
             return -1
@@ -698,6 +710,8 @@ def _tail(journal: Log) -> list[Entry]:
 
     The list is empty if the journal is, as after installing a database copy.
     """
+    # These entries are compared with the stream, to prove that it is still the same log. No-op entries all look alike,
+    # so the comparison needs one with data.
     tail: list[Entry] = []
     for count in _TAIL_ENTRIES:
         tail = []

@@ -48,6 +48,8 @@ class JournalRetention:
 
     def committed(self, report: Report) -> None:
         """Drop the journal segments that are no longer needed. Called after each commit to SQLite."""
+        # SQLite has committed the entries up to `index`, but only those up to `durable_index` are sure to survive a
+        # power cut. Making the rest durable takes a WAL checkpoint, so that is requested only if it frees a segment.
         if self._journal.droppable(self._not_needed_through(report.durable_index)):
             self._drop(report)
         elif self._journal.droppable(self._not_needed_through(report.index)):
@@ -65,7 +67,8 @@ class JournalRetention:
         """Return the last entry, at most `index`, that the journal need not keep for members, backups or a repair."""
         if self._is_damaged():
             return 0
-        # Entries up to `surplus` go even if a member lacks them. A witness keeps them, as it may have the last copy.
+        # `surplus_through(n)` is the last entry before the newest n segments. Entries up to `surplus` go even if a
+        # member lacks them. A witness keeps them, as it may have the last copy.
         surplus = 0 if self._consensus.is_witness else self._journal.surplus_through(SEGMENTS_KEPT)
         # Besides the current segment, one is kept until it is backed up. Without it, the next backup could not copy the
         # entries from the journal, and would have to be an incremental backup of the databases.

@@ -60,7 +60,9 @@ class LogView:
 
     def __init__(self, start: LogStart) -> None:
         self.first_index = start.first_index
-        # The first segment may hold replacements of earlier entries. The term in its header is then outdated.
+        # `previous_term` is the term of the entry before the log, from the header of the journal's first segment. If a
+        # leader replaced that entry after the header was written, `terms` has a run that begins before `first_index`,
+        # and the term of that run is the right one.
         earlier = [start.previous_term, *(term for index, term in start.terms if index < start.first_index)]
         kept = [(index, term) for index, term in start.terms if index >= start.first_index]
         # `_terms[n]` is the term of the entries from index `_starts[n]` up to the next start. The first run begins at
@@ -74,6 +76,7 @@ class LogView:
         self._use_latest_configuration()
         self.durable = start.last_index
         self.commit = max(start.applied, start.committed)
+        # Only cached entries can be delivered. A witness applies nothing, so it may skip those before the cache.
         self.delivered = max(start.applied, start.last_index - len(self._entries))
         self._to_disk = start.last_index
         """The last entry that was handed to the driver for saving. It need not be durable yet."""
@@ -101,6 +104,8 @@ class LogView:
 
     def term_bounds(self) -> list[EntryId]:
         """Return the committed entries on both sides of each change of term, in order."""
+        # These entries imply the terms of all between them. `shoal.node.forks` saves them, so that it can still detect
+        # a fork after the journal has dropped the entries.
         changes = zip(self._starts[1:], pairwise(self._terms), strict=True)
         return [
             entry_id
@@ -258,10 +263,10 @@ class LogView:
         """
         through = min(self.delivered, self.durable, self._to_disk)
         # A cache that is too large shrinks to half its limit. Otherwise its size causes no eviction.
-        most = CACHE_BYTES // 2 if self._bytes > CACHE_BYTES else self._bytes
+        target_bytes = CACHE_BYTES // 2 if self._bytes > CACHE_BYTES else self._bytes
         dropped = 0
         index = self.cached_from
-        while index + dropped <= through and (index + dropped <= replicated or self._bytes > most):
+        while index + dropped <= through and (index + dropped <= replicated or self._bytes > target_bytes):
             self._bytes -= len(self._entries[dropped].data)
             dropped += 1
         if dropped:

@@ -9,6 +9,12 @@ Publisher = Literal["zigbee2mqtt", "tasmota", "shelly1", "shelly2", "esphome"]
 
 _TASMOTA_END: Final = r"(?P<part>SENSOR|STATE|LWT|RESULT|POWER\d*|INFO\d|STATUS\d*|UPTIME)"
 _ESPHOME_KINDS: Final = "sensor|binary_sensor|text_sensor|switch|light|fan|cover|lock|number|select"
+# By default, a stream's id is the input's name and then the topic, as in `home/tele/plug/SENSOR`. So a shape may begin
+# at any level, and the first shape that matches wins. The lookaheads for a repeated prefix pass over an input that is
+# named after its publisher, as in `zigbee2mqtt/zigbee2mqtt/leak`.
+#
+# `shelly1` and `shelly2` are the generations of Shelly's devices. Only the second has `status/` and `events/`, even
+# below `shellies/`, and it names its components like `switch:0` or `pm1:0`.
 _SHAPES: Final[tuple[tuple[Publisher, str], ...]] = (
     ("zigbee2mqtt", r"zigbee2mqtt/(?P<device>bridge)/(?P<part>.+)"),
     ("zigbee2mqtt", r"zigbee2mqtt/(?!zigbee2mqtt/)(?P<device>.+?)(?:/(?P<part>availability|action|[sg]et))?"),
@@ -72,6 +78,8 @@ def series_names(stream_id: str) -> tuple[str, str | None] | None:
 
 def last_name(stream_id: str) -> str:
     """Return the name of a bare value: the last level of its topic, or the measurement of a line protocol series."""
+    # A bare value is a payload such as `21.5`, which has no field name. Where the last level says too little, the one
+    # before it helps: `relay/0` gives `relay_0`, and ESPHome's `sensor/humidity/state` gives `humidity`.
     *before, last = stream_id.split("/")
     if not before:
         return last.partition(",")[0]

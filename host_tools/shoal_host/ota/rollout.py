@@ -81,6 +81,8 @@ class _Rollout:
     progress_log: ProgressLog = field(default_factory=lambda: ProgressLog("rollout"))
 
     async def run(self, *, resume: bool) -> Plan:
+        # The loop's `else` returns when the work is done. The code after this block is reached only if another command
+        # has changed the plan, which either a failed write or the rereading reveals.
         with suppress(WrongExpectedVersion):
             await self._record()
             work = asyncio.create_task(self._work(resume=resume))
@@ -141,6 +143,7 @@ class _Rollout:
             if status is None:
                 break
             if status.system.boot_id != restart.boot_id:
+                # A resumed rollout owes the checks that follow its restart. A new rollout only had to wait.
                 if resume:
                     require_no_failure(status, restart.failures)
                     await self._watch(restart.board, status)
@@ -215,9 +218,11 @@ class _Rollout:
             await board.restart(
                 "/rollback" if self.goal.back_to else "/reboot", self.goal.firmware_for(board.status)
             )
+            # `restart` has waited until the board confirmed its firmware, and has updated `board.status`.
             await self._watch(step.board, board.status)
 
     async def _watch(self, name: str, confirmed: DeviceStatus) -> None:
+        """Wait for `watch_s`, and raise Failure if anything has restarted or failed since the status `confirmed`."""
         await self._healthy()
         version = update_of(confirmed).running.version
         ProgressLog(name).report(

@@ -20,6 +20,7 @@ class Connectors(Feature):
 
     routes = ROUTES
     metrics = METRICS
+    # InfluxDB's paths are served by `other_paths`, outside the routes. This describes them for the OpenAPI document.
     other_operations = PATHS
 
     def __init__(self, context: Context) -> None:
@@ -35,8 +36,12 @@ class Connectors(Feature):
         async def uptime(store: str, event: Event) -> Uptime | None:
             return await (await runner.of(store)).uptime(event)
 
+        # `parts` lets other code find an object by its type. Alarms may not import this feature, so they ask `Inputs`
+        # how long an event's input has been connected, to tell a silent sensor from a lost connection.
         self.context.parts.add(runner)
         self.context.parts.add(Inputs(uptime))
+        # Inputs store their gathered messages before the leadership moves, so that the next leader need not get them
+        # again.
         self.context.before_transfer.append(runner.store_waiting)
         host.start_leader_work("connectors", runner)
 

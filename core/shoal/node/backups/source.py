@@ -7,6 +7,11 @@
 # - "successor": the node's data was restored, recovered or salvaged from that of the folder.
 # - "other": the folder is of a different store, or has entries that the node lacks.
 #
+# Cursors also reveal forks. Suppose that a folder ends at entry 150, and an image of the card from entry 100 is put
+# back. The folder now has events that the node lacks. The node reports that to its owner and takes a new history id, so
+# that its next backups go to a new folder. `ForkedBackups` keeps these reports, and `FolderFacts` has the keeper's
+# details for them. On JetStream, `forked` is None.
+#
 # In place of an entry, a cursor may carry a `ForkNotice`, which says that the folder's history (`branch`) has forked
 # from another (`origin`).
 
@@ -56,6 +61,8 @@ class NodeSource:
 
     def note_start(self, backed_up_us: int | None) -> None:
         """Note where a fork would begin if the disk has just gone back in time."""
+        # A disk goes back only while its node is off, so the sides of a fork part at a start. `backed_up_us` is the
+        # time of the latest backup. Without a backup, there is no folder to fork from.
         if self._forked and backed_up_us is not None:
             self._forked.note_start(self._history(), backed_up_us)
 
@@ -81,7 +88,8 @@ class NodeSource:
         if fork := ForkNotice.in_cursor(cursor):
             # A sibling is a branch that this node has never been on.
             is_sibling = fork.branch not in (self._history(), *origins)
-            # The node was restored from one side of that fork. That is only noted, and this folder is not reported.
+            # The node was restored from the history that has forked. This folder is not reported, but the fork is
+            # noted, because another disk may have a folder with more of that history (see `has_forked` below).
             if is_sibling and origins.get(fork.origin):
                 forked.note_forked_origin(fork.origin)
                 return False
@@ -99,7 +107,9 @@ class NodeSource:
                 "the backups have other entries than this node, which has no leader: see `shoal status`"
             )
         await forked.report(cursor, folder, ends_history=cursor.history == self._history())
-        with suppress(TimeoutError):  # Under the former id, the new backups would need a third folder.
+        # Wait for the new history id. Otherwise the keeper would begin a second folder for the former id, and a third
+        # one as soon as the id changes.
+        with suppress(TimeoutError):
             async with asyncio.timeout(NEW_HISTORY_S):
                 while cursor.history == self._history():  # noqa: ASYNC110 - another node may be the leader
                     await asyncio.sleep(NEW_HISTORY_S / 100)
@@ -122,6 +132,8 @@ class NodeSource:
         if cursor.history != self._history():
             is_origin = cursor.history in (meta.get(RESTORED_FROM), *origins_of(node))
             return Changes("successor" if is_origin else "other")
+        # `SALVAGED` is the entry at which a salvage rewrote the databases. The log does not show what that changed, so
+        # it cannot continue an earlier backup.
         if cursor.index < int(meta.get(SALVAGED, -1)):
             return Changes("successor")
         return await self._following(cursor)
@@ -131,7 +143,8 @@ class NodeSource:
         node = self._node
         decider = self._node.sequencer.decider
         term = self._forked.forks.term_at(cursor.index) if self._forked and cursor.mark else None
-        # A mark begins with the random part of its entry's term, as four hexadecimal digits.
+        # A cursor's `mark` tells its entry from others with the same index. It begins with the random part of the
+        # entry's term, as four hexadecimal digits. If the node has another term at that index, it has another entry.
         if cursor.index > decider.applied_index or (
             term and not cursor.mark.startswith(f"{term % TERM_IDS:04x}")
         ):

@@ -7,8 +7,11 @@
 # 2. From there up to `_base`, they are in that index.
 # 3. After `_base`, they are in the tail in memory.
 #
-# `_not_indexed` serves the first and the third range. Each statement runs through a function with `@reads`, which
-# declares the events on which it depends. A store with altered events refuses any other statement.
+# `_not_indexed` serves the first and the third range.
+#
+# A damaged store must not return altered events, so it runs only statements whose `@reads` says which events to check.
+# Searches for positions need no check (`no_payloads`). Whole events are read with `sound_rows`, which raises at an
+# altered one, so nothing is left to check afterwards (`only_sound`). Placeholders are checked as a result's `rows`.
 
 from __future__ import annotations
 
@@ -65,8 +68,8 @@ class StoreLookups:
         self._visible = visible_arguments(view) | {"base": view.base}
         self._unindexed = min(unindexed_through(connection), view.base)
         """The table `related` is complete only for the events after this position."""
-        # Following a chain of causes runs one query per event. To keep that cheap, use the slower VISIBLE filter only
-        # if the view hides some events.
+        # READABLE leaves out the events that SQLite shows as deleted. VISIBLE also applies the view's restrictions, and
+        # is slower. A chain of causes takes one query per event, so VISIBLE is used only if there is a restriction.
         restricted = view.hidden or view.scope.patterns or not view.scope.system
         self._source = (
             f"FROM event e {JOINS} WHERE {VISIBLE if restricted else READABLE} AND e.position <= :base"
@@ -120,14 +123,16 @@ class StoreLookups:
 
     def _candidates(self, key: str, value: str, low: int, high: int) -> Iterator[int]:
         """Yield the ascending positions that may match. Ids are hashed or shortened, so the caller must compare."""
-        others = [at for at in self._not_indexed.get(hash((key, value)) % _BUCKETS, ()) if low <= at <= high]
-        yield from (at for at in others if at <= self._base)
+        unindexed = [
+            at for at in self._not_indexed.get(hash((key, value)) % _BUCKETS, ()) if low <= at <= high
+        ]
+        yield from (at for at in unindexed if at <= self._base)
         if self._unindexed < self._base:
             sql = "SELECT position FROM related WHERE id = ? AND position BETWEEN ? AND ? ORDER BY position"
             bounds = max(low, self._unindexed + 1), min(high, self._base)
             with closing(self._execute(sql, (index_key(key, value), *bounds))) as found:
                 yield from (at for (at,) in found)
-        yield from (at for at in others if at > self._base)
+        yield from (at for at in unindexed if at > self._base)
 
     @cached_property
     def _not_indexed(self) -> dict[int, array[int]]:

@@ -24,6 +24,8 @@ from shoal.store.common.pages import take
 from shoal.types import MAX_VERSION
 
 
+# `@reads` names the events that a damaged store must check. Only this query returns whole events, so it names the row
+# of each. `found` is its result, or None if it failed.
 @reads(lambda found, *_: Extent(rows=[each[0] for each in found[0]] if found else ()))
 def parked_rows(
     connection: apsw.Connection, name: str, after: int, count: int, max_bytes: int
@@ -103,6 +105,7 @@ def first_parked(
     where = "WHERE subscription = ?1 AND position <= ?2"
     if stream_id is None:
         parked = where
+        # `?3 IS NULL` is always true here. It only lets both forms of the statement take the same three arguments.
         replayed = f"INDEXED BY parked_replaying {where} AND ?3 IS NULL"
     else:
         parked = replayed = f"INDEXED BY parked_by_stream {where} AND stream = ?3"

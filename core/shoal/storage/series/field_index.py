@@ -71,6 +71,7 @@ def update(
         index = known[name]
         # The index still fits the store if its last event has the same hash, and the time corrections are the same.
         is_current = index and index.high <= last and (index.chain, index.corrections) == (chain, corrections)
+        # `remove_before` forgets the values of removed events, and returns False if the index must then be rebuilt.
         if not (index and is_current and not _has_altered(index) and index.remove_before(first)):
             # A new index covers no versions. It begins at the stream's end, and grows backwards.
             index = FieldIndex(first, last + 1, last, corrections=corrections)
@@ -150,11 +151,10 @@ def _window(
     # Positions are multiplied by `step`, so that they ascend in either direction.
     of_gap = "FROM event e WHERE e.stream = j.value ->> 0 AND e.version"
     columns = [f"(SELECT :step * e.position {of_gap} = j.value ->> {at})" for at in (1, 2, 4)]
-    # Each gap gets a share of `events` in proportion to its length. The range ends where the first gap has used up its
-    # share, but no sooner than `events` positions after its start.
+    # Each gap gets a share of `events` in proportion to its length, rounded up.
     shares = {number: -(-events * len(gap) // total) for number, gap in gaps.items()}
-    # A probe has (0) the stream's number, and these versions: (1) the gap's first, (2) its last, (3) one shortly before
-    # the end of its share, and (4) the first beyond its share, if there is one.
+    # A probe has (0) the stream's number, and these versions: (1) the gap's first, (2) its last, (3) the fourth from
+    # the end of its share, as a shortcut for the search below, and (4) the first beyond its share, if there is one.
     probes = [
         (number, gap[0], gap[-1], gap[: shares[number]][-4:][0], *gap[shares[number] :][:1])
         for number, gap in gaps.items()
@@ -166,8 +166,12 @@ def _window(
         [*filter(None, each)] for each in read_columns(connection, columns, source, arguments)
     )
     start = min(starts, default=0)
+    # `stop` is the first position outside the range. It lies where the first gap has used up its share, but at least
+    # `events` positions after the start, since so many positions cannot hold too many events. If no gap exceeds its
+    # share, the range covers them all. The defaults and infinities apply only if rows are missing.
     stop = max(min(beyond), start + events if starts else -inf) if beyond else max(ends, default=inf) + 1
-    # Streams of a steady rate end the range near their share, so the search begins there if it can.
+    # Now search each gap for the version at which it passes `stop`. For a stream with a steady rate, that is near the
+    # end of its share. So the search begins at (3) if that is still inside the range, and otherwise at (1).
     near = f"iif((SELECT :step * e.position {of_gap} = j.value ->> 3) < :stop, j.value ->> 3, j.value ->> 1)"
     between = f"{near} AND j.value ->> 2" if step > 0 else f"j.value ->> 2 AND {near}"
     column = (
@@ -193,7 +197,7 @@ class _Reader:
         # The budget is the work that is left, where decoding one event of up to `EVENT_BYTES` counts as 1.
         self._budget = budget
         # These are SQL expressions. The first is an event's own time. The second, by which values are ordered, is the
-        # same but never later than the event's arrival.
+        # same but never later than the event's arrival, so that a value dated in the future cannot stay the newest.
         self._own_us = happened_at(connection)
         self._time_us = f"min({self._own_us}, {CLOCK_US})"
         self._settled: dict[tuple[int, Hashable], float] = {}
@@ -250,6 +254,8 @@ class _Reader:
         newest_us: int,
     ) -> None:
         """Add the events of a scan that can change an index, and extend the indexes over the `taken` versions."""
+        # `joined` has the events' JSON texts with NUL as the separator. An empty text means that an event has no
+        # outline, because it is too large, not JSON, or damaged.
         texts = outlines(joined or b"")
         if len(texts) != len(positions):  # Damaged JSON contains the separator, or there are no events.
             texts = [b""] * len(positions)
@@ -279,7 +285,8 @@ class _Reader:
             self._budget -= max(1, len(kind[1]) / EVENT_BYTES)
             origin = kind[0]
             data = decode_payload(kind[1], None)
-            # Many outlines have one shape, such as those of texts that differ in letters.
+            # The *shape* is only the fields and the types of their values. Outlines that differ in a text or in the
+            # length of a number have the same shape, so the index is asked once for all of them.
             shape = origin, shape_of(data)
             if self._settled.get(shape, -inf) < newest_us and (stream := self._streams.get(origin >> 32)):
                 name = scalar(
@@ -307,6 +314,7 @@ class _Reader:
             strict=True,
         ):
             # By `columns`, a row has the position at 1, the version at 2 and the stream at 4. Rows sort by time.
+            # A scan of a whole range of positions may also have found versions that were not asked for.
             if row[2] in taken.get(row[4], ()):
                 kind = events[row[1]]
                 # An event without an outline may have any fields, so it forms a group of its own.
@@ -314,7 +322,8 @@ class _Reader:
         chosen: list[Sequence[Any]] = []
         for rows in alike.values():
             rows.sort(reverse=True)
-            # An index also records the highest version that it does not keep.
+            # The index also needs the highest version that it does not keep. When old events are removed, that shows
+            # whether a dropped value would now be among the newest, so that the index must be rebuilt.
             chosen += rows[:KEPT_VALUES] + nlargest(1, rows[KEPT_VALUES:], key=lambda row: row[2])
         data = dict(data_at(self._connection, [row[1] for row in chosen]))
         samples_by_stream = defaultdict(list)

@@ -5,6 +5,14 @@ Suppose that the messages with the packet ids 7 and 8 are stored, and the node l
 stored twice rather than lost. For each batch, call `begin_batch`, `is_repeat` for every message, and then `end_batch`.
 """
 
+# Packet id 1 needs special care, because some brokers begin there again whenever everything is acknowledged. Suppose
+# that "ON" is stored with id 1 and acknowledged. The sensor sends "ON" again, which also gets id 1, and the connection
+# breaks before it arrives. The broker resends it with the DUP flag, and this new reading looks exactly like a repeat.
+#
+# A message with id 1 is therefore always stored. So are equal messages directly after it, as the sensor may have sent
+# "ON" several times. A matching row of different contents is unlikely to be chance, so the messages after those are
+# skipped, unless the broker has been seen to reuse ids. `recent[1] = _REUSED` records that it has.
+
 from __future__ import annotations
 
 from collections import deque
@@ -40,11 +48,7 @@ class Redeliveries:
 
     The DUP flag alone does not prove that a message was stored, and brokers reuse packet ids. A message therefore
     counts as a repeat only if it has the DUP flag, and both its id and content match a recent message. After the first
-    new message on a connection, no later message counts as a repeat.
-
-    Some brokers begin at id 1 again whenever everything is acknowledged, and sensors send equal readings. A message
-    with id 1 is therefore stored again, and so are equal messages directly after it. The following ones count as
-    repeats only if the broker has never been seen to reuse an id.
+    new message on a connection, no later message counts as a repeat, because a broker sends its repeats first.
     """
 
     def __init__(self, stored: Mapping[int, str]) -> None:
@@ -86,6 +90,7 @@ class Redeliveries:
         # A step back by half of all ids or more is only a counter that has passed 65,535.
         if 0 <= self._last_id - packet_id < _HALF_OF_IDS:
             self.recent.clear()
+            # This broker reuses ids. If it resends from id 1 after a reconnect, all those messages must count as new.
             content = _REUSED if packet_id == 1 else content
         self._only_repeats = False
         self._last_id = packet_id
@@ -99,8 +104,9 @@ class Redeliveries:
         `in_flight` is the number of the latest messages for which the broker may still await an acknowledgement.
         """
         if self._batch_sizes[-1]:
-            # Nothing is forgotten while `recent` still has a real digest for id 1 (`_REUSED` is falsy), and at most
-            # `_OPENING_MESSAGES` entries. Otherwise it keeps the latest batches, or the messages in flight if more.
+            # Normally `recent` keeps the latest batches, or the messages in flight if those are more. But a short row
+            # that begins at id 1 is kept whole: if the broker resent it and id 1 were forgotten, that message would
+            # count as new, and so would all repeats after it. `_REUSED`, which is falsy, has that effect anyway.
             if not self.recent.get(1) or len(self.recent) > _OPENING_MESSAGES:
                 kept = max(sum(self._batch_sizes), min(in_flight, _MOST_IN_FLIGHT))
                 self.recent = dict([*self.recent.items()][-kept:])
