@@ -242,10 +242,12 @@ class CatchUp:
             if sending is not None and sending.ask.transfer == message.transfer:
                 sending.taken = message.count
                 sending.moved.set()
+                # Each acknowledgement renews the time for which the journal is kept (see `_send_copy`).
                 if sending.index is not None:
                     self._node.jobs.erasure.copy_is_sent(sending.index)
 
     def _advance(self, node_id: str, share: float = 0.0) -> None:
+        # This notes that the member is making progress. `share` is the fraction of the events that it has.
         if progress := self.progress.get(node_id):
             progress.advance(self._node.dependencies.clock.monotonic_ms(), share)
 
@@ -264,6 +266,7 @@ class CatchUp:
         failures = self._node.workplace.failures
         _log.info("copying the databases to %s", sending.node_id)
         try:
+            # This raises Unavailable if this node has no databases itself, as on a witness.
             self._node.journal_only.require_stores()
             await self._send_copy(sending, exporter)
         except (ShoalError, TimeoutError, ConnectionError) as error:
@@ -297,6 +300,7 @@ class CatchUp:
             # first, so that the list includes the witness.
             await self._node.hold()
         elif any(each.positions or each.snapshot for each in self._node.engine.damage):
+            # The copy would need these damaged events or snapshots. Other damage may lie in parts that are not sent.
             raise TransferRefused("its own databases are damaged")
         await run_job(self._thread(), partial(exporter.begin, sending.ask.cursor or None))
         if witness:
@@ -304,7 +308,8 @@ class CatchUp:
             self._send(sending.node_id, CopyEnded(sending.ask.transfer, "a witness does not store databases"))
             return
         await self._send_all(sending, exporter, exporter.events())
-        # Tell the job that erases deleted data which entry the copy includes, so that it does not outrun the transfer.
+        # Erasing a permanently deleted stream drops old journal entries. Tell that job to keep those after the copy for
+        # a while, or frequent deletes would leave the receiver in need of one copy after another.
         sending.index = self._node.engine.applied_index
         self._node.jobs.erasure.copy_is_sent(sending.index)
         await self._node.hold(exporter.hold)

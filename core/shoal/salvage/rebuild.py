@@ -99,8 +99,8 @@ class Rebuilder:
             head = (name, version, visible_from, tombstoned, chain)
             # A stream keeps its id, because copied rows such as those of `deleted_id` refer to it. A negative id was
             # made up by `Names.add_stream` for a stream without a known id, and one of 2**31 or more is implausibly
-            # large. For these, None lets SQLite choose a new id. They come last, so that the new id cannot be one that
-            # another stream needs.
+            # large. For these, None lets SQLite choose a new id. The query sorts both kinds after the other streams, so
+            # that the new id cannot be one that another stream needs.
             row_id = number if 0 < number < 2**31 else None
             self._execute("INSERT INTO stream VALUES (?,?,?,?,?,?,?)", (row_id, *head, stream_digest(*head)))
             if deletion is not None:
@@ -230,6 +230,7 @@ class Rebuilder:
         # The table `removed` has the last position of a removed event for each type and tag, and for "any" event.
         # Append conditions are checked against it. A table *is whole* if the damaged file lacks none of its rows.
         for source, values in self._evidence.others("removed"):
+            # A backup's row must not replace a lost one: its position may be too old, and let a condition pass wrongly.
             if source != FoundIn.BACKUP or self._evidence.is_whole("removed"):
                 self._insert("removed", values)
         if not self._evidence.is_whole("removed") and self._execute("SELECT 1 FROM deletion").fetchone():
@@ -244,9 +245,9 @@ class Rebuilder:
             named = self._evidence.execute("SELECT DISTINCT kind, name FROM claim WHERE kind != 'stream'")
             for kind, name in (("any", ""), *named):
                 self._insert("removed", (kind, name, last, row_digest((kind, name, last))))
-        # `stream_size` has the bytes of each `BLOCK` versions of a stream. Only readable events were written, so the
-        # block with the first of them is scaled up, by its number of versions over its number of readable ones.
-        # The size of a block counts as spread over all its versions, including the removed ones.
+        # `stream_size` has the bytes of each `BLOCK` versions of a stream, and its readers assume that they are spread
+        # over all those versions, including removed ones. Only readable events were written, so the block with the
+        # first of them is scaled up, by its number of versions over its number of readable ones.
         self._execute(
             "UPDATE stream_size SET bytes = bytes * (min(s.version + 1, (block + 1) * ?1) - block * ?1) "
             "/ (min(s.version + 1, (block + 1) * ?1) - s.visible_from) FROM stream s "

@@ -62,6 +62,8 @@ class UnwatchedSensors:
         self._matches = compile_wildcard(condition.stream or "*")
         self._names = names_of(condition)
         self._hazards = {hazard} if (hazard := hazard_of(condition)) else set()
+        # `_namesakes` tells streams with equal titles apart. For that it maps the ids of the store's streams to their
+        # `titles`, which serves here as the list of streams. `_titles` and `_index` are what `_follow` saw last.
         self._namesakes = namesakes_of(self._store)
         self._titles: Mapping[str, str] = {}
         self._index = DescriptionIndex((), {})
@@ -109,6 +111,7 @@ class UnwatchedSensors:
 
     def _note(self, stream: ShownStream) -> None:
         self._detectors.pop(stream.stream_id, None)
+        # If a field's name occurs more than once, the sort lets its newest reading win.
         fields = {
             each.field: Detector(stream.stream_id, stream.title, each)
             for each in sorted(stream.fields, key=lambda each: each.epoch_us)
@@ -120,6 +123,7 @@ class UnwatchedSensors:
     async def _follow(self, index: DescriptionIndex) -> None:
         """Forget the streams that are gone, and make those due that are new or have another description."""
         await self._namesakes.refresh(self._store)
+        # A change replaces these objects instead of modifying them, so comparing their identities is enough.
         if (titles := self._namesakes.titles) is self._titles and index is self._index:
             return
         changed = await asyncio.to_thread(self._changed, titles, index)
@@ -137,6 +141,7 @@ class UnwatchedSensors:
         changed = {}
         for name in filter(self._matches, titles):
             is_known = name in self._streams
+            # A stream's `layers` are its description and what an admin has overridden of it.
             if is_known and (index is self._index or index.layers(name) == self._index.layers(name)):
                 continue
             quantities = (each.quantity for each in index.described(name).fields.values() if each.quantity)

@@ -159,6 +159,8 @@ class Item:
 
     def needs_isolation(self, max_retries: int) -> bool:
         """Whether the event must be delivered alone, so that a crash of the node counts against no other event."""
+        # A *poison event* crashes the node whenever it is delivered. Delivering alone is slow, so a suspect may share
+        # its first attempt with others, unless there are no retries and one failure would already park them all.
         return self.maybe_poison and (self.failures > 0 or not max_retries)
 
     def mark_nacked(self, reason: str) -> None:
@@ -202,6 +204,8 @@ class Window:
         """The end of each stream's linked list of items, in an ordered subscription."""
         self._removed: deque[tuple[int, str, str]] = deque(maxlen=REMOVED_ITEMS)
         """The position, `consumer` and `former` of the delivered items that have left since the window was empty."""
+        # A slow event would hold the checkpoint back, so it is eventually recorded as a parked event that is being
+        # replayed. The checkpoint can then pass it, although its consumer may still be working on it.
         self.overtaken: dict[int, Item] = {}
         """The unsettled items that the checkpoint has passed."""
 
@@ -256,8 +260,10 @@ class Window:
         """Return the items that an acknowledgement of the range up to `position` settles.
 
         Such a call names no consumer, so it counts as coming from the one that got the last event of the range.
-        Settled events count only if consumers share the work, since a successor may continue from their position.
         """
+        # If consumers share the work, that event is sought among the settled ones too. Otherwise a repeated call would
+        # settle another consumer's events. Where only one consumer is active at a time, settled events are ignored,
+        # because the next consumer may acknowledge up to a position that its predecessor has settled.
         delivered = [
             (each.position, each.consumer, each.former) for each in self._items.values() if each.taken
         ]
@@ -267,8 +273,10 @@ class Window:
         _, consumer, former = max(within, key=itemgetter(0), default=(0, "", ""))
         items = [each for each in self.overtaken.values() if each.position <= position]
         items += self.through(position)
+        # `former` had the range's last event before `consumer` got it. If `former` still holds leases in the range,
+        # either of them may be calling. Nothing is settled then, because a repeated delivery is better than a lost one.
         if any(each.state == LEASED and each.consumer == former for each in items):
-            return []  # Either consumer may be calling, and a repeated delivery is better than a lost one.
+            return []
         return [
             each
             for each in items

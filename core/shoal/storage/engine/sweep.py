@@ -4,6 +4,9 @@ The file is changed in place, so a sweep needs no free space. Only bytes that no
 the WAL is empty. Neither a reader nor a power cut can therefore see a difference.
 """
 
+# SQLite leaves the bytes of deleted rows in free pages and in the gaps inside pages. A sweep erases these *leftovers*
+# after a stream was deleted permanently, so that its data cannot be recovered from the file.
+
 from __future__ import annotations
 
 from collections.abc import Iterator
@@ -27,6 +30,7 @@ class Sweep:
         self._vfs = vfs or ""
         self._wal = database.path.with_name(database.path.name + "-wal")
         self._page_size = int(database.connection.pragma("page_size"))
+        # These are the first page that was not visited yet, and the visited pages that have changed since.
         self._next = 1
         self._changed: set[int] = set()
         self.is_done = False
@@ -55,6 +59,7 @@ class Sweep:
                 wal.xSync(apsw.SQLITE_SYNC_NORMAL)
             for first, end in found:
                 file.xWrite(bytes(end - first), first)
+            # The last step syncs even if it wrote nothing, so that the whole file is durable once the sweep is done.
             if found or stop > count:
                 file.xSync(apsw.SQLITE_SYNC_NORMAL)
         database.connection.release_memory()  # the cached pages still have the old bytes

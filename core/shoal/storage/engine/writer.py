@@ -2,7 +2,7 @@
 
 The writer also vacuums, which returns disk space to the file system in small steps:
 
-- The rows of deleted events are removed, after they have waited for others (`shoal.storage.engine.reclaim`).
+- The rows of deleted events are removed after a wait (`shoal.storage.engine.reclaim`).
 - The freed pages are released later (`Database.release_free_pages`).
 - The WALs are truncated after a period without appends.
 """
@@ -11,6 +11,10 @@ The writer also vacuums, which returns disk space to the file system in small st
 # commit, and asks the event loop to set a timer. That timer queues `_step`, which removes some rows or commits, and
 # ends in `_continue_vacuum` again. A commit is itself a step, because `Engine.commit` also removes rows, releases pages
 # and extends indexes.
+#
+# Deleted rows *wait* because streams share pages: removing the rows of many streams together writes each page only
+# once. Their removal is called *reclaiming*. Only `sound_stores`, which have no known damage, are vacuumed, because
+# following a wrong pointer could destroy what can still be salvaged.
 
 from __future__ import annotations
 
@@ -64,7 +68,7 @@ class Writer:
     - `full` is called when the disk has filled up and the preallocated reserve file was deleted to make space.
     - `damaged` is called when a write has met damage.
 
-    `repairs_itself` is called on the writer thread, and tells whether damage should stop the node.
+    `repairs_itself` runs on the writer thread. If true, damage stops the node, whose next start replaces the databases.
     """
 
     def __init__(
@@ -250,8 +254,8 @@ class Writer:
     def _guarded(self, job: Callable[[], object], index: int | None = None) -> bool:
         """Run `job`, and return False if the databases have failed permanently.
 
-        If the disk fills up, free the disk space kept in reserve. If the job meets damage, give up the writes that
-        no command needs. Then replay the journal up to entry `index`, which defaults to the last applied entry.
+        After a full disk or damage, try to recover by rolling back and replaying the journal up to entry `index`, which
+        defaults to the last applied entry.
         """
         if self._broken is not None:
             return False
@@ -279,6 +283,8 @@ class Writer:
         damage = self._engine.damage_of(error)
         if damage is None:
             return False
+        # This marks the store as damaged. It then gets only the writes that commands need, and no vacuum, so a second
+        # attempt may no longer touch the damaged page.
         if self._engine.note_damage(damage):
             self._engine.save_damage()
             self._call(partial(self._damaged, damage))
@@ -417,6 +423,7 @@ IDLE_WAL_BYTES = 2 * 1024 * 1024
 
 def needs_more_commits(engine: Engine) -> bool:
     """Whether further commits are needed to remove deleted rows, release free pages or extend an index."""
+    # `lacks_blocks` says that the time index does not cover all blocks of positions yet.
     return engine.indexing or any(
         store.reclaiming or store.deleted_roll_ups or store.db.shrinking or store.lacks_blocks
         for store in engine.sound_stores

@@ -16,6 +16,13 @@ that the query needs and no chunk covers. One step (the function `_step`) does t
 gets None, and the rest are taken in the background.
 """
 
+# These terms come from other modules:
+#
+# - A *view* fixes what a step reads: SQLite up to the position `base`, and then the `tail` of events in memory.
+# - A *turn* comes from the store's limit on concurrent scans. Taking one for each step lets other requests in between.
+# - A *field index* has the newest few values of each field of a stream. The *cost* of updating it is the number of
+#   events that were read, plus the KiB that were decoded.
+
 from __future__ import annotations
 
 import asyncio
@@ -169,7 +176,8 @@ class StoreSummaries:
         steps_left = REQUEST_STEPS
         deadline = time.monotonic() + self._timeout_ms / 1_000
         key = _key(self._history(), first_view.scope, query)
-        # With complete summaries, no later request would be quicker, so the series would always stay a sample.
+        # After a timeout, the caller approximates the series from a sample of its events. If the summaries are complete
+        # already, no later request would be quicker, so this one gets more time to give the exact result.
         min_timeout_ms = SERIES_STEP_MS if key in self._completed else 0
         while steps_left:
             async with turn():
@@ -413,6 +421,8 @@ def _current_chunks(
 ) -> tuple[int, dict[int, Chunk]]:
     """Delete the outdated chunks of a series. Return the id of the series, and its other chunks."""
     view = job.view
+    # `Changes` has the number of removed events and the corrections of times, and is saved with each series.
+    # `readable_from` is a JSON object with the first readable version of each stream that has had events removed.
     current_changes, readable_from = changes(connection, view, query.stream_id)
     if (cached := db.series(job.key(query), current_changes)) is None:
         raise _SummariesFullError
@@ -458,6 +468,8 @@ def _is_other_timeline(connection: apsw.Connection, chunks: dict[int, Chunk]) ->
 
     This can happen if someone replaces the database files with older copies.
     """
+    # A chunk has the position (`anchor`) and the hash (`chain`) of the last event that was read for it. The newest
+    # chunk whose event still exists decides.
     for chunk in reversed(chunks.values()):
         if (stored_hash := chain_at(connection, chunk.anchor)) is not None:
             return stored_hash != chunk.chain

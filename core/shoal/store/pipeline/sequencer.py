@@ -188,6 +188,7 @@ class Sequencer:
         store = command.store
         if store not in self.decider.stores and not isinstance(command, CatalogCommand):
             raise NotFound(f"store {store!r} does not exist", store=store)
+        # `serves` says that this node is the leader and ready to propose. A forwarded command is checked by the leader.
         if self.disk_full is not None and self._consensus.serves:
             self._require_space(command)
         future: asyncio.Future[Any] = self.loop.create_future()
@@ -291,6 +292,8 @@ class Sequencer:
         proposal = make_proposal(batch, self.decider, self._clock, self._event_time)
         try:
             payload = encode(proposal)
+            # A damaged node also reads the streams' heads that it has in memory, to learn whether their rows in SQLite
+            # can still be written to.
             needs = self.decider.needs(proposal.commands, all_heads=self._is_damaged())
         except Exception:  # noqa: BLE001 - a defect; `storable` finds the command that caused it
             self._propose_storable(batch, use_reserve=use_reserve)
@@ -423,6 +426,7 @@ class Sequencer:
         fetched = in_flight.fetched
         if proposed is None or fetched is None or in_flight.searching or self._broken:
             return
+        # In both cases the entry will never be applied. `Superseded` means that a change of leader has discarded it.
         if isinstance(proposed, (DiskFull, Superseded)):
             self._in_flight = None
             self._requeue(list(in_flight.waiting), proposed)
@@ -439,6 +443,7 @@ class Sequencer:
             self.decider.decide(proposed, in_flight.entry, fetched, own=in_flight.own)
         except Exception as error:  # This is a bug. The state may be partly updated, so the node must stop.
             self._fail(error)
+            # A state that differs from the leader's has its own report. Anything else is raised for its traceback.
             if isinstance(error, StateDiverged):
                 return
             raise
@@ -456,6 +461,8 @@ class Sequencer:
 
     def _decide_preceding(self, index: int) -> None:
         """Apply the committed entries that precede entry `index`, such as a membership change."""
+        # These got into the log just before this node's own entry. A leader proposes its commands one entry at a time,
+        # so these have none, and need nothing from SQLite.
         while self.committed_entries and self.committed_entries.next_index < index:
             entry = self.committed_entries.take()
             decidable, _ = committed_entry(entry, self._forwarding.take_applied)

@@ -88,6 +88,8 @@ class NearLimits:
         context = self._context
         memory = self._context.memory
         limits = (policy.pattern, policy.max_count, policy.max_bytes, before_us is None)
+        # Positions and counts of deletes are comparable only within one history and one `memory` object. A correction
+        # of the clock changes the ages of events without any append.
         basis = (*limits, memory, context.history(), memory.state.corrections)
         ahead_us = 1_000 * min(AHEAD_MS, (policy.max_age_ms or 0) // AHEAD_FRACTION)
         horizon_us = None if before_us is None else before_us + ahead_us
@@ -129,6 +131,7 @@ class NearLimits:
         memory = self._context.memory
         appended = memory.state.position - known.position
         deletes = memory.deletes - known.deletes
+        # `last_deleted` names the stream of each of the latest deletes and cuts, but has a limited length.
         if appended > SCAN_LIMIT or deletes > len(memory.last_deleted):
             return None
         names = {*known.names, *islice(reversed(memory.last_deleted), deletes)}
@@ -146,21 +149,26 @@ class NearLimits:
     ) -> Beyond | None:
         """Test whether a stream has enough events beyond a limit. This runs on the writer thread."""
         queries = self._context.queries
+        # These are the stream's first and last readable versions, and whether it may exceed the size or the age limit.
         stream_id, first, last, may_be_large, may_be_old = near
         # Both are versions. Removal would take the events before `end`, and is due if that reaches `enough`.
         enough = first + least_of(last + 1 - first)
         end = 0 if policy.max_count is None else last + 1 - policy.max_count
-        # Removal by age stops at the first event that has not expired, so two events rule out most streams.
+        # Removal by age stops at the first event that has not expired, so it reaches `enough` only if both of these
+        # events have expired. It is then assumed to take all that it can, which is everything but the last event.
         if (
             is_expired is not None
             and may_be_old
             and all(queries.has_expired(connection, stream_id, at, is_expired) for at in {first, enough - 1})
         ):
             end = last
+        # The limits on count and age spare the events after a recent snapshot, because aggregates need them. The size
+        # limit is applied afterwards, and so can remove those too.
         snapshot = queries.covering_snapshot(connection, stream_id, last) if end >= enough else None
         end = end_limited_by_snapshot(snapshot, first, end, last)
         if may_be_large:
             end = queries.surplus(connection, stream_id, None, None, policy.max_bytes, end).end
+        # A stream that only its snapshot keeps from being due is still returned, because a retention plan must say so.
         if end < enough and snapshot is None:
             return None
         return Beyond(StreamInfo(stream_id, last), end >= enough, snapshot is not None)

@@ -75,9 +75,11 @@ def run(*, board: str, image: Path | None, nodes: int, port: int, cards_dir: Pat
     with suppress(KeyboardInterrupt), ExitStack() as stack:
         arguments = {}
         for number, (card, http) in enumerate(ports.items(), 1):
+            # Write the forwarded port into a member's settings, so that it gives clients an address they can reach.
             advertise(card, http)
             # Map the board's ports to this machine's, and keep the distance between them.
             forwards = {inner: http + inner - _HTTP_PORT for inner in (_HTTP_PORT, REPAIR_PORT)}
+            # The last argument connects the boards of a cluster: all that get the same number share a virtual LAN.
             arguments[card] = virt_arguments(card, number, forwards, port if nodes > 1 else None)
         urls = " ".join(f"http://127.0.0.1:{each}" for each in ports.values())
         export = export_line({"SHOAL_URL": urls, "SHOAL_TOKEN_FILE": str(directory.resolve() / TOKEN_FILE)})
