@@ -3,6 +3,10 @@
 A read or write error is only logged as a warning, because the members can also be found by other discovery methods.
 """
 
+# A *boot counter* rises with each start of a node. It lets peers ignore discovery beacons from an earlier run, and
+# notice a node that runs from an old copy of its card. Such a node passes the highest counter that its peers have seen
+# to `next_boot` as `above`, so that it continues beyond it.
+
 from __future__ import annotations
 
 import logging

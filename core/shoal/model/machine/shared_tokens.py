@@ -81,6 +81,10 @@ def merge(
     know may have been revoked long ago. Such a token is kept only if this node created it after the node started to
     share tokens.
     """
+    # In a record, `seen` has the ids that were in the file, and `unshared` those whose creation or revocation the
+    # cluster has not recorded yet. A revoked id stays in both until then, so that each merge finds it again. The
+    # record's flag `shared` is false before the node's first merge. `waits_for`, the nodes whose files may be outdated,
+    # is only passed on.
     here = {token.id for token in held or ()}
     known = {token.id for token in shared.tokens} | set(shared.revoked)
     # `revoked` and `made` are the changes on this node that have not reached the cluster yet.

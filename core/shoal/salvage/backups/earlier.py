@@ -5,6 +5,13 @@ restored into a scratch directory, which also carries out its deletes. It only e
 readable, and so undoes no later delete.
 """
 
+# For example, a salvage without backups left a placeholder for version 7 of a stream, and the node's backups continued
+# in a new folder. A second salvage finds that event in the old folder, and `fill_gaps` puts it back.
+#
+# Queries on `Evidence` use the salvage's scratch database. There, `candidate` has every copy of an event that was
+# found, `kept` has the events of the new store with the candidate chosen for each, and `stream` has its streams.
+# `evidence.one` returns a query's first result, or None. Queries on `_execute` use the restored folder.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterator, Sequence
@@ -92,6 +99,7 @@ class EarlierStore:
         """Return the position up to which the damaged store has had the same events."""
         if self.folder.is_prefix:
             return MAX_VERSION
+        # Two histories agree up to where they part, so search backwards for the last event that both have.
         sql = "SELECT 1 FROM candidate WHERE position = ? AND event_id = ? AND epoch_us = ?"
         with closing(self._execute("SELECT position, event_id, epoch_us FROM event ORDER BY 1 DESC")) as rows:
             return next((row[0] for row in rows if evidence.one(sql, *row)), 0)
@@ -118,6 +126,7 @@ class EarlierFolders:
     def stores(self, key: tuple[str, int], *, has_gaps: bool) -> list[EarlierStore]:
         """Return a store in the folders that may have what it lacks. This closes those of the previous call."""
         self._connections.close()
+        # `key` is the store's name and the index of the entry that created it.
         found = []
         for folder in (each for each in self._folders if has_gaps or each.has_lost_entries):
             if folder not in self._restored:
@@ -163,17 +172,21 @@ def fill_gaps(
     evidence: Evidence, stores: Sequence[EarlierStore], withheld: Collection[str], *, placeholders: bool
 ) -> None:
     """Fill the gaps outside the `withheld` streams. Those of earlier salvages are filled only with `placeholders`."""
+    # No deleted event may come back. The `withheld` streams may have been deleted, and `placeholders` is false if an
+    # earlier salvage's placeholders may stand for such events. The removals in `ancestors` are the node's own, so they
+    # hold even if an older folder still has the event.
     ancestors = [each for each in stores if each.folder.precedes_salvage]
     for store in stores:
         sql = f"{_GAPS} AND k.position <= ? ORDER BY k.position"
-        for position, number, name, version, own_id, is_old in evidence.execute(
+        for position, number, name, version, own_id, is_old_placeholder in evidence.execute(
             sql, (store.shared_through(evidence),)
         ):
-            if name in withheld or (is_old and not placeholders):
+            if name in withheld or (is_old_placeholder and not placeholders):
                 continue
             found = store.event_at(position, name, version)
             if found is None or any(each.has_removed(name, version) for each in ancestors):
                 continue
+            # The skipped fields are the stream's name, and the row's position, stream number, version and type number.
             _, event_type, _, _, _, _, event_id, *rest = found
             # A sender may have repeated the lost event since, and a stream holds each id only once.
             is_used = evidence.one(
@@ -197,10 +210,14 @@ def repeat_deletes(evidence: Evidence, store: EarlierStore, logged: Collection[s
     """
     doubtful = []
     for name, visible_from, is_deleted, tombstoned in store.removals():
+        # This finds the stream only if the new store would show events that the folder has removed.
         sql = "SELECT id, version FROM stream WHERE name = ? AND visible_from < min(?, version + 1)"
         for number, version in evidence.execute(sql, (name, visible_from)).fetchall():
             sql = "SELECT 1 FROM candidate WHERE stream = ? AND epoch_us > ?"
+            # The repeated delete takes the whole stream. That is safe only if the folder shows the whole stream as
+            # deleted, and nothing was appended to it after the folder's last write.
             if is_deleted and name not in logged and not evidence.one(sql, number, store.written_us):
+                # The last three columns are `visible_from`, `tombstoned` and `recreated_from`.
                 removal = (number, name, version + 1, tombstoned, version + 1)
                 evidence.execute("INSERT OR IGNORE INTO removal VALUES (?,?,?,?,?)", removal)
             else:

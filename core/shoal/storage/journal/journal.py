@@ -4,6 +4,11 @@ Only one thread at a time may append. `append_records` returns once the records 
 retried, because the kernel may have dropped the pages, so the node must stop.
 """
 
+# A *segment* is one file, with a header and then *records*. A record is a log entry, the *hard state* (Raft's term and
+# vote), or the mark of an installed snapshot. Records are never overwritten: a new leader's entry is appended, and
+# readers skip the entries that it replaces. When a segment is full, the journal *rolls* to the next one, if possible to
+# the *spare*, which was preallocated in the background.
+
 from __future__ import annotations
 
 import threading
@@ -46,7 +51,7 @@ NewRecord = tuple[Kind, int, int, bytes]
 class _Bookmark(msgspec.Struct, frozen=True, gc=False):
     """A place in a segment where a read can begin. The records before it have the checksum `chain`.
 
-    The log ended at `index` when it reached `offset`. So every later entry that has not been replaced lies behind it.
+    The log ended at `index` when it reached `offset`. So every later entry that has not been replaced lies after it.
     """
 
     index: int
@@ -114,6 +119,7 @@ class Journal:
         """A (first index, term) pair for each run of entries with the same term."""
         self.previous_term = 0
         """Term of the entry before `first_index`."""
+        # `shoal.node.erasure` watches this index, to wipe the deleted events from the databases and the journal.
         self.erasing_index = 0
         """The last entry that deletes a stream permanently or drops a store, or 0 if none has been seen."""
         self.on_erasing: Callable[[], object] = lambda: None
@@ -131,6 +137,7 @@ class Journal:
     def read(self, after: int) -> Iterator[Record]:
         """Iterate over the entries after index `after`, one segment at a time, skipping any that were replaced."""
         segments = tuple(self._segments)  # copied, because another thread may drop segments
+        # `replace` copies each segment too, so that appends during the iteration do not move its end.
         return self._read(after, [*map(msgspec.structs.replace, segments)])
 
     def _read(self, after: int, segments: Sequence[_Segment]) -> Iterator[Record]:
@@ -192,6 +199,7 @@ class Journal:
         if self._segments[-1].end + need > self._capacity:
             self._roll(need, use_reserve=use_reserve)
         segment = self._segments[-1]
+        # Each record says how much was durable before it, so that recovery can tell damage from a torn last batch.
         synced_to = segment.end
         chain = self._chain
         parts: list[bytes] = []
@@ -212,7 +220,7 @@ class Journal:
         return elapsed_ns
 
     def _advance(self, end: int, chain: int) -> None:
-        """Move the end of the current segment behind new records, before they are noted."""
+        """Move the end of the current segment past new records. Call this before `_note` changes `last_index`."""
         segment = self._segments[-1]
         if segment.end - segment.bookmarks[-1].offset >= BOOKMARK_BYTES:
             segment.bookmarks += (_Bookmark(self.last_index, segment.end, self._chain),)
@@ -259,6 +267,7 @@ class Journal:
 
     def _forget_from(self, index: int) -> None:
         """Forget the terms and configurations from `index` on, because those entries are being replaced."""
+        # The last erasing entry may be among them, and the one before it is not known. `index` is a safe upper bound.
         self.erasing_index = min(self.erasing_index, index)
         while self.terms and self.terms[-1][0] >= index:
             self.terms.pop()
@@ -289,7 +298,8 @@ class Journal:
                 if not spare and not self._segment_files.has_space(size + self.floor_bytes):
                     size = min(size, SMALL_SEGMENT_BYTES)
                 self._start_segment(self._next_head(size), spare=spare)
-            # A salvage cannot tell an empty segment from one whose first block of records was wiped.
+            # A salvage cannot tell an empty segment from one whose first block of records was wiped. So give the
+            # segment a record that changes nothing.
             state = self.hard_state
             self.append_records([(Kind.HARD_STATE, 0, state.term, msgspec.msgpack.encode(state))])
         return self.last_index

@@ -4,6 +4,12 @@ An incremental backup has only the rows that were written after its base. It lis
 rows of `KEPT`, and a restore removes every row that is in no run. Any other transfer has no runs, so no row stays.
 """
 
+# Without the runs, a restore would keep roll-ups that were removed after the base was made. Runs are short to send: a
+# year of hourly roll-ups without a pause is a single one.
+#
+# The table `roll_up` has the roll-ups. `rolled_up` has their count and checksum for each life of a stream, which reveal
+# a missing row. The checksum is the XOR of the rows' digests, and `toggled` adds a digest to it.
+
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
@@ -78,13 +84,14 @@ class OutgoingRollUps:
             _, *fields, digest = found = tuple[Any, ...](row)
             if row_digest(fields) != digest:
                 raise apsw.CorruptError("a roll-up is not what was stored")
+            # Columns 1 and 2 are the stream and the life.
             count, checksum = sums.get(found[1:3], (0, NO_CHECKSUM))
             sums[found[1:3]] = count + 1, toggled(checksum, [digest])
             yield found
-        for stream, life, recorded, wanted in living_lives(self._connection):
+        for stream, life, stored_count, stored_checksum in living_lives(self._connection):
             count, checksum = sums.pop((stream, life), (0, NO_CHECKSUM))
             # The checksum covers all rows of a life, so it can be compared only if all of them were read.
-            if count != recorded or (checksum != wanted and (stream, life) not in self._kept):
+            if count != stored_count or (checksum != stored_checksum and (stream, life) not in self._kept):
                 raise apsw.CorruptError("the roll-ups are not those that were stored")
         if sums:
             raise apsw.CorruptError("the roll-ups are not those that were stored")
@@ -97,6 +104,7 @@ def _runs(stream: int, life: int, keys: Iterable[tuple[Any, ...]]) -> Iterator[R
             raise apsw.CorruptError("the index of roll-ups is not what was stored")
         if run is not None:
             step_us = start_us - run.last_us
+            # A run of one row has only a dummy step of 1. Its second row sets the real step.
             is_next = step_us == run.step_us or (step_us > 0 and run.first_us == run.last_us)
             if is_next and interval_us == run.interval_us:
                 run = Run(stream, life, interval_us, run.first_us, start_us, step_us)

@@ -55,7 +55,7 @@ class BackupHead(msgspec.Struct, frozen=True, array_like=True):
 
     `history` is an id that changes whenever the store may have lost events, for example in a restore. Positions are
     comparable only under the same id. In an incremental backup, `base` and `base_name` are the digest and name of the
-    preceding file. In a full backup they are empty. `origins` are those of `shoal.storage.tables.database.origins_in`.
+    preceding file. In a full backup they are empty.
     """
 
     release: str
@@ -63,6 +63,8 @@ class BackupHead(msgspec.Struct, frozen=True, array_like=True):
     history: str
     base: bytes = b""
     base_name: str = ""
+    # These are the histories from which this one descends, as after a restore. Each maps to the last log entry that was
+    # taken over from it, or to 0 if a fork has ended it.
     origins: dict[str, int] = {}
 
 
@@ -96,6 +98,8 @@ def encode_since(since: Since) -> str:
 
     If the parameter would be too long, the smallest stores are left out of it. Those stores are then backed up in full.
     """
+    # `after` is a store's last backed-up position, and so a measure of its size. Each attempt drops a tenth of the
+    # stores.
     stores = sorted(since.stores, key=lambda store: store.after, reverse=True)
     while True:
         content = msgspec.msgpack.encode(msgspec.structs.replace(since, stores=tuple(stores)))
@@ -180,6 +184,8 @@ class BackupFile:
 
     def __init__(self, path: Path, progress: Callable[[int], None] = lambda _: None) -> None:
         self.path = path
+        # FAT holds no large files, so a backup may continue in `NAME.piece1` and so on. These are read *joined*, as one
+        # file.
         self._size = joined_size(path)
         if not path.is_file():
             raise InvalidRequest(

@@ -1,5 +1,8 @@
 """Queues commands until the leader puts them into a log entry, or a follower forwards them to the leader."""
 
+# Commands wait in *lanes*, which are separate bounded queues, so that a busy one does not delay the others. A command's
+# `origin` is None if it was submitted on this node, and is set if a follower has forwarded it.
+
 from __future__ import annotations
 
 import math
@@ -49,6 +52,7 @@ class CommandQueue:
         """Queue a command. Raises TooBusy."""
         command = pending.command
         try:
+            # A conditional append may first need a search of the database. `Conditions` queues it after that.
             if isinstance(command, Append) and command.condition is not None:
                 self._conditions.enqueue(pending, lane_limit)
             else:
@@ -62,6 +66,7 @@ class CommandQueue:
         """On the leader, take and return commands for the next entry. On a follower, forward them and return []."""
         consensus = self._consensus
         if consensus.serves:
+            # A conditional append whose search has become outdated stays behind, and is searched again.
             taken = self.lanes.take(self._conditions.is_current)
             term = consensus.term
             # Commands that a follower forwarded in an earlier term are dropped, because the follower will resend them.
@@ -69,6 +74,7 @@ class CommandQueue:
         # If this node was just elected but is not ready to serve, it must not forward to itself. Its commands stay
         # queued.
         leader = consensus.leader if consensus.role != "leader" else None
+        # New commands wait while too many are in flight, or while one from an earlier term has no result.
         if leader is not None and self._forwarding.may_forward(consensus.term):
             batch = self._own_only(self.lanes.take(None))
             if batch:

@@ -1,5 +1,12 @@
 """Reads across all streams in position order, combining SQLite with the newer events in memory."""
 
+# SQLite learns of deletes late, so its rows are filtered twice. `memory.readable_now` covers the deletes that SQLite
+# had not committed when the query began. `_still_readable` covers those during the query, which the counter
+# `memory.deletes` reveals.
+#
+# A page's `next` (here `reached`) is the last position that was examined, whether or not it matched. With
+# `until_damage`, a page ends before a damaged event, and the read fails only if that event comes first.
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator
@@ -32,15 +39,16 @@ async def read_forward(
     # because a commit meanwhile could drop them there.
     in_tail = memory.matching(selection, max(after, base) + 1, head, count, backward=False)
     stored: list[Row] = []
-    through = base
+    scanned_through = base
     if after < base:
         readable = memory.readable_now()
         bounds = Bounds(after + 1, base, "forward", count, page_bytes, until_damage)
-        stored, through = await context.reader.run(context.queries.event_rows, selection, bounds)
+        stored, scanned_through = await context.reader.run(context.queries.event_rows, selection, bounds)
         stored = readable(stored)
-    if through < base:
+    # If the query stopped before `base`, adding the events from memory would skip those in between.
+    if scanned_through < base:
         page = stored
-        reached = through
+        reached = scanned_through
     else:
         page, full = take(stored + in_tail[: count - len(stored)], page_bytes)
         reached = page[-1][POSITION] if full or len(page) >= count else head
@@ -57,7 +65,8 @@ async def read_with_removals(
     query = selection.query
     if query is None:
         return page
-    # This follows the read, so that it also notices a removal during the read.
+    # `removed` is the last position at which a removed event may have matched. It tells the caller that the result may
+    # be incomplete. It is looked up after the read, so that a removal during the read is noticed too.
     if after < memory.base:
         removed = await context.reader.run(context.queries.removed_match, query, after, memory.removed)
     else:

@@ -9,6 +9,12 @@ from memory meanwhile.
 position.
 """
 
+# `Head.begins_at` is the first readable version if the stream's oldest events were removed, and otherwise None. With
+# `until_damage`, a page ends before a damaged event, and the read fails only if that event comes first.
+#
+# `memory.times_trimmed` counts the evictions from the cache of heads. A head from SQLite is cached only if the count
+# has not changed during the query, because a newer head may have come and gone meanwhile.
+
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterable
@@ -155,16 +161,17 @@ async def read_payloads(
     head = await live_head(context, stream_id)
     low, high = head.versions_from(start, backward=backward)
     edge = _last_stored(context.memory, stream_id, head)
+    # This is the fast path of aggregates. An aggregate that needs removed events must fail, but bare payloads would
+    # not show that any are missing. Such a read is therefore left to `read_page`.
     if backward:
-        is_plain = head.begins_at is None and high <= edge
+        can_serve = head.begins_at is None and high <= edge
         low = max(low, high - PAYLOADS_PAGE + 1)
         next_version = low - 1 if low > head.visible_from else None
     else:
-        # The read is plain if no event was removed at the place where it should begin.
-        is_plain = head.begins_at is None if start is None else start == low
+        can_serve = head.begins_at is None if start is None else start == low
         high = min(high, last, edge, low + PAYLOADS_PAGE - 1)
         next_version = high + 1
-    if not is_plain or low > high:
+    if not can_serve or low > high:
         return None
     payloads = await context.reader.run(context.queries.joined_payloads, stream_id, low, high, when)
     return None if payloads is None else (payloads[::-1] if backward else payloads, next_version)
@@ -212,7 +219,8 @@ async def tail_stream(
         except StreamNotFound:
             yield [], head
             continue
-        # Filter in place, so that no second list keeps the events alive after the caller clears this list.
+        # Filter in place, so that no second list keeps the events alive after the caller clears this list. The
+        # placeholder of a lost event always passes, because that event might have matched.
         page.events[:] = [
             event
             for event in page.events

@@ -29,6 +29,9 @@ class Parsed(NamedTuple):
 def object_in(payload: bytes) -> dict[str, Any]:
     """Decode a JSON object, with the same repairs as for a stored message. Raises ValueError."""
     value = data_of(payload, _LIMITS)[2]
+    # `data_of` wraps other JSON and plain text as {"value": ...}, so a dict proves nothing yet. The payload must begin
+    # with a brace, perhaps after the three bytes of a byte-order mark. `fallback_of` detects a payload that does so,
+    # but was wrapped as text because it is invalid.
     if type(value) is not dict or b"{" not in payload.lstrip()[:4] or fallback_of(payload, value):
         raise ValueError("it is not a valid JSON object, or is nested too deeply")
     return value
@@ -48,6 +51,7 @@ def as_text(value: Any, limit: int = MAX_TITLE) -> str | None:
     """Return a short line of text without control characters, or None if `value` has none."""
     if type(value) is not str:
         return None
+    # The first cut limits the work on a huge text, and leaves room for the spaces and controls that are removed.
     return " ".join(without_controls(value[: 4 * limit]).split())[:limit].rstrip() or None
 
 
