@@ -101,7 +101,9 @@ async def _stays_guest(own: Connection, guest: Connection, name: str, patience_s
     """
     key_log = await own.find_log(patience_s) if own.was_opened else None
     guest_log = None
-    # Guests who are turned away have no log. Their silence matters only if this node would begin a new one.
+    # If NATS refuses guests (ConfigError), they have no log. If it does not respond to them (Unavailable), that is
+    # unknown. A node whose key has a log can use that one, so it tries only briefly. Any other must wait and then fail,
+    # or it might begin an empty log beside the real one.
     with suppress(ConfigError, *([Unavailable] if key_log else [])):
         await guest.open(name, 1 if key_log else patience_s)
         guest_log = await guest.find_log(0 if key_log else patience_s)
@@ -155,6 +157,7 @@ class Connection:
         """
         settings = self.settings
         if settings.credentials_file is not None:
+            # The key is loaded only to report an unusable file at once. The client reads it again for each login.
             await asyncio.to_thread(UserKey, settings.credentials_file)
         if _login(settings.servers) and re.search(r"--nats[ =]\S*@", " ".join(sys.argv)):
             _log.warning("other users can see the login in --nats with `ps`. Use SHOAL_NATS_SERVERS instead")
@@ -162,8 +165,9 @@ class Connection:
         try:
             async with asyncio.timeout(patience_s):
                 await self.client.connect(
+                    # Shuffle the servers only once. If nats-py does not shuffle them, it tries a failed server last.
                     random.sample(settings.addresses, len(settings.addresses)),
-                    dont_randomize=True,  # Without shuffling, nats-py tries a failed server last.
+                    dont_randomize=True,
                     name=f"shoal {self.names.cluster_id} {name}",
                     inbox_prefix=self.names.inbox,
                     max_reconnect_attempts=-1,
@@ -229,15 +233,18 @@ class Connection:
                 # JetStream drops requests while it has no leader, so back off and retry.
                 if isinstance(error, TimeoutError):
                     timeouts += 1
-                # A server of the domain names the subject without the domain.
+                # Check whether NATS has denied this request. Only the end of the subject is compared, because a server
+                # of the JetStream domain reports `$JS.DOMAIN.API.X` as `$JS.API.X`.
                 if f'.api.{operation}"'.lower() in self._denial and self._denied_s >= began_s:
                     raise ConfigError("nats.credentials_file", self._denial) from None
+                # Responses come to the inbox, so none can arrive if the subscription to it was denied.
                 if self.names.inbox.lower() in (denied := self._denied_subscription or ""):
                     raise ConfigError("nats.credentials_file", denied) from None
                 # "No responders" means that nothing serves the JetStream API at the moment. That is final in two cases:
                 # - The server has no JetStream, and neither a cluster nor a domain to which it could pass the request.
-                # - This is the guests' probe, and its time is up. A leaf node need not pass on the requests of guests,
-                #   but their link may also just be the last to return.
+                # - This is the guests' probe, and its time is up. A leaf node (a server that relays to a NATS cluster)
+                #   may never pass on the requests of guests. The probe waits first, because the leaf node may also just
+                #   be reconnecting the guests' account.
                 may_reach_jetstream = self.settings.domain or any(
                     map(self.client.greeting.get, ("jetstream", "cluster"))
                 )

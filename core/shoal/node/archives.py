@@ -182,6 +182,8 @@ class NodeArchives(Job):
             why = why or archive.failure.why
         if why is None or archive is None:
             return why and self._logged_finding(name, why)
+        # One lost disk should be one problem, however many directories are on it, so look for a shared cause. If that
+        # search fails or hangs, `cause` is an exception, and the finding keeps its own cause.
         cause = await archive.checks.run(partial(self._cause, archive.directory.path), CHECK_S)
         found = self._logged_finding(name, why)
         if cause == "backup-failed":  # the next backup, which would say so, may be hours away
@@ -219,12 +221,15 @@ def _fail_together(path: Path, other: Path) -> bool:
     if os.path.exists(path) and os.path.exists(other):  # noqa: PTH110 - Path.exists raises on a broken disk
         is_unwritable = is_read_only(path) or not shutil.disk_usage(path).free
         return path == other or (is_unwritable and path.stat().st_dev == other.stat().st_dev)
-    # A missing directory has no device to compare, so judge by the directory that the two paths have in common.
+    # A missing directory has no device to compare. Assume one lost disk if the paths' common ancestor looks like a
+    # mount point without its disk: empty, gone or broken. That ancestor must be one of the paths, or the parent of one.
+    # A higher one proves nothing: when two different sticks are pulled, a desktop leaves /media/NAME empty too.
     if (common := Path(os.path.commonpath((path, other)))) not in {path, other, path.parent, other.parent}:
-        return False  # a desktop removes the mount points of two sticks, which leaves /media/NAME empty
+        return False
     try:
-        return not any(common.iterdir())  # a bare mount point is empty
+        return not any(common.iterdir())
     except OSError as error:
+        # A lack of permission says nothing about the disk.
         return path == other or not isinstance(error, PermissionError)
 
 

@@ -92,6 +92,7 @@ class Erasure(Job):
         self._flush = flush
         self._has_databases = has_databases
         self._may_finish = may_finish
+        # The *summaries* are the cached values of time series, which may include those of deleted events.
         self._discard_copies = discard_copies
         self._release_reserve = release_reserve
         self._damaged = damaged
@@ -194,6 +195,7 @@ class Erasure(Job):
         except Exception as error:
             if not is_disk_full(error):
                 raise
+            # The *reserve* is a file that holds disk space back. Deleting it gives the next round room to work.
             await run_job(self._journal_worker, self._release_reserve)
             raise _Postponed("the disk has some free space") from error
 
@@ -203,7 +205,8 @@ class Erasure(Job):
         self._require_sound()
         if not self._has_databases() and not consensus.is_witness:
             raise _Postponed("the databases are copied from the leader")
-        # Wait first, because each further segment would take some of a witness's limited space.
+        # Wait for the delete before ending the segment. Otherwise each attempt that has to be postponed could add a
+        # segment, and a witness has only limited space for them.
         await self._until_safe(journal.erasing_index)
         index = journal.erasing_index
         # The journal is dropped up to the entry `through`. It stays 0 if the journal has nothing to erase.
@@ -222,6 +225,7 @@ class Erasure(Job):
             await run_job(self._writer, self._eraser.remove_set_aside)
         except PermissionError as error:
             raise _Postponed(f"you have deleted {error.filename}, which this node may not delete") from error
+        # Deletes that the journal does not show have no known index, so the record then covers all applied entries.
         erased = max(self._engine.applied_index if self._has_older else index, self.erased_index)
         await run_job(self._writer, partial(self._eraser.record, erased))
         self._has_older = False
@@ -233,9 +237,8 @@ class Erasure(Job):
         """Wait until the entries up to `index` are in the databases: on a witness, in those of all other members."""
         consensus = self._consensus
         while True:
-            index = min(
-                index, max(self._journal.last_index, consensus.commit_index)
-            )  # it may have been replaced
+            # A new leader may have replaced uncommitted entries with fewer. Do not wait for an entry that is gone.
+            index = min(index, max(self._journal.last_index, consensus.commit_index))
             if consensus.is_witness:
                 if min(consensus.durable_index, consensus.replicated_index) >= index:
                     break
@@ -278,6 +281,8 @@ class Erasure(Job):
         self._require_sound()
         await run_job(self._journal_worker, partial(journal.drop_through, through))
         consensus.dropped(journal.first_index)
+        # Only whole segments are dropped, and never the last. If a new leader has replaced entries since the segment
+        # was ended, some up to `through` can therefore remain, and another round is needed.
         if journal.first_index <= through:
             raise _Postponed("further entries have replaced those of an earlier leader")
 

@@ -76,6 +76,7 @@ class SalvageOrders:
                     "shows the result. Before another salvage, run `shoal device salvage --delete-damaged`"
                 )
             _require_ready(system, update)
+            # The job needs this token, so refuse a wrong id now, while the node is still running.
             admin_token(paths.store, request.token_id)
             if not request.alone:
                 self._require_single()
@@ -92,8 +93,10 @@ class SalvageOrders:
                 return
             self._require_idle()
             _require_ready(system, update)
+            # This raises InvalidRequest if a restore must not replace this node's data.
             replaceable_node(store_config(self._paths))
-            # The unpacked files and the new databases each need at least the size of the upload.
+            # The upload holds the backup's files one after another, and `sizes` are their lengths. The unpacked files
+            # and the new databases each need at least that much space.
             missing = 2 * sum(request.sizes) + RESERVE_BYTES - shutil.disk_usage(self._paths.data).free
             if missing > 0:
                 raise DiskFull(
@@ -111,6 +114,7 @@ class SalvageOrders:
     def _place(self, request: StartSalvage | StartRestore) -> None:
         """Write the order, upon which init stops the node and starts `shoal_device.salvage.job`."""
         paths = self._paths
+        # The job renames directories, and may be restarted midway. The inode then still identifies the old data.
         order = Order(request, paths.store.stat().st_ino)
         paths.salvage.mkdir(0o700, exist_ok=True)
         sync_directory(paths.data)

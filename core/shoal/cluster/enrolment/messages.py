@@ -12,6 +12,11 @@ from the authority in its token. The signer signs nothing until it has verified 
 valid token.
 """
 
+# The *applicant* is the joining node. The *signer* is the enrolment server, which issues certificates for the
+# cluster's authority. An *invitation* is a join token that only one process knows, the *inviter* (see
+# `shoal_host.invitations`). The inviter acts as the signer, and also sends settings and adds the invited node to the
+# cluster, which is its *admission*.
+
 from __future__ import annotations
 
 import asyncio
@@ -69,6 +74,7 @@ class Welcome(msgspec.Struct, frozen=True, array_like=True):
 
     settings: dict[str, Any]
     secret: bytes
+    # `progress` is a text for the user. `votes` says that the node has become a voter, which completes its admission.
     progress: str = ""
     votes: bool = False
 

@@ -87,6 +87,7 @@ class StoreAlarms:
         self._queues: SharedQueues = WeakValueDictionary()
         self._on_failure = on_failure
         self._alarms: dict[str, RunningAlarm] = {}
+        # These are the URLs of the *default targets* by their ids. An alarm without targets of its own notifies them.
         self._defaults: dict[int, str] = {}
         self._tasks: dict[str, asyncio.Task[None]] = {}
         # `write` needs the writer's `lock`, which must be held until memory has the same change. `save_changes` takes
@@ -105,8 +106,10 @@ class StoreAlarms:
         if states:
             from shoal.features.alarms.state import upgrade_losses
 
+            # Earlier releases named the incidents of lost sensors differently. Rename them, so that they continue.
             upgrade_losses(self._store.name, states)
         for name, state in states.items():
+            # The default targets are saved before the alarms that use them, so an alarm may still have the former ones.
             if state.follow(self._defaults):
                 self._writer.changed(name)
             self._start(name, state)
@@ -129,6 +132,7 @@ class StoreAlarms:
 
     def report(self, subject: str, message: str, told: MutableSet[str]) -> None:
         """Notify through each `problem` alarm that has a target which is not in `told`, and add its targets."""
+        # Alarms with more targets go first, so that one whose targets they cover is skipped, and repeats nothing.
         for alarm in sorted(self._alarms.values(), key=lambda each: -len(each.state.targets)):
             targets = {*alarm.state.targets}
             if isinstance(alarm.state.rule.condition, ProblemCondition) and not targets <= told:
@@ -269,7 +273,7 @@ class StoreAlarms:
             Sources(self._store, self._members, self._clock, self._fields, self._outages, self._is_reporting),
             partial(self._writer.changed, name),
             self._writer.save_changes,
-            # Waits may be stored from the feature level on at which each alarm has a separate document.
+            # This says whether the alarm may save since when its subjects have met the condition (see `_encode`).
             lambda: self._collection.separate,
             self._queues,
             lambda: {each.name: each.state.rule for each in self._alarms.values()},
@@ -301,4 +305,5 @@ class StoreAlarms:
     def _encode(self, state: AlarmState) -> Item:
         from shoal.features.alarms.state import encode
 
+        # At feature level 2, all alarms share one document, and their pending subjects and past incidents are left out.
         return Item(*encode(state, level_2=not self._collection.separate))

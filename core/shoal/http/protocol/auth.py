@@ -162,7 +162,8 @@ class Authenticator:
         """Return why the tokens cannot be read, in which case nobody gets in."""
         if self.stale:
             await self.refresh()
-            # A probe must not keep the node open after its first token was made.
+            # Health checks and the node's start call this. If they cached that no token is needed, a request just after
+            # the creation of the first token would still get in without one. So let the cache expire at once.
             if not self._requires_token:
                 self._loaded_at = float("-inf")
         return self._refusal if isinstance(self._refusal, ConfigError) else None
@@ -176,7 +177,8 @@ class Authenticator:
         except Unauthorized:
             if authorization is None:
                 raise
-        # This is asked first, so that a token which arrives meanwhile is not missed.
+        # The token is unknown, but may be new. Ask whether it may still arrive from the cluster, and only then reload.
+        # In the opposite order, a token that arrives in between would be neither loaded nor expected, and get a 401.
         may_lack = self.may_lack_token(token_id(authorization.partition(" ")[2].strip()))
         if self._now_s() - self._loaded_at > NEW_S:
             await self.refresh()

@@ -34,11 +34,13 @@ def warn_if_unreadable(instance: object, raw: bytes) -> None:
 def why_unreadable(instance: object, raw: bytes) -> str | None:
     """Return a sentence that names the field which `data_as` would refuse or change, or None if there is none."""
     cls: Any = type(instance)
-    # Only the reader knows the arguments of a generic class.
-    variables = () if is_model(cls) else getattr(cls, "__parameters__", ())
+    # An instance of a generic class does not show whether it will be read as `Box[int]` or as `Box[date]`, so it is
+    # read as `Box[Any]`. A date then comes back as a string, which is why the comparison is not `exact` in that case.
+    type_variables = () if is_model(cls) else getattr(cls, "__parameters__", ())
     try:
-        back = typed_reads.read(cls[(Any,) * len(variables)] if variables else cls, Raw(raw))
-        reason = None if back == instance else _difference(instance, back, "$", exact=not variables)
+        back = typed_reads.read(cls[(Any,) * len(type_variables)] if type_variables else cls, Raw(raw))
+        # An unequal result need not be a fault. `_difference` accepts harmless changes, such as a list for a tuple.
+        reason = None if back == instance else _difference(instance, back, "$", exact=not type_variables)
     except Exception as error:  # noqa: BLE001 - the class's own code may raise anything, and `data_as` would too
         reason = str(error) if isinstance(error, typed_reads.MISFITS) else repr(error)
     return reason and f"`data_as({cls.__name__})` cannot read this value back: {reason}"
@@ -50,14 +52,19 @@ def _is_typed(value: object) -> bool:
 
 def _difference(value: Any, back: Any, place: str, *, exact: bool) -> str | None:
     """Describe the first field that comes back changed. Without `exact`, only a change of class counts."""
+    # `value` is what is stored, `back` is what was read, and `place` is their path, such as `$.items[0]`. The first
+    # three branches split matching containers into `parts`: triples of a member, its counterpart, and a step of the
+    # path. The last two judge a value as a whole.
     if _is_typed(value) and type(back) is type(value):
         if is_record(value):
             value = members_of(value)
             back = members_of(back)
-        else:  # a model's serializers and excluded fields change values on purpose
+        else:
+            # A pydantic model's serializers and excluded fields change values on purpose.
             value = vars(value)
             back = vars(back)
             exact = False
+        # The members of an `array_like` Struct come as a list.
         if isinstance(value, list):
             return _difference(value, back, place, exact=exact)
         parts = [(member, back.get(name), f".{name}") for name, member in value.items()]
@@ -65,6 +72,8 @@ def _difference(value: Any, back: Any, place: str, *, exact: bool) -> str | None
         parts = [(member, back[key], "[...]") for key, member in value.items()]
     elif isinstance(value, _ARRAYS) and isinstance(back, _ARRAYS) and len(value) == len(back):
         parts = [(item, back[at], f"[{at}]") for at, item in enumerate(value)]
+    # With `exact`, the values must be equal. Without it, the only fault is a dataclass, Struct or model that comes back
+    # as another one. If both values are typed here, their classes differ, or the first branch would have taken them.
     elif _is_same(value, back) if exact else not (_is_typed(value) and _is_typed(back)):
         return None
     else:
@@ -72,9 +81,9 @@ def _difference(value: Any, back: Any, place: str, *, exact: bool) -> str | None
         return f"`{type(value).__name__}` would be read as {other} - at `{place}`"
     # `Sum` and `Overwrite` are written for `aggregate`, so they need not come back unchanged.
     found = (
-        _difference(a, b, place + step, exact=exact)
-        for a, b, step in parts
-        if not isinstance(a, (Sum, Overwrite))
+        _difference(stored_part, read_part, place + step, exact=exact)
+        for stored_part, read_part, step in parts
+        if not isinstance(stored_part, (Sum, Overwrite))
     )
     return next(filter(None, found), None)
 

@@ -36,12 +36,13 @@ def decide_plain(
     position = state.position
     epoch_us = next_epoch_us(state, proposal.clock_us)
     rows: list[Row] = []
-    own: list[bool] = []
+    # Each row has a flag, which is true if the client has supplied the event's id.
+    own_id_flags: list[bool] = []
     heads: dict[str, Head] = {}
     ids: set[bytes | str] = set()  # ids added by this loop, which `view` does not have yet
     placed: list[Placed] = []
-    for place in range(start, len(commands)):
-        command = commands[place]
+    for command_index in range(start, len(commands)):
+        command = commands[command_index]
         if type(command) is not Append or command.store != store:
             break
         if command.condition is not None or len(command.writes) != 1:
@@ -51,6 +52,7 @@ def decide_plain(
         expected = write.expected_version
         head = heads.get(stream_id) or view.head(stream_id) or _NEW
         version = head.version
+        # A deleted stream has no readable version, and counts as missing. New events still continue its versions.
         actual = version if head.visible_from <= version else NO_STREAM
         if head.tombstoned or expected not in (actual, ANY_VERSION) or not _all_new(view, write, ids):
             break
@@ -75,15 +77,18 @@ def decide_plain(
                     event.occurred_us,
                 )
             )
-            own.append(event.own_id)
+            own_id_flags.append(event.own_id)
             ids.add(event.event_id)
+        # The third field is `tombstoned`.
         heads[stream_id] = Head(version, head.visible_from, False, head.deletion)  # noqa: FBT003
         placed.append((stream_id, head.version + 1, version, position))
+        # As on the general path, the events of one append share a timestamp, and the next append gets a later one.
         epoch_us += 1
     if placed:
         state.position = position
+        # The loop has already moved past the last timestamp that it used.
         state.epoch_us = epoch_us - 1
-    return RowsAppended(rows, own, [*heads.items()], reading_us), placed
+    return RowsAppended(rows, own_id_flags, [*heads.items()], reading_us), placed
 
 
 def _all_new(view: View, write: Write, ids: set[bytes | str]) -> bool:

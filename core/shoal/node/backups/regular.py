@@ -57,13 +57,16 @@ _log: Final = logging.getLogger("shoal.node")
 
 
 class _State(msgspec.Struct, frozen=True):
-    """When the last backup was made, and the last one of another machine that has promised one `every_ms`."""
+    """What the node remembers about backups across restarts."""
 
+    # This is when the last backup of any kind was made.
     last_us: int | None = None
+    # These are the time of the last remote backup, and the interval that its keeper has promised, or 0 if none has.
     remote_us: int = 0
     every_ms: int = 0
+    # This says that the promise was also recorded in the store, which old feature levels do not allow. If such a
+    # promise is gone from the store, it has been withdrawn, perhaps through another member.
     is_recorded: bool = False
-    """Whether that promise holds only as long as the store's record has it."""
 
 
 def _is_overdue(silent_ms: int, every_ms: float) -> bool:
@@ -106,7 +109,8 @@ class RegularBackups(Job):
     async def start(self) -> None:
         self._state = self._saved = await self._file.load(if_lost="the last backup is unknown") or _State()
         self.source.note_start(self._state.last_us)
-        # Restarts must not keep postponing the finding. The saved time may be too early by `SAVE_MS`.
+        # `_remote_ms` starts at the present, so a node that restarts often would never report stopped remote backups.
+        # Find out how long they have certainly been missing. One may have come up to `SAVE_MS` after the saved time.
         silent_ms = self._clock.epoch_ms() - self._state.remote_us // 1_000 - SAVE_MS
         # Backdate the last sign of life, but leave the other machine `RETRY_MS` to find this node again.
         self._remote_ms -= max(0, min(silent_ms, MISSED_ROUNDS * self._state.every_ms - RETRY_MS))
@@ -148,6 +152,8 @@ class RegularBackups(Job):
     def made(self, every_ms: int | None = None, *, is_recorded: bool = False) -> None:
         """Note a backup. Another machine promises the next with `every_ms`, and withdraws the promise with 0."""
         now_us = self._now_us()
+        # `served` follows the backup file that a client has fetched. Once the file is sent, `ends_ms` is set, and the
+        # run is kept only to give the client time to check the file. A completed backup ends that wait.
         if self._runs.served and self._runs.served.ends_ms is not None:
             self._runs.served = None
         self._state = msgspec.structs.replace(self._state, last_us=now_us)
@@ -171,7 +177,8 @@ class RegularBackups(Job):
         findings = own_run.findings(f"to {path}", "backup-failed") if own_run else []
         findings += client_run.findings("for a client", "backup-stopped") if client_run else []
         now_ms = self._clock.monotonic_ms()
-        # A disk that was missing is back once it takes data. One that is too small would only fail again.
+        # A failure at the start of a backup, as with a missing disk, is hidden once the next attempt writes data. A
+        # failure midway, as with too small a disk, would probably recur, so it is shown until a round succeeds.
         if self._failure is not None and (self._failed_midway or not (own_run and own_run.share)):
             findings.append(self._failure)
         elif path is not None and _is_overdue(
@@ -180,14 +187,19 @@ class RegularBackups(Job):
         ):
             what = f"backups have stopped, because {path} does not respond"
             findings.append(Finding("backup-failed", "warning", what, "Check the disk or the share's server"))
-        # Rounds pause during a long backup, which therefore only has to begin in time.
-        due_ms = (
+        # A remote keeper makes no rounds while it fetches a long backup. As long as that backup advances, the keeper's
+        # silence therefore counts only up to the backup's start.
+        silent_until_ms = (
             client_run.began_ms
             if client_run and client_run.is_running() and not client_run.is_stalled()
             else now_ms
         )
         is_withdrawn = state.is_recorded and not self._promises.own(is_remote=True)
-        if state.every_ms and not is_withdrawn and _is_overdue(due_ms - self._remote_ms, state.every_ms):
+        if (
+            state.every_ms
+            and not is_withdrawn
+            and _is_overdue(silent_until_ms - self._remote_ms, state.every_ms)
+        ):
             what = f"the regular backups by another machine have stopped: the last was at {timestamp(state.remote_us)}"
             findings.append(Finding("backup-stopped", "warning", what, f"{_CHECK_REMOTE}. {_TO_END}"))
         if self._secrets and self._secrets.failure:
@@ -234,6 +246,8 @@ class RegularBackups(Job):
         every_ms = round(self._config.backup_every * 1_000) if self._config.backup_dir else 0
         # A missing leader and damage have their own findings, and `_watch` tries again.
         with suppress(ShoalError):
+            # `set` returns False if there is no store yet, or the feature level is too low. That calls for another
+            # attempt only if there is something to promise.
             return await self._promises.set(every_ms, is_remote=False) or not every_ms
         return False
 
@@ -248,6 +262,7 @@ class RegularBackups(Job):
         files = self._dependencies.files
         directory = BackupDirectory(path, partial(marked_device, path), self._advance, files)
         keeper = Keeper(directory, self.source, worker, now_us=self._now_us, warn=self._warn)
+        # A change of a secret ends the pause between rounds, so that a revocation soon reaches the backups.
         pause = self._secrets.pause if self._secrets else asyncio.sleep
         if self._secrets:
             keeper.add_secrets = partial(self._secrets.write, directory, worker, self._warn)
@@ -258,6 +273,7 @@ class RegularBackups(Job):
                 await keep_up(
                     keeper, every_s, stored=self._stored, ended=partial(self._ended, path), pause=pause
                 )
+            # Back up the latest changes at an orderly shutdown, but not if the node stops because it has failed.
             if self._closes_in_order() and await last_round(keeper):
                 await self._stored()
         finally:
@@ -273,6 +289,7 @@ class RegularBackups(Job):
         else:
             # `share` is how much of the backup was done, so it is 0 if the backup failed at its start.
             self._failed_midway |= bool(self._runs.own and self._runs.own.share)
+            # Unavailable usually passes by itself, so it is reported only after several failures in a row.
             if failures >= MISSED_ROUNDS or not isinstance(error, Unavailable):
                 self._fail(error, path)
         self._active_ms = self._clock.monotonic_ms()

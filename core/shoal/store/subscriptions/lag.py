@@ -6,6 +6,9 @@ an upper bound. All methods run on the event loop. A lock admits one search at a
 may be called while that search waits for a reader thread.
 """
 
+# SQLite has the events up to the position `memory.base`, and `memory.tail` has the later ones. An event is *hidden* if
+# it was deleted, but SQLite has not committed that yet. `hidden` maps each such stream to its first readable version.
+
 from __future__ import annotations
 
 import asyncio
@@ -97,9 +100,11 @@ class Lag:
         while self._blocks:
             first = self._blocks[0]
             if first.high > self.settled_through and first.matches:
-                left = first.low if first.positions is None else next(self._unsettled(first.positions), None)
-                if left is not None:
-                    self.settled_through = max(self.settled_through, left - 1)
+                unsettled_at = (
+                    first.low if first.positions is None else next(self._unsettled(first.positions), None)
+                )
+                if unsettled_at is not None:
+                    self.settled_through = max(self.settled_through, unsettled_at - 1)
                     return
             del self._blocks[0]
         self.settled_through = self._searched_through
@@ -188,8 +193,8 @@ class Lag:
             return
         parts = [new] if new.matches else []
         if new.high < old.high:
-            left = old.matches - new.matches
-            parts.append(_Block(new.high + 1, old.high, left, None, outdated=True))
+            remaining_matches = old.matches - new.matches
+            parts.append(_Block(new.high + 1, old.high, remaining_matches, None, outdated=True))
         self._blocks[index : index + 1] = parts
         if new.matches:
             self._drop_unneeded_positions(new)
@@ -209,6 +214,7 @@ class Lag:
             await asyncio.sleep(0)
         else:
             deletes = self._deletes
+            # The zeros stand in for the limits on rows and bytes, which `_step` sets.
             bounds = Bounds(low, min(high, memory.base), "forward", 0, 0)
             hidden = dict(memory.hidden())
             block = await context.reader.run(_search_stored, context.queries, self.selector, bounds, hidden)
@@ -243,6 +249,7 @@ def _search_stored(
     connection: Any, queries: Queries, selector: Selector, bounds: Bounds, hidden: dict[str, int]
 ) -> _Block:
     low = bounds.low
+    # Skip the positions that cannot match, so that they do not use up this search. One stream has its own index.
     start = (
         low
         if selector.stream_id is not None
@@ -253,6 +260,7 @@ def _search_stored(
     bounds = _step(selector, start, bounds.high)
     if selector.residual is None:
         found = queries.matching_positions(connection, selector, bounds, hidden)
+        # A query that has reached its limit has searched only up to its last match.
         high = found[-1] if len(found) == bounds.limit else bounds.high
     else:
         rows, high = matching_rows(connection, queries, selector, bounds)

@@ -171,8 +171,10 @@ def restore(
 
     paths, later = chosen_files(files, until)
     folder = paths[0].resolve().parent
+    # These are the encrypted tokens and secrets that lie beside the backups, or None without a key file.
     sealed_secrets = chosen_secrets(folder, (later or folder).resolve(), key_file)
-    # Otherwise take the last neighbouring folder whose history descends from the restored one.
+    # If `chosen_files` has found no later changes, a neighbouring folder may still have some. The second result of
+    # `relatives_of` lists the folders whose histories descend from the restored one, and the last of them is taken.
     later = later or next((each.path for each in reversed(relatives_of(folder)[1])), None)
     if later and _has_forked(later, folder):
         note(one_line(advise(ForkRestored(later))))
@@ -253,6 +255,7 @@ def chosen_files(files: tuple[Path, ...], until_us: int | None) -> tuple[list[Pa
         return [*files], None
     if len(files) > 1:
         raise click.UsageError("name either one directory or files")
+    # `asking` calls `find`, and lets the user pick a folder if `find` cannot choose between several.
     chosen = asking(find, files)
     made = timestamp(chosen.made_us)
     for warning in chosen.warnings:
@@ -265,10 +268,11 @@ def chosen_files(files: tuple[Path, ...], until_us: int | None) -> tuple[list[Pa
 
 
 def _has_forked(later: Path, restored: Path) -> bool:
-    """Return whether the folder `later` has forked from `restored`. Its origins then have 0 as the last log entry."""
+    """Return whether the folder `later` has forked from `restored`."""
     from shoal.storage.backups.selection import folders_in
 
     histories = [each.line.history for each in folders_in(restored)]
+    # `origins` maps each history from which a folder descends to the last log entry taken over, or to 0 after a fork.
     return any(each.origins.get(history) == 0 for each in folders_in(later) for history in histories)
 
 

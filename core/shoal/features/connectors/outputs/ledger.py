@@ -13,6 +13,10 @@ In each case, the earlier receipts get a limit beyond which they prove nothing. 
 events again, whereas trusting it too much would leave a gap. This module does no I/O.
 """
 
+# A receipt is a `Progress`: a round and a position, compared in that order. Throughout, `receipts` has a target's
+# receipts by their ids, and `reached` is the position that the output has reached. A *fence* says which fencing token
+# may write under a name. The target stores it as one more receipt, with the id `fence_id(...)` (see `fencing`).
+
 from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
@@ -24,8 +28,9 @@ from msgspec.structs import replace
 from shoal.features.connectors.outputs.fencing import Fence, fence_id, latest_token, next_token
 from shoal.model.receipts import MAX_ASKED, Progress
 
+# A new name keeps this many leading digits, its *stem*, unless this store was restored. The stem in a receipt's id
+# therefore shows whether the receipt's position belongs to the present history.
 _STEM: Final = 8
-"""The names that an output has within one history begin with this many equal digits."""
 
 
 class Entry(NamedTuple):
@@ -72,6 +77,7 @@ class Ledger(msgspec.Struct, frozen=True):
 
     def held(self, receipts: Mapping[str, Progress], reached: int) -> int | None:
         """Return the position through which a target with `receipts` needs nothing, or None if none of them applies."""
+        # Each receipt proves its position, but no more than its limit. Any one proof is enough, so the highest counts.
         proven = []
         for entry in self.entries:
             receipt = receipts.get(entry.receipt_id)
@@ -84,7 +90,8 @@ class Ledger(msgspec.Struct, frozen=True):
         ahead = {}
         for receipt_id, receipt in receipts.items():
             is_of_this_history = f".{self.sender[:_STEM]}" in receipt_id
-            # The rounds of a former history have ended, so the position that is reached now plays no part.
+            # If `held` trusts less than the receipt says, the target may have events that this store lost in a restore.
+            # The rounds of a former history all have limits, so `reached` plays no part, and 0 stands in for it.
             if not is_of_this_history and self.held({receipt_id: receipt}, 0) != receipt.position:
                 ahead[receipt_id] = receipt.position
         return replace(self, ahead=ahead)
@@ -115,14 +122,19 @@ class Ledger(msgspec.Struct, frozen=True):
 
     def with_fence(self, receipts: Mapping[str, Progress], reached: int, random_name: str) -> Ledger:
         """Give this run a fencing token. Take a new name too, unless `receipts` show that no copy has used this one."""
-        at_target = self._own_token_among(receipts)
-        if at_target is None:
+        token_at_target = self._own_token_among(receipts)
+        if token_at_target is None:
+            # The old name may be shared with a copy, so limit its receipts, and continue under one that no copy knows.
             sender = self.sender[:_STEM] + random_name[_STEM:]
             return replace(self.next_round(reached), sender=sender, runs={next_token((), random_name): None})
         if None in self.runs.values():
             # This run has a token already, and has only connected again.
             return self
-        return replace(self, runs={at_target: self.runs[at_target], next_token(self.runs, random_name): None})
+        # Remember the target's token beside the new one. If this run ends before it has stored its token there, the
+        # next run finds the old one, and must not take it for that of a copy.
+        return replace(
+            self, runs={token_at_target: self.runs[token_at_target], next_token(self.runs, random_name): None}
+        )
 
     def _own_token_among(self, receipts: Mapping[str, Progress]) -> int | None:
         """Return the target's fencing token, or None if a copy of this store may have written under this name."""
@@ -134,7 +146,8 @@ class Ledger(msgspec.Struct, frozen=True):
             return None
         if (last_sent := self.runs[fence.token]) is None:
             return fence.token
-        # If this disk was copied during that run, the original has continued to send with the same token.
+        # That run has ended. If this disk was copied while it lasted, the original has continued to send with the same
+        # token. That shows as a receipt beyond what the run can have sent from here.
         receipt = receipts.get(receipt_id)
         if receipt is None or receipt > Progress(self.round, last_sent):
             return None
