@@ -36,6 +36,8 @@ _OPTIONS: Final[Mapping[str, Capability]] = {
 
 
 class _Policies(msgspec.Struct):
+    # The node lists each policy in the plain form that earlier releases can read too. The archives and the intervals of
+    # roll-ups come separately, by the name of their policy.
     policies: list[RetentionPolicy]
     archives: dict[str, str] = {}
     roll_ups: dict[str, int] = {}
@@ -80,6 +82,7 @@ class RemoteRetention(Retention):
         roll_up_ms: int | None = None,
     ) -> RetentionPlan:
         named = pattern if name is None else name
+        # The client does not know the node's limits on sizes, so `UNLIMITED` leaves those checks to the node.
         policy = check_policy(
             with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive),
             UNLIMITED,
@@ -89,9 +92,11 @@ class RemoteRetention(Retention):
         check_roll_up(roll_up_ms)
         if roll_up_ms is not None:
             fields["roll_up_ms"] = roll_up_ms
-        # The plan of a repeat would leave out what the policy has removed since the first request.
+        # The response is a *plan* of what the policy removes. A repeated request would return a plan without what has
+        # been removed since the first, so `Effect.ONCE` allows a retry only if the request was certainly not applied.
         request = Request("PUT", _path(named), Effect.ONCE, body=wire.plain_body(fields))
         with explain_missing_options(fields):
+            # Planning can take long. `unhurried` gives one attempt the whole timeout, instead of a share for each node.
             return await self._plan(self._transport.unhurried(request))
 
     async def get(self, name: str) -> RetentionPlan:

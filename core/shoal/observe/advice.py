@@ -1,8 +1,14 @@
 """Decides what the owner should do to get damaged or missing data back. This module does no I/O.
 
 The way that loses least comes first. A command stands in backticks, and runs as it is, apart from words in capitals.
-Released commands recognise damage by the words "`shoal salvage".
 """
+
+# Advice about damage must keep the words "`shoal salvage", because the commands of earlier releases recognise damage by
+# finding them in a node's text.
+#
+# The advice depends on the node's `Setup`. Its `role` is `single`, `member` (another member has the events too),
+# `witness`, or `cache` (the log is in JetStream). Its `installation` is `plain`, `embedded` in a program, a `service`
+# of systemd, or a shoal `card`.
 
 from __future__ import annotations
 
@@ -196,6 +202,8 @@ def _after_salvage(to: str, node: Setup) -> list[str]:
 
 
 def _after_fork_of_backups(folders: Sequence[LeftFolder], stores: Sequence[str], node: Setup) -> list[str]:
+    # A fork has two *sides*, as after an old *image* of the disk was put back. Here one side is this node, and the
+    # other is in the `folders` of backups, which have log entries that the node lacks. The longest is taken as best.
     best = max(folders, key=lambda each: each.last_index)
     original = (
         "If this card was copied and this node is the original, keep its data: stop the copy, because both use the "
@@ -210,7 +218,8 @@ def _after_fork_of_backups(folders: Sequence[LeftFolder], stores: Sequence[str],
     if node.installation == "embedded":
         serve = f"shoald --data-dir {quote(node.data_dir)}"
         where[0] = f"The commands need a server, so stop your program first, and run `{serve}` meanwhile"
-    # Only another node has begun these histories, so nothing suggests that this one has lost anything.
+    # `is_own` says that this node once had a folder's history. Otherwise a copy of the node may have begun that
+    # history, and nothing suggests that this node has lost anything.
     if not any(each.is_own for each in folders):
         return [
             original,
@@ -233,6 +242,8 @@ def _after_fork_of_backups(folders: Sequence[LeftFolder], stores: Sequence[str],
 
 
 def _continue_from(folder: LeftFolder, stores: Sequence[str], node: Setup) -> list[str]:
+    # The node's events since the fork are exported, and imported again after the restore. `shared` has the position in
+    # each store up to which both sides are known to agree. `shared_by_clock` only estimates that from timestamps.
     files = {store: f"new-{store}.jsonl" for store in stores}
     exports = " and ".join(
         command(store, "export", file, "--after", str(folder.shared.get(store, 0)))

@@ -7,6 +7,13 @@ when a connection breaks or its buffer is full, which Raft tolerates.
 A peer is identified by its certificate. Its messages are read only while the `refusal` callback accepts it.
 """
 
+# A `Link` is one connection, and reports to the `link_` methods below. It is `ready` once the exchange of hellos has
+# succeeded. With `switched_protocol`, it has been handed over to HTTP or enrolment, which share the port. A link that
+# `probes` only finds out who is at an address, and ends after the hello.
+#
+# A `Dialler` keeps the two outgoing links to one node connected. The `Acceptor` takes incoming connections, and limits
+# their number until each is `proven` to come from a trusted node.
+
 from __future__ import annotations
 
 import asyncio
@@ -315,6 +322,7 @@ class PeerTransport:
             return refusal
         self._known[peer.hello.node_id] = peer
         dialler = self._diallers.get(peer.hello.node_id)
+        # The peer has just dialled this node and so is running. Dial back without waiting for the next attempt.
         if dialler is not None and not link.dialled:
             dialler.try_now()
         return None

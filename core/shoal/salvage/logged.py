@@ -55,7 +55,8 @@ def commands_of(directory: DamagedDirectory, store: DamagedStore) -> Iterator[tu
 
 
 def add_logged_names(evidence: Evidence, directory: DamagedDirectory, store: DamagedStore) -> None:
-    """Offer the names in the journal to the ids whose names are lost."""
+    """Record the journal's names of streams and types, as candidates for the ids whose names are lost."""
+    # The journal does not have the ids that the file gave to these names, and 0 stands for any id.
     for logged in logged_events(directory, store):
         evidence.claim("stream", 0, logged.stream_id, "journal")
         evidence.claim("type", 0, logged.event.event_type, "journal")
@@ -87,6 +88,8 @@ class Matcher:
 
     def match(self, directory: DamagedDirectory, store: DamagedStore) -> Reached | None:
         """Go through the journal, and return how far the file has come, or None if no append has left a trace."""
+        # The index of ids may be damaged too, so complete it from the rows that were still in use in the file, which
+        # are those with a source up to ORPHAN. The 0 says that an entry does not come from the index itself.
         self._evidence.execute(
             "INSERT OR IGNORE INTO by_id SELECT stream, position, event_id, 0 FROM candidate WHERE source <= ?",
             (FoundIn.ORPHAN,),
@@ -94,11 +97,13 @@ class Matcher:
         reached: Reached | None = None
         # These events have left no trace, and wait for the next one whose position is known.
         waiting: list[Logged] = []
-        stated = int((store.meta or {}).get("position", 0))
+        # This is the last position according to the file's meta table, or 0 if that table is lost.
+        stated_position = int((store.meta or {}).get("position", 0))
         for logged in logged_events(directory, store):
             position = self._position_of(logged)
-            if position is not None and logged.entry > store.applied_index and position <= stated:
-                continue  # a retry
+            # The file had this id before it had applied this entry, so the entry is a retry that stored nothing.
+            if position is not None and logged.entry > store.applied_index and position <= stated_position:
+                continue
             if position is not None and position > (reached.position if reached else 0):
                 self._fill(waiting, reached, position)
                 self._add(logged, position)
@@ -106,8 +111,9 @@ class Matcher:
                 waiting = []
             elif position is None and len(waiting) < _WAITING:
                 waiting.append(logged)
+        # No later event follows these, so the end of the file takes the place of their neighbour.
         applied = [each for each in waiting if each.entry <= store.applied_index]
-        self._fill(applied, reached, stated + 1)
+        self._fill(applied, reached, stated_position + 1)
         if reached is None:
             return None
         # An entry is applied as a whole, so its remaining events count too.
@@ -132,6 +138,8 @@ class Matcher:
 
     def _fill(self, waiting: list[Logged], reached: Reached | None, end: int) -> None:
         """Give the positions before `end` to the events that left no trace, unless some of those were refused."""
+        # If the events fill the gap exactly, all were stored. Before the first match, the gap's beginning is unknown,
+        # so they are added on trial, and the hash chains reject any wrong copy.
         if reached is None or reached.position + len(waiting) + 1 == end:
             for position, logged in enumerate(waiting, end - len(waiting)):
                 self._add(logged, position)
@@ -163,6 +171,7 @@ class Matcher:
         leading = (position, stream, version, event.event_type, event.event_id, event.own_id)
         content = (event.data, event.content_type, event.metadata, event.metadata_type, tags)
         times = (self._epoch_us, logged.reading_us)
+        # None stands for the event's hash, which the journal does not have.
         evidence.add("event", FoundIn.JOURNAL, (*leading, *times, *content, None, event.occurred_us))
 
     def _version_of(self, stream: int, position: int) -> int:

@@ -116,6 +116,7 @@ def load_authority(directory: Path) -> Authorities:
     try:
         ca_pem = (directory / CA_FILE).read_bytes()
         key = (directory / CA_KEY_FILE).read_bytes()
+        # This raises an error if the authorities belong to different clusters.
         cluster_of(ca_pem)
         signing = Authority(root_of_key(ca_pem, key), key)
         https_key = directory / HTTPS_CA_KEY_FILE
@@ -158,6 +159,8 @@ def issue_node(
                 "authority with `shoal ca rotate begin`",
             )
     elif not earlier_releases_can_read(ca_pem):
+        # Earlier releases refuse to start with an HTTPS authority that names no cluster, such as the one that they made
+        # for cards. This node may run such a release, and gets no certificate for browsers, so leave that one out.
         ca_pem = b"".join(roots(ca_pem))
     issue(authorities.signing, node_id, directory, ca_pem=ca_pem, renew=renew, hosts=hosts, https=https)
     _renew_card(authorities, node_id, directory)
@@ -211,6 +214,7 @@ def rotate(directory: Path, step: Step) -> Authorities:
             move_durably(directory / NEXT_HTTPS_CA_KEY_FILE, directory / HTTPS_CA_KEY_FILE)
         move_durably(directory / NEXT_CA_KEY_FILE, directory / CA_KEY_FILE)
     else:
+        # Keep the HTTPS authority that signs now. If its key is missing, keep the first, which is the new one.
         kept = for_https[:1] if found.https is None else (found.https.certificate,)
         _trust(directory, (found.signing.certificate,), kept)
     return load_authority(directory)

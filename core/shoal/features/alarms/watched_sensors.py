@@ -137,6 +137,7 @@ class WatchedSensors:
         self._matches = compile_wildcard(condition.stream or "*")
         self._members = sources.members
         self._path = field_path(condition.field, "field")
+        # A field's path can have several interpretations. These are their names among a stream's latest values.
         self._names = names_of(condition)
         self._sources = sources
         # `_index.layers(name)` gives what was announced about a stream, and then what its owner has overridden. The
@@ -149,6 +150,8 @@ class WatchedSensors:
         self._wordings: dict[tuple[object, ...], Wording] = {}
         self._announced = set(state.announced)
         """The streams that have had a description. One that loses its description counts as removed."""
+        # `state` is what the previous run of the alarm has saved. A stream that the alarm names is watched even without
+        # the field, so only for the other streams does an entry there prove that they have had it.
         known = (*state.announced, *state.firing)
         self._sensors = {name: _Sensor(has_field=name != condition.stream) for name in known}
         for name, at_us in state.silent.items():
@@ -545,7 +548,8 @@ class WatchedSensors:
         if (left_ms := (max([field.silent_at_us, *ends_us]) - now_us) // 1_000) > 0:
             sensor.awaited_ms = None
         elif sensor.silent_us is None:  # only a new loss is put off
-            # `unusable_since_us` is set if only unusable values have followed, and `regular` means a steady pace.
+            # `limit_us` is the pause that has run out. A field without a steady pace (`regular`) may pause for long,
+            # but gets only `SHORTEST_US`, a minute, once it sends only unusable values (`unusable_since_us`).
             limit_us = SHORTEST_US if field.unusable_since_us and not field.regular else field.silent_after_us
             limit_ms = limit_us // 1_000
             # `left_ms` is not positive here, so the silence has lasted `limit_ms - left_ms`.
@@ -571,14 +575,19 @@ class WatchedSensors:
 
     async def _input_grace_ms(self, name: str, sensor: _Sensor, limit_ms: int, *, had_grace: bool) -> int:
         """Return how much longer an interrupted input must be connected before its overdue sensor counts as lost."""
+        # The wait is measured in uptime, which stands still while the input is disconnected. `total_ms` is the uptime
+        # now, and `interrupted_ms` that at the last interruption, or None if there was none. For example, after an
+        # interruption at 50 minutes, a sensor with a limit of 10 minutes is awaited until an uptime of 60 minutes.
         if (uptime := await uptime_behind(self._store, self._members, name)) is None:
             return 0
-        # Further interruptions only pause the wait. It begins again if the input was replaced.
+        # Further interruptions do not restart the wait, or an unstable input could hide a loss forever. An uptime that
+        # has gone back belongs to a new input, and only that begins a new wait.
         if sensor.awaited_ms is None or sensor.awaited_ms > (uptime.interrupted_ms or 0):
             sensor.awaited_ms = uptime.interrupted_ms
         if sensor.awaited_ms is None:
             return 0
-        # After the grace for the node's outage, only the input's delay in connecting remains to be made up for.
+        # `first_ms` is the wait after the input's first connection. If the sensor has already had a grace period for
+        # the node's outage, it is owed only the time for which this alarm has run without the input being connected.
         delay_ms = max(1, self._clock.monotonic_ms() - self._began_ms - uptime.total_ms)
         first_ms = min(limit_ms, delay_ms if had_grace else FIRST_CONNECTION_MS)
         # An `awaited_ms` of 0 means that the input had never been connected before.
@@ -592,6 +601,7 @@ class WatchedSensors:
             sensor.due_ms = sensor.read_ms
             return None
         self._announced.discard(name)
+        # The last sensor is kept, so that the owner learns that the alarm has nothing left to watch.
         if name != self._condition.stream and len(self._sensors) > 1:
             del self._sensors[name]
             return None

@@ -9,6 +9,13 @@ the changes to replicate. `Delivery` decides which transition happens, and each 
 # - `pending_failure` is the reason for a failure that counts only if the event is delivered again.
 # - `replay` says that the event is stored as parked, and is being delivered again.
 # - `taken` says that this leader has leased it, and `queued` that it waits among the redeliveries.
+#
+# `ready_queues` decides which event a consumer gets next. Its `lease` dequeues an event and, if a stream's events must
+# stay with one consumer, reserves that stream until `free` is called. `drop` dequeues an event without a lease, and
+# `remove` forgets one that leaves the window.
+#
+# In an ordered subscription, no event may pass a parked event of its stream. `self.parked` therefore counts each
+# stream's parked events, and how many of them are being replayed. That replay *stops* if one is parked again.
 
 from __future__ import annotations
 
@@ -152,6 +159,7 @@ class Transitions:
             if extended_ms > self.now_ms:
                 self._window.set_deadline(item, LEASED, extended_ms)
                 return
+            # One more failure would park the event, although its consumer may only be slow and may yet acknowledge it.
             if item.failures >= self._options.max_retries and self._consumers.is_latest_call(grant):
                 self._window.set_deadline(item, LEASED, self.now_ms + timeout_ms)
                 ended.clear()
@@ -252,9 +260,9 @@ class Transitions:
         are stored as parked and marked for redelivery. They keep their leases and retry delays.
         """
         for item in list(self._window.through(through)):
-            # A ready event whose deliveries have all been counted as failures leaves the window, and is loaded again
-            # later. The exception is a redelivery that this leader has never leased. Such an event, like any other
-            # unsettled one, stays in the window and becomes a replay in place.
+            # A ready event whose deliveries have all been counted as failures has no lease or delay to keep, so it
+            # leaves the window, and is loaded again later. Any other unsettled event becomes a replay in place. That
+            # includes one that is `queued` but was never `taken`, as after it was passed over for a busy stream.
             if item.state == READY and item.attempt == item.failures and (item.taken or not item.queued):
                 self.park(item, OVERTAKEN, joins=True)
             elif item.state != SETTLING:

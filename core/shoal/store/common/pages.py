@@ -29,8 +29,10 @@ async def follow(
     `read(cursor, count)` returns a page, which may be short, and the next cursor, which is None at the end. Issues a
     TruncatedReadWarning if `count` is a DefaultCount and more items exist.
     """
+    # A `DefaultCount` is an int whose type marks it as a default, so the caller may not know that there is a limit.
     is_default = isinstance(count, DefaultCount)
     count = without_mark(count)
+    # All pages must come from one history, because a cursor may mean other events after a remote store is restored.
     with one_history():
         found, cursor = await read(start, PAGE_OF_ALL if count is None else count)
         while cursor is not None and (count is None or len(found) < count):

@@ -91,6 +91,7 @@ async def _run_checks(config: str | None, target: Target) -> list[Check]:
         responses = await client.query_members(of_any_cluster=True)
         # The responses of the given URLs come first, followed by those of the members that they have named.
         for given in responses[: len(client.urls)]:
+            # A node that has just timed out is not asked again, which would only repeat the wait.
             is_silent = timeouts.is_late(given.error)
             rows += (
                 [_unreached(given.url, given.error)] if is_silent else await _check_node(client, given.url)
@@ -207,6 +208,7 @@ async def _check_node(client: ClusterClient, url: str) -> list[Check]:
     except ShoalError as error:
         return [*rows, Check("token", "FAILS", str(error), advice(error) or "see the log of that node")]
     try:
+        # A response without the field "disk" does not come from a node.
         health = decode_response(reply.body, "disk", url)
     except ShoalError as error:
         return [Check(f"address {url}", "FAILS", str(error), "check the host and the port")]
@@ -247,11 +249,13 @@ def _rows(step: str, findings: Iterable[Finding]) -> list[Check]:
 
 
 def _row(step: str, finding: Finding) -> Check:
+    # The finding "clock" is about the timestamps that new events get. The step "time" compares the clocks themselves.
     step = "events" if finding.kind == "clock" else step
     what = one_line(finding.what)
     remedy = one_line(finding.remedy)
     if severity(finding) == "error":
         return Check(step, "FAILS", what, remedy)
+    # A mere note is "ok", unless it is of a kind that the node's health lists under `problems`.
     return Check(
         step, "ok" if finding.level == "info" and finding.kind not in IN_PROBLEMS else "warning", what, remedy
     )
@@ -401,6 +405,7 @@ def _quorum(responses: Sequence[NodeResponse]) -> Iterator[Check]:
     """Yield the warnings and errors that `shoal cluster status` would report, as rows of the doctor's report."""
     if all(each.view is None for each in responses):
         return
+    # The only note that is kept says that a member could not be checked, so that the report does not seem complete.
     findings = [each for each in diagnose(responses) if each.level != "info" or each.kind == NOT_CHECKED]
     yield from (_row("quorum", each) for each in findings)
     if not findings:

@@ -42,6 +42,7 @@ MAX_WILDCARDS: Final = 200
 
 _REASONS: Final = 3
 _MEASUREMENT_BYTES: Final = 16 << 10
+# `FILTERS` are the topic filters to which discovery always subscribes.
 _ALWAYS_HEARD: Final = pattern_of(FILTERS)
 
 
@@ -82,7 +83,7 @@ class Catalogue:
 
     Tasmota's and Shelly's measurements are their own sources. In a description, `stream` is the topic that it is about.
     One whose `topic` is None only names a device. When a limit is reached, new descriptions are refused and old ones
-    stay. `saved` is what `sources` gave earlier, with anything in `stream`.
+    stay. `saved` has the stored descriptions of an earlier run, by source.
     """
 
     def __init__(self, saved: Mapping[str, Sequence[StreamDescription]] | None = None) -> None:
@@ -92,6 +93,7 @@ class Catalogue:
         self._changed: set[str] = set()
         self._filters_changed = False
         for source, descriptions in (saved or {}).items():
+            # In the store, `stream` is the id of a stream. Here it must be the topic again.
             restored = [
                 replace(each, stream=each.topic or source, is_pattern="+" in (each.topic or ""))
                 for each in descriptions
@@ -164,6 +166,7 @@ class Catalogue:
                 parsed = home_assistant.parse(source, payload)
             else:
                 parsed = (tasmota if TASMOTA_TOPIC.fullmatch(source) else zigbee2mqtt).parse(source, payload)
+        # Home Assistant's notice that an entity moves to another topic gives None, and leaves the description as it is.
         if parsed is None:
             return []
         self._replace(source, sorted(parsed.descriptions, key=lambda each: each.stream))
@@ -188,6 +191,7 @@ class Catalogue:
         )
 
     def _measurements(self, topic: str, payload: bytes) -> StreamDescription | None:
+        # A large payload is not parsed, but its topic alone may still show that it is a measurement.
         if len(payload) > _MEASUREMENT_BYTES:
             payload = b""
         is_named = topic in self._named
@@ -235,5 +239,6 @@ def _system(source: str) -> str:
     """Return the group of sources with which this one shares its limits."""
     if description_limit(source) is None:
         return "measurements"
+    # The "other lists" are Zigbee2MQTT's lists of devices below any base topic but the default one.
     first = source.partition("/")[0]
     return first if first in ("homeassistant", "tasmota", "zigbee2mqtt") else "other lists"
