@@ -1,5 +1,9 @@
 """Runs the `Bootstrap` state machine on an empty node: sends its messages, and saves its promise to join."""
 
+# One of the empty nodes proposes a list of members. Each node *promises* to join only that list, and the cluster begins
+# when all have promised. A promise is saved before it is sent, because a node that forgot it in a power cut could
+# promise again, and so become part of two clusters.
+
 from __future__ import annotations
 
 from collections.abc import Callable

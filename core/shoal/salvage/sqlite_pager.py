@@ -30,6 +30,7 @@ class Pager:
         self._file = file
         self._log = log
         self._wal = wal
+        # This caches the number and the content of the pointer-map page that was read last.
         self._map: tuple[int, bytes] = (0, b"")
         self.pages_read = 0
         self.read_errors = 0
@@ -43,8 +44,10 @@ class Pager:
         # first page at 32, the number of free pages at 36, and the user version at 60.
         stated = int.from_bytes(self._header[16:18])
         stated = 65536 if stated == 1 else stated
-        usable = self.has_header and stated in PAGE_SIZES and not wal.offsets
-        self.page_bytes = stated if usable else wal.page_bytes
+        # A log with pages has a verified page size, so that one wins. Without a log, `wal.page_bytes` is the default
+        # size, which then stands in for a damaged header.
+        trusts_header = self.has_header and stated in PAGE_SIZES and not wal.offsets
+        self.page_bytes = stated if trusts_header else wal.page_bytes
         self.page_count = min(max([-(-file.size // self.page_bytes), *wal.offsets]), _MOST_PAGES)
         """The number of the last page that exists."""
         self.stated_pages = wal.page_count or self._field(28)
@@ -62,6 +65,7 @@ class Pager:
         source, at = (self._file, (number - 1) * self.page_bytes) if offset is None else (self._log, offset)
         data, errors = read_around_errors(source, at, self.page_bytes)
         self.read_errors += len(errors)
+        # A page of nothing but zeros is real only if it was read without an error.
         return (
             data.ljust(self.page_bytes, b"\0") if data.count(0) < len(data) or (data and not errors) else None
         )

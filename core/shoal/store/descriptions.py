@@ -3,6 +3,9 @@
 Both are divided among several documents by stream id, so that one change rewrites only a small part.
 """
 
+# A *description* has a stream's title and the labels and units of its fields, as a device announces them to an input.
+# Its *source* is the topic of that announcement. Each of the documents is a *shard*.
+
 from __future__ import annotations
 
 import asyncio
@@ -112,6 +115,7 @@ class LocalDescriptions:
             require_level(self._context.leadership.feature_level, DESCRIPTIONS, "describing a stream")
             return await change()
 
+        # `update` runs the change again if another writer has saved one of its documents meanwhile.
         async with self._lock:
             return await self._documents.update(if_allowed)
 
@@ -127,6 +131,8 @@ class LocalDescriptions:
             source: [each for each in descriptions if each.stream not in deleted]
             for source, descriptions in sources.items()
         }
+        # `continues` names the stream with a sensor's earlier readings. The stored format has it only from this level
+        # on.
         if self._context.leadership.feature_level < MENDING:
             kept = {
                 source: [msgspec.structs.replace(each, continues=None) for each in descriptions]

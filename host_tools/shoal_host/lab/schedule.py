@@ -48,7 +48,8 @@ class Fault(msgspec.Struct, frozen=True):
 
     A replacement always hits the oldest node, which on Raft is first made the leader if `target` is None. If
     `removed_first` is set, that node is removed while it runs. Otherwise it is killed, and stays a member until its
-    `successor` is added. A rollback spares the leader, and hits the next node instead.
+    `successor` is added. A rollback puts an earlier image of a node's data back. It spares the leader, and hits the
+    next node instead.
     """
 
     kind: Kind
@@ -112,7 +113,7 @@ def make_schedule(
     """
     rng = random.Random(seed)  # noqa: S311 - the same seed must give the same run
     # This is each kind's share of the run. Limiting the episodes to it lets every kind occur at least once.
-    shortest = (seconds - _WARM_UP_S) / len(kinds)
+    share_s = (seconds - _WARM_UP_S) / len(kinds)
     # A replacement, a rollback and a restart take as long as they need, so they set no lower limit.
     needed_s = 3.0 * max(1, len(set(kinds) - {*_ALONE, "restart"})) + _WARM_UP_S
     if seconds < needed_s:
@@ -125,13 +126,15 @@ def make_schedule(
     while True:
         if not bag:
             bag = rng.sample(list(kinds), len(kinds))
-        hold_s = min(rng.uniform(1.5, 5.0), shortest * 0.55)
-        end_s = begin_s + min(hold_s + rng.uniform(1.0, 3.5), shortest)
+        hold_s = min(rng.uniform(1.5, 5.0), share_s * 0.55)
+        end_s = begin_s + min(hold_s + rng.uniform(1.0, 3.5), share_s)
         if end_s > seconds + 0.001:
             return episodes
         kind = bag.pop()
         short = tuple(round(rng.uniform(0.7, 1.3), 2) for _ in range(_SHORT_PAUSES if kind == "pause" else 0))
-        if len(episodes) >= len(kinds):  # The first round has no time to spare, so it may run late instead.
+        # Each short pause takes twice its length, because the leader then runs for as long. In the first round, adding
+        # that time could push a kind off the schedule, so the episode runs late instead.
+        if len(episodes) >= len(kinds):
             end_s = min(end_s + 2 * sum(short), seconds)
         faults = (
             (_replacement(rng, nodes, jetstream=jetstream),)

@@ -35,7 +35,8 @@ def holding(file: BinaryIO) -> Iterator[None]:
         return
     import apsw
 
-    # SQLite has locks for every system, so the tests on Linux run the same code that Windows does.
+    # Windows has no flock, so an exclusive transaction of SQLite serves as the lock. Unlike Windows' own calls, this
+    # can be tested on Linux, by setting `IS_POSIX` to false.
     try:
         connection = apsw.Connection(file.name)
     except apsw.Error as error:

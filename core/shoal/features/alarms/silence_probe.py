@@ -12,6 +12,11 @@ subject:
 A stream that the alarm names without a pattern is never retired, and never shares an input's incident.
 """
 
+# The probe tells its `Evaluator` for each subject whether the condition *holds*, which here means that the subject is
+# silent. The evaluator turns these observations into *incidents*, which last from firing until clearing. Incidents are
+# saved, so a new probe *inherits* them after a restart or a change of leader. Points in time are monotonic if their
+# names end in `_ms`, and wall time if they end in `_us`.
+
 from __future__ import annotations
 
 from contextlib import suppress
@@ -60,7 +65,9 @@ class _Silence:
     """The uptime of its input from which the stream is awaited, while it shares that input's incident."""
 
     def lasted_ms(self, now_ms: int) -> int:
-        """Return the length of the silence. The event's age counts only after `SETTLE_MS`, as a backlog may follow."""
+        """Return the length of the silence."""
+        # An old event may be the first of a backlog that a sensor is uploading. Its age therefore counts only once no
+        # newer event has followed for `SETTLE_MS`.
         unchanged_ms = now_ms - self.seen_ms
         return unchanged_ms + (self.age_ms if unchanged_ms >= SETTLE_MS else 0)
 
@@ -77,7 +84,7 @@ class SilenceProbe(EventProbe[SilentCondition]):
         # A stream's incident has a version. Any other incident is about an input, or about the pattern itself.
         shared = {name for name, version in self._fired_at.items() if version is None} - {condition.stream}
         self._inputs: dict[str, str | None] = dict.fromkeys(shared)
-        """Maps each input with an incident to one of its overdue streams, or to None if the incident was restored."""
+        """Maps each input with an incident to one of its overdue streams, or to None if the incident is inherited."""
         # This is when the first poll had checked all streams.
         self._scanned_ms = 0
         self._index = DescriptionIndex((), {})
@@ -100,6 +107,8 @@ class SilenceProbe(EventProbe[SilentCondition]):
         return {} if self._unmatched_since_ms is None else {self._condition.stream: self._unmatched_since_ms}
 
     def backdate(self, first_check_ms: int) -> None:
+        # This is called once the wall clock is set, if the alarm began without it. The silences that the first check
+        # found could not be measured then, and are now extended back to their stored times.
         now_ms = self._now_ms()
         now_us = self._clock.wall().epoch_us
         for silence in self._silences.values():
@@ -171,7 +180,9 @@ class SilenceProbe(EventProbe[SilentCondition]):
             elif not self.evaluator.holds(stream_id):
                 is_overdue = self._is_overdue(silent_ms)
                 source = None if is_named_exactly else await self._input_to_blame(stream_id, silence)
-                if source and (is_overdue or source in self._inputs):  # an outage's grace ends no incident
+                # A stream that the node's outage excuses cannot begin an input's incident. It does keep an existing one
+                # open, which a restart would otherwise end although nothing has arrived.
+                if source and (is_overdue or source in self._inputs):
                     overdue_by_input.setdefault(source, []).append(stream_id)
                 elif is_overdue:
                     await self._report_silence(stream_id, silence.version)
@@ -196,7 +207,8 @@ class SilenceProbe(EventProbe[SilentCondition]):
         blamed = (each for each in uptime.route if each == uptime.disconnected or each in self._inputs)
         if (source := next(blamed, None)) is None:
             return None
-        # Further interruptions only pause the wait. It begins again if the input was replaced.
+        # The wait counts from the first interruption, so that an input which keeps reconnecting cannot hide a dead
+        # sensor. If the uptime has gone back, the input was replaced, and the wait begins again.
         if silence.awaited_ms is None or silence.awaited_ms > uptime.interrupted_ms:
             silence.awaited_ms = uptime.interrupted_ms
         return source if uptime.total_ms - silence.awaited_ms < self._for_ms else None
@@ -235,6 +247,7 @@ class SilenceProbe(EventProbe[SilentCondition]):
         now_ms = self._now_ms()
         in_use = (each for name, each in self._silences.items() if name not in self._retired)
         longest_ms = max((now_ms - each.seen_ms + each.age_ms for each in in_use), default=0)
+        # A change during the pause is noticed late, so the pause is also limited to a hundredth of `for_ms`.
         return max(0, min(self._for_ms - longest_ms, self._for_ms // 100, QUIET_PAUSE_MS))
 
     async def _check(self, stream_id: str, version: int) -> None:
@@ -264,7 +277,8 @@ class SilenceProbe(EventProbe[SilentCondition]):
             silence.timeline.follow_clock(newest_us, now.epoch_us)
             # `add` returns whether the event is the newest so far.
             if silence.timeline.add(Reading(newest_us, newest.position, holds=False)):
-                # The event has come during the last pause, even if the clock has jumped since.
+                # The silence began when the event was stored, and not when this poll noticed it. That delay is at most
+                # the last pause, so a longer one can only be a jump of the clock.
                 unnoticed_ms = min(self._quiet_pause_ms, max(0, now.epoch_us - newest.epoch_us) // 1_000)
                 silence.seen_ms = self._now_ms() - unnoticed_ms
                 silence.began_us = newest.epoch_us

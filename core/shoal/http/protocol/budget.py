@@ -10,6 +10,8 @@ first in line, and otherwise the order is that of arrival.
 While requests wait, a timer cuts off the clients that hold memory and transfer too slowly (`Share.paced_by_client`).
 """
 
+# A share is *incoming* while it only holds the raw body of a request. It will have to grow when that body is decoded.
+
 from __future__ import annotations
 
 import asyncio
@@ -75,7 +77,8 @@ class MemoryBudget:
         self.used = 0
         """The size of all shares but those in the reserve."""
         self._reserve_used = 0
-        # Bodies that have arrived keep their memory while another request runs alone, so they have a lower limit.
+        # Incoming shares together have a lower limit. If they all wait to grow, one may exceed the budget while the
+        # others keep their bodies in memory, and this limit keeps that excess small.
         self._incoming_capacity = limits.body_bytes
         self._holders: set[Share] = set()
         self._line: list[_Waiter] = []

@@ -113,7 +113,9 @@ class FreeSpace:
         reserve = self._reserve
         if not self._reserve_bytes:
             return self.full is None or reserve.free_bytes >= self._segment_bytes
-        # Once a removal has released the reserve, the journal has begun its segment, and only the reserve counts.
+        # If the journal had no room for a segment, the disk is full until one fits, even though the reserve exists. If
+        # the reserve is gone, it was released so that the journal could begin that segment and record a removal. Then
+        # it only remains to allocate the reserve again.
         if (
             self._journal_waits
             and reserve.held

@@ -118,7 +118,9 @@ class HttpSource:
     async def parts(self, since: str | None) -> AsyncGenerator[bytes, None]:
         """Yield a full backup or an increment."""
         params = self._params | ({"since": since} if since else {})
-        if (await self.changes(Cursor())).verdict != "gone":  # earlier releases refuse the parameter
+        # With `reports`, the node counts the backup only once `report` says that it is stored. Earlier releases refuse
+        # that parameter. They are recognised by an empty cursor, for which only they yield "gone".
+        if (await self.changes(Cursor())).verdict != "gone":
             params["reports"] = "true"
         async with aclosing(download(self._client, params)) as pieces:
             async for piece in pieces:
@@ -154,6 +156,7 @@ class _Rounds:
         try:
             await keep_up(self._keeper, (self._every_ms or 0) / 1_000, stored=self._stored, ended=self._ended)
         except asyncio.CancelledError:
+            # The command is being stopped. Try briefly to back up what has changed since the last round.
             if self._every_ms and self._has_worked and await last_round(self._keeper):
                 await self._ended(None, 0)
             raise
@@ -193,6 +196,7 @@ class _Rounds:
         self._has_moved = True
 
     def _hide_bar(self) -> None:
+        # A bar is stopped by leaving its context.
         with self._bar or nullcontext():
             self._bar = None
 

@@ -1,5 +1,9 @@
 """Reads one stream from archive directories, without a node."""
 
+# An archive's files lie in `STORE-HISTORY/STREAM/PART/`. The history id has 16 hexadecimal digits and changes in a
+# restore, so one store can have several folders. A *part* holds a million versions. A file's name gives its `first` and
+# `last` version, and its `writer`, the process that wrote it.
+
 from __future__ import annotations
 
 import re

@@ -33,6 +33,7 @@ _INT64: Final = 1 << 63
 # `surrogateescape` turns bytes that are not UTF-8 into these surrogates.
 _NOT_UTF_8: Final = r"\udc80-\udcff"
 _UNPRINTABLE: Final = rf"\x00-\x1f\x7f{_NOT_UTF_8}"
+# In a name, a backslash cannot escape another one. So a whole run of backslashes escapes the character after it.
 _ESCAPED: Final = rf"\\++[^{_UNPRINTABLE}]"
 
 
@@ -55,9 +56,11 @@ _BETWEEN_POINTS: Final = r"[ \r\n]*+" + repeated(r"#[^\n]*+[ \r\n]*+")
 _SERIES: Final = r"[^ \n]*+" + repeated(r"(?<=\\) [^ \n]*+")
 """The measurement with its tags, up to the first space that is not escaped. `parse_series` validates it."""
 
+# This skips blank lines and comments, and captures the series. The capture is empty at the end of the text.
 _start: Final = re.compile(rf"{_BETWEEN_POINTS}({_SERIES}) *+").match
 _field: Final = re.compile(rf"({_KEY})={_VALUE}(?:(,)|(?: ++(-?[0-9]{{1,99}}))? *+\r?(?:\n|\Z))").match
 """Matches one field, and then either a comma, or an optional timestamp and the end of the line."""
+# This matches the rest of an invalid line, up to the first line break outside a quoted value.
 _rest: Final = re.compile(repeated(rf'[^\n=]++|="{STRING_CONTENT}"{_VALUE_END}|=')).match
 _field_key: Final = re.compile(rf"({_KEY})=").match
 _field_value: Final = re.compile(_VALUE + _VALUE_END).match

@@ -1,5 +1,13 @@
 """Holds the received messages of an MQTT input, and decides when they are stored together."""
 
+# Messages are gathered into batches, because fewer writes spare the card. But a message is acknowledged only when it is
+# stored, and a broker sends only so many unacknowledged messages, its *window*. Once the window is full, waiting longer
+# would only fill the broker's queue, so the batch is stored at once.
+#
+# Suppose that the window is 5. The broker stops after 5 messages, and sends the next 5 as soon as those are
+# acknowledged. Such a prompt *refill* shows that it was holding messages back. After `_REFILLS` in a row, the most
+# messages that were ever in flight are taken as the window.
+
 from __future__ import annotations
 
 import asyncio
@@ -20,11 +28,7 @@ _REFILLS: Final = 3
 
 
 class Window:
-    """Estimates how many unacknowledged messages a broker sends, which no version of MQTT tells a client.
-
-    To wait with a full window would only fill the broker's queue. A window below the usual one shows in a refill: the
-    broker responds to acknowledgements with about as many new messages.
-    """
+    """Estimates how many unacknowledged messages a broker sends, which no version of MQTT tells a client."""
 
     def __init__(self) -> None:
         # `_most` is the highest `_in_flight` so far. `_acknowledged` is the size of the last acknowledged batch, and
