@@ -65,8 +65,9 @@ class HttpExchange:
         self._closed = False
         self._home: Home | None = None
         """The process and the event loop that own the connections. It is None until the first call."""
+        # These are the timeouts after which the client turns to another address. They follow the time that the latest
+        # connection took, so that a slow link does not look like a dead node.
         self.short = timeouts.SHORT
-        """The short limits that suit the link, judging by the latest connection."""
         # This makes a forked child call `inherited`.
         own(self)
 
@@ -340,6 +341,8 @@ async def _send_once(
     request: aiohttp.ClientRequest, handler: aiohttp.ClientHandlerType
 ) -> aiohttp.ClientResponse:
     """Disable aiohttp's automatic retry after a lost connection, which applies to all methods except POST."""
+    # A hidden retry would conceal that the first attempt may have been applied. aiohttp retries only after the two
+    # errors of the last clause, so they are replaced by their base class. A failure to connect keeps its type.
     import aiohttp
 
     try:
@@ -370,20 +373,24 @@ def _unreachable(url: str, error: Exception, outgoing: HttpRequest, sending: Sen
     if isinstance(error, aiohttp.ClientConnectorCertificateError):
         return _refused_certificate(url, error.certificate_error)
     cause: Exception = error.os_error if isinstance(error, aiohttp.ClientConnectorError) else error
-    number = (cause.errno or 0) if isinstance(cause, OSError) and not isinstance(cause, ssl.SSLError) else 0
+    # The `errno` of an SSLError is a code of OpenSSL, which `os.strerror` would misread.
+    error_number = (
+        (cause.errno or 0) if isinstance(cause, OSError) and not isinstance(cause, ssl.SSLError) else 0
+    )
     if isinstance(cause, ConnectionRefusedError):  # Windows gives it other numbers
-        number = errno.ECONNREFUSED
-    why = os.strerror(number) if number > 0 and IS_POSIX else str(cause)
-    other = ""
+        error_number = errno.ECONNREFUSED
+    why = os.strerror(error_number) if error_number > 0 and IS_POSIX else str(cause)
+    further_question = ""
     if isinstance(cause, aiohttp.ConnectionTimeoutError):
         why = "connecting timed out"
     elif isinstance(cause, ssl.SSLError):
-        other = ", and does it serve HTTPS"
+        further_question = ", and does it serve HTTPS"
     elif url.startswith("http:") and not isinstance(error, aiohttp.ClientConnectorError):
-        other = ", and is this its HTTP port, rather than an HTTPS port or the peer port"
-    unconnected = "refused" if number == errno.ECONNREFUSED else "failed"
+        # Something has accepted the connection, but has not responded in HTTP.
+        further_question = ", and is this its HTTP port, rather than an HTTPS port or the peer port"
+    unconnected = "refused" if error_number == errno.ECONNREFUSED else "failed"
     return Unreachable(
-        f"no response from {url} ({why or type(error).__name__}); is shoald running there{other}?",
+        f"no response from {url} ({why or type(error).__name__}); is shoald running there{further_question}?",
         outcome=_outcome(outgoing, sending),
         url=url,
         connection="lost" if sending.connected else unconnected,

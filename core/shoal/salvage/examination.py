@@ -14,10 +14,18 @@ event that was found, and `kept` has the events of the new store. A kept event w
 6. It records in `losses` what is lost or in doubt.
 """
 
-# `meta` is the file's meta table, or None if that cannot be trusted. It has the store's last `position`, and
-# `applied_index`, its last log entry. A stream's *head* is its row with its last and its first readable version. A
-# table or index is *whole* if no damage was noticed in it. `directory.covers(n)` says that the journal has every entry
-# after n.
+# These names and words recur below:
+# - `meta` is the file's meta table, or None if that cannot be trusted. It has the store's last `position`, and
+#   `applied_index`, its last log entry. `directory.catalog_index` is the catalogue's last entry, or 0 if it is unknown.
+# - `directory.covers(n)` says that the journal has every entry after n.
+# - A *tree* is a table or an index of the file. It is *whole* if it has no *gap*, a place where rows may be missing.
+#   The scratch tables `by_stream`, `by_id` and `by_type` have what is left of the indexes of events.
+# - Each copy of a row has a *source* (`FoundIn`), which ranks it. The best is TREE: the row's own place in the file.
+# - A stream's *head* is its row with its last and its first readable version.
+# - A *claim* says that some place, its *witness*, has a certain name for a stream. `Names` decides between claims.
+# - A kept event is *verified* if its hash proves it. For a lost event, the flag says that its position is known.
+# - The stream `$lost` (`LOST_STREAM`) gets the placeholders of lost events whose stream is unknown.
+# - `losses.new_history` is set if a position may now belong to another event than before.
 
 from __future__ import annotations
 
@@ -96,8 +104,10 @@ class Examination:
 
     def of_backups(self, chain: Sequence[Backup], level: int) -> None:
         """Take the store as it is in a backup. `chain` begins with the last increment."""
+        # The damaged file may still show deletes and cuts that came after the backup, and those must not be undone.
         with open_database(self._store.path, STORE_MIGRATIONS, opener=self._directory.opener) as file:
             self.evidence.read_removals(file)
+        # Private documents are stored as snapshots, whose first two columns are the name and the version.
         documents = {row[:2]: row for row in rows_with_secrets(self._directory, self._store)}
         self._add_backups(chain)
         for table, row in chain[0].rows(self._store.name, *COPIED):
@@ -116,7 +126,8 @@ class Examination:
         newest = chain[0]
         name = self._store.name
         if not newest.whole:
-            # Only a stream that still has its row in this backup is known not to be deleted.
+            # A damaged backup may lack any row, including the record of a delete, so give these trees a gap. Only a
+            # stream that still has its row in this backup is then known not to be deleted.
             for tree in (*EVENT_TREES, *COPIED, "stream", "deletion", "reclaim"):
                 self.evidence.gaps[tree].append(Gap(tree, 0, None, None, "the backup is damaged"))
             for table, row in newest.rows(name, "stream"):
@@ -140,10 +151,12 @@ class Examination:
                 f"{store.path} is missing or empty. If the store has a data_dir of its own, pass the node's "
                 "configuration. To get the store as it is in a backup, use `shoal restore`."
             )
+        # A snapshot has its stream's name, which may be lost elsewhere. It lacks the stream's id, so 0 stands for any.
         for _, (name, *_) in evidence.others("snapshot"):
             evidence.claim("stream", 0, name, "snapshot")
         add_logged_names(evidence, self._directory, store)
-        # The file is up to date through this entry, which may be later than the last that its meta table names.
+        # The file is up to date through this entry, which may be later than the last that its meta table names. If the
+        # entry is unknown, `MAX_VERSION` makes every backup count as older than the file.
         file_index = (
             max(store.applied_index if store.meta else 0, self._directory.catalog_index) or MAX_VERSION
         )
@@ -151,9 +164,14 @@ class Examination:
         replay_after = store.applied_index if store.meta else file_index
         # A backup from before an earlier salvage also gives only events, because that salvage may have moved the ends
         # of streams. The remaining backups of this history are `earlier` states of the file, and are used in full.
-        salvaged = max((each or {}).get(RECHAINED, 0) for each in (store.meta, self._directory.catalog))
-        earlier = [each for each in backups if each.same_history and salvaged <= each.index <= replay_after]
+        last_salvage_index = max(
+            (each or {}).get(RECHAINED, 0) for each in (store.meta, self._directory.catalog)
+        )
+        earlier = [
+            each for each in backups if each.same_history and last_salvage_index <= each.index <= replay_after
+        ]
         self._add_backups(earlier, [each for each in backups if each not in earlier])
+        # `reached` is the last of the journal's appends that has left a trace in the file, or None.
         reached = Matcher(evidence, self.names).match(self._directory, store)
         newest = next(iter(earlier), None)
         meta = store.meta
@@ -191,17 +209,17 @@ class Examination:
         if backups:
             add_backed_up(evidence, self.names, backups, store.name, store.meta, current=current)
         dropped = self.losses.report.dropped
-        seen = evidence.one(
+        has_traces = evidence.one(
             "SELECT 1 FROM roll_up UNION ALL SELECT 1 FROM roll_up_key UNION ALL SELECT 1 FROM rolled_up"
         )
-        if seen:
+        if has_traces:
             add_logged(evidence, self.names, self._directory, store, applied)
             tick = self._step(
                 f"checking the roll-ups of {store.name}", evidence.one("SELECT count(*) FROM roll_up")
             )
             chooser = RollUpChooser(evidence, has_last_entries=self._directory.covers(applied, applied))
             dropped += chooser.choose(tick)
-        in_use = seen or "roll_up_ms" in (store.meta or {})
+        in_use = has_traces or "roll_up_ms" in (store.meta or {})
         if in_use and not current and not any(map(evidence.is_whole, ROLL_UP_TREES)):
             dropped.append("All roll-ups of some streams may be lost, because their tables are damaged.")
 
@@ -211,6 +229,9 @@ class Examination:
         `first_left` returns the first version of a stream that the replay has left. Returns whether anything changed.
         """
         report = self.losses.report
+        # A placeholder's position may be a guess, and may really have held an event of an unknown stream. If the replay
+        # of a delete or a cut removes that placeholder, nothing would mark the loss, so `$lost` takes the position
+        # over. That is unnecessary if every position is accounted for by a known stream.
         if self.start.heads_known and not report.lost_positions:
             return False
         if not Gaps(self.evidence, self.state.position, lambda: None).vacate(self.names, first_left):
@@ -228,9 +249,11 @@ class Examination:
         # This maps each usable backup to the last position that is taken from it.
         through = dict.fromkeys(earlier, MAX_VERSION)
         for backup in others:
+            # A backup *shares* the file's events up to the last position at which both have the same one. A backup of
+            # the same history also shares all up to the file's stated end. Its later events may never have been there.
             stated = int(meta.get("position", 0)) if backup.same_history else 0
             if position := max(stated, shared_through(evidence, backup, self._key)):
-                # The backups that a shared increment continues are shared too.
+                # This proves that the backup belongs to this node (`related`), and so do the backups that it continues.
                 for each in chain_of(backup, others) or [backup]:
                     each.related = True
                     through[each] = max(position, through.get(each, 0))
@@ -276,6 +299,8 @@ class Examination:
                 f"The log went on after position {end}, but its end is not known."
             )
         end = gaps.end
+        # The last timestamp and the count of removed ids must never go back. The meta table may be outdated, so each is
+        # raised to the highest value that the rows show.
         last_us = one(
             "SELECT max(epoch_us) FROM kept CROSS JOIN candidate ON number = candidate WHERE verified"
         )
@@ -292,8 +317,12 @@ class Examination:
         self._describe(streams)
 
     def _use_earlier_folders(self, streams: Streams, *, placeholders: bool) -> None:
+        # This is step 5. `stores` has this store as each of those folders shows it. A stream is *withheld* if it may
+        # have been deleted, so its gaps are not filled. Those of earlier salvages are filled only with `placeholders`.
         stores = self._earlier.stores(self._key, has_gaps=has_gaps(self.evidence))
         fill_gaps(self.evidence, stores, set(streams.findings.withheld), placeholders=placeholders)
+        # An earlier salvage may have lost deletes that such a folder still shows, so they are repeated now. The result
+        # of `repeat_deletes` is the streams that it leaves alone, because the delete could cost later events.
         for store in (each for each in stores if each.folder.has_lost_entries):
             logged = {each.stream_id for each in logged_events(self._directory, self._store)}
             if names := repeat_deletes(self.evidence, store, logged):
@@ -314,6 +343,7 @@ class Examination:
             "x.position = i.position AND x.stream = i.stream) ORDER BY position DESC",
             stated,
         )
+        # A subscription's checkpoint and the record of a removed event also prove that the store reached a position.
         named_positions = [
             values[_SUBSCRIPTION_CHECKPOINT] for _, values in self.evidence.others("subscription")
         ]
@@ -345,21 +375,27 @@ class Examination:
             report.dropped.append(
                 "Retention policies and corrections of times may be lost: check and set them again."
             )
+        # The replay begins after the entry `after`. `exact` says that its first event will get its original position.
         whole = self.evidence.is_whole
         if reached is not None:
             after, exact = self._entry_at_end(reached)
-        elif whole("event"):  # so the journal's appends, which left no trace, are all still to come
+        elif whole("event"):
+            # The intact table of events has none of the journal's appends, so all of them are still to be applied.
             after = max(meta_index, directory.journal.first_index - 1)
             exact = True
         elif heads_known and whole("stream") and end and directory.catalog_index:
+            # Damage may hide the traces of the appends, but the intact heads account for every position. The
+            # catalogue's last entry is then the best estimate of the file's.
             after = directory.catalog_index
             exact = False
-        else:  # the replay then reports the entries that are not in the journal as lost
+        else:
+            # Nothing shows how far the file came. The replay reports the entries that the journal lacks as lost.
             after = meta_index
             exact = False
         self.start = Start(
             after=after,
             meta_after=meta_index,
+            # The file probably has the entries up to here already, so an append among them is reported as doubtful.
             probably=directory.catalog_index,
             heads_known=heads_known,
             exact=exact,

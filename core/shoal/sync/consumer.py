@@ -1,10 +1,16 @@
-"""A consumer of a subscription, with blocking calls.
+"""A consumer of a subscription, with blocking calls."""
 
-In `run`, the pool fetches events and extends leases on the loop's thread, but sends its `_drain` coroutine to the
-caller's thread, which runs it with one `send(None)`. So nothing in `_drain` may suspend: the handler is a plain
-function, and `_on_loop` blocks instead. The threads share the lane without a lock. Only the caller takes events from
-it, and it sets `current` before it removes one, so that `Lane.leases` misses none.
-"""
+# The real consumer is asynchronous, and lives on an event loop in another thread. `_loop.call` runs a coroutine there,
+# and blocks until it ends. Some shortcuts avoid that change of threads. They first check `_loop.is_usable`, so that a
+# call which the loop would refuse takes the normal way, and gets its error.
+#
+# `run` reuses the asynchronous `Pool`, which fetches events into a queue, the *lane*, and extends their leases. The
+# pool's coroutine `_drain` calls the handler for each event of the lane. The handler must run on the caller's thread,
+# so `_drain` is sent there as a `_Job`. That thread has no event loop for it, and runs it with a single `send(None)`.
+# Nothing in `_drain` may therefore suspend: the handler is a plain function, and `_on_loop` blocks instead.
+#
+# The two threads share the lane without a lock. Only the caller takes events from it, and it stores each in
+# `Lane.current` before removing it from the queue. So the loop always finds the event when it extends the leases.
 
 from __future__ import annotations
 
@@ -43,11 +49,13 @@ class _Caller:
 
     def __init__(self) -> None:
         self.jobs: Mailbox[_Job | None] = new_mailbox()
+        # Under gevent, the patched `get_ident` would identify the greenlet, and not the real thread.
         self._thread = unpatched("get_ident")()
         self._greenlet = (gevent := active_gevent()) and gevent.getcurrent()
 
     def frame(self) -> FrameType | None:
-        """Return its innermost frame."""
+        """Return the caller's innermost frame, so that the log can show where a handler is stuck."""
+        # A greenlet has a `gr_frame` only while it is suspended. Otherwise its thread has the frame.
         return getattr(self._greenlet, "gr_frame", None) or sys._current_frames().get(self._thread)  # noqa: SLF001 - documented
 
 
@@ -108,7 +116,9 @@ class Consumer(Iterator[Delivered]):
         return await anext(self._consumer)
 
     def ack(self, event: Delivered) -> None:
-        # Queue first and check afterwards, or another thread could begin a long pull that leaves this ack waiting.
+        # The loop need not be called if the ack may wait for its batch (`queue_ack`), and nobody waits for an event
+        # (`is_between_events`), because the next pull then sends the ack first. The order of the two matters. If the
+        # check came first, another thread could begin a long pull in between, and leave this ack waiting.
         if not (
             self._loop.is_usable and self._consumer.queue_ack(event) and self._consumer.is_between_events
         ):
@@ -147,6 +157,7 @@ class Consumer(Iterator[Delivered]):
                 try:
                     job.work().send(None)
                 except StopIteration:
+                    # This is how `send` reports that the coroutine has returned.
                     self._loop.submit(partial(resolve, job.done, None))
                 except Exception as error:  # noqa: BLE001 - `outcome` raises it, once the pool has ended
                     self._loop.submit(partial(fail, job.done, error))
@@ -154,6 +165,8 @@ class Consumer(Iterator[Delivered]):
                     raise inherited_error("this consumer")
             call.outcome()
 
+        # The pool runs on the loop with one worker, while this thread runs `work`. When the pool ends, None in the
+        # mailbox ends the loop in `work`, and `call.outcome` raises the pool's error, if it has one.
         pool = partial(_CallersPool, self._loop, caller)
         running = self._consumer.run_workers(cast("Any", handler), max_work_ms, 1, pool)
         call = LoopCall(running, ended=partial(caller.jobs.put, None))

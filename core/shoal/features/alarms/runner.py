@@ -75,7 +75,9 @@ class AlarmRunner(LeaderRunner[StoreAlarms]):
             try:
                 for alarms in loaded:
                     await alarms.save()
-            finally:  # each alarm repeats a save that has failed
+            finally:
+                # The outage counts as told even if a save fails. The alarms have the report in memory and retry the
+                # save themselves, so reporting it again would notify twice.
                 self._outages.mark_told(outage)
             _log.info("%s", report)
 
@@ -99,6 +101,8 @@ class AlarmRunner(LeaderRunner[StoreAlarms]):
                     notifications |= dict.fromkeys(
                         state.targets, notification_of(notice, store.name, name, state.rule)
                     )
+        # The *marker* is a file whose date says when this node last reported a failure. It limits a node that fails at
+        # every restart to one report an hour.
         return asyncio.create_task(
             report_failure(notifications, marker_of(incarnation, os.environ), now_us / 1e6)
         )

@@ -62,6 +62,7 @@ class Promises:
             base = await documents.load("backups", _decode)
             self.known = base.value
             if (revised := self._revised(every_ms, is_remote=is_remote)) != base.value:
+                # An `urgent` write is accepted even if the disk is full.
                 await documents.save(base, msgspec.json.encode(revised), urgent=True)
                 self.known = revised
 
@@ -76,7 +77,8 @@ class Promises:
         own = self.own(is_remote=is_remote)
         member = self._node.consensus.own
         before_ms = own.every_ms if own else 0
-        # Withdrawing a remote promise ends those of all members. Only the local promises of running members stay.
+        # This is `shoal backup --last`, with which the operator says that backups have ended on purpose. It may reach
+        # any member, so it ends all remote promises, and those of absent members, who cannot withdraw their own.
         if is_remote and not every_ms:
             return [each for each in self.known if self.is_present(each) and not each.is_remote]
         # A local promise follows every change of the interval, but a remote one changes only to a shorter interval.
@@ -84,8 +86,8 @@ class Promises:
         is_unchanged = (0 < before_ms <= every_ms) if is_remote else (before_ms == every_ms)
         if is_unchanged:
             return self.known
-        # The promises of absent members are dropped. Their remote ones stay if this change is about local backups,
-        # because a member's own disk is no substitute for another machine.
+        # The backups have been arranged anew, so those of absent members are no longer expected. Their remote promises
+        # stay if this change is about local backups, because a member's own disk is no substitute for another machine.
         kept = [each for each in self.known if self.is_present(each) or (each.is_remote and not is_remote)]
         new = Promise(member.node_id, member.incarnation, is_remote, every_ms)
         return [each for each in (*kept, new) if each != own and each.every_ms]

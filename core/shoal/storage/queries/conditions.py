@@ -54,6 +54,7 @@ def first_match(
     lost = next(placeholders(connection, selection, Bounds(low, high, "forward", 1, 0), hidden), None)
     if lost is not None:
         high = lost[POSITION] - 1
+    # A *branch* is the SQL for one scan of an index, such as that for one type. Together they find all matches.
     branches = all_branches(connection, selection)
     # The ranges grow, so that an early match in one branch spares the others a search of the whole store.
     start = low
@@ -82,6 +83,8 @@ def removed_match(
     """
     if not has_deletions(connection):
         return None
+    # Of removed events, the store remembers only the last position for each type and each tag. `last_match` asks for
+    # those that the query needs, as in ("tag", name), and gets the later of what SQLite and memory have.
     position = last_match(
         query, lambda kind, name: max(last_removed(connection, kind, name), removed.last_of(kind, name))
     )

@@ -1,5 +1,8 @@
 """Queries that find events by their ids, mostly to recognise an append that is repeated."""
 
+# `@reads` declares on which events a result depends, so that a damaged store refuses only the affected reads. With
+# `only_sound`, the query checks that itself: `sound_rows` raises DatabaseCorrupt at an event that damage has altered.
+
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
@@ -42,22 +45,25 @@ def stored_ids(
     stream = connection.execute("SELECT id, visible_from FROM stream WHERE name=?", (stream_id,)).fetchone()
     if stream is None:
         return {}
-    number, visible_from = stream
+    stream_row_id, visible_from = stream
     found: dict[bytes | str, StoredId] = {}
     for start in range(0, len(event_ids), IDS_AT_ONCE):
-        some = event_ids[start : start + IDS_AT_ONCE]
+        batch = event_ids[start : start + IDS_AT_ONCE]
         # Pad with NULL to a power of two, so that a few prepared statements cover every count.
-        size = 1 << (len(some) - 1).bit_length()
+        padded_size = 1 << (len(batch) - 1).bit_length()
         rows = sound_rows(
             connection,
             f"SELECT ?, {fields(connection)} FROM event e INDEXED BY event_by_id JOIN type t ON t.id = e.type "  # noqa: S608 - constants
-            f"WHERE e.stream=? AND e.event_id IN ({','.join('?' * size)})",
-            (stream_id, number, *some, *[None] * (size - len(some))),
+            f"WHERE e.stream=? AND e.event_id IN ({','.join('?' * padded_size)})",
+            (stream_id, stream_row_id, *batch, *[None] * (padded_size - len(batch))),
         )
         found.update((row[EVENT_ID], stored_id_of(row)) for row in rows)
     # `visible_from` is the first readable version, so it is 0 unless events were removed.
     for event_id in event_ids if visible_from else ():
-        if event_id not in found and (removed := removed_event(connection, number, event_id)) is not None:
+        if (
+            event_id not in found
+            and (removed := removed_event(connection, stream_row_id, event_id)) is not None
+        ):
             found[event_id] = removed
     return found
 
@@ -73,13 +79,15 @@ def streams_that_may_have(
     values = [value for name, ids in event_ids.items() for event_id in ids for value in (name, event_id)]
     found: set[str] = set()
     for start in range(0, len(values), 2 * IDS_AT_ONCE):
-        some = values[start : start + 2 * IDS_AT_ONCE]
-        size = 1 << (len(some) - 1).bit_length()
+        batch = values[start : start + 2 * IDS_AT_ONCE]
+        padded_size = 1 << (len(batch) - 1).bit_length()
+        # The values are pairs of a stream and an id, padded as in `stored_ids`. A stream with removed events
+        # (`visible_from > 0`) is never ruled out, because their ids may be kept outside the table `event`.
         rows = connection.execute(
-            f"SELECT DISTINCT s.name FROM (VALUES {','.join(['(?,?)'] * (size // 2))}) v "  # noqa: S608 - placeholders
+            f"SELECT DISTINCT s.name FROM (VALUES {','.join(['(?,?)'] * (padded_size // 2))}) v "  # noqa: S608 - placeholders
             "CROSS JOIN stream s ON s.name = v.column1 WHERE s.visible_from > 0 OR EXISTS "
             "(SELECT 1 FROM event e INDEXED BY event_by_id WHERE e.event_id = v.column2 AND e.stream = s.id)",
-            (*some, *[None] * (size - len(some))),
+            (*batch, *[None] * (padded_size - len(batch))),
         )
         found.update(name for (name,) in rows)
     return found
@@ -101,5 +109,6 @@ def events_of_id(
     if patterns:
         sql += f" AND {in_scope('?')}"
         arguments += (globs(patterns),)
+    # An id is unique only within its stream, so without a limit any number of events could be returned.
     found: list[Row] = [*connection.execute(f"{sql} LIMIT 100", arguments)]
     return found

@@ -6,6 +6,10 @@ idle or the leadership ends. Everything runs on the event loop. During any `awai
 created again, so a call that has checked access compares `created_us` afterwards.
 """
 
+# A `Dispatcher` leases the events of one subscription to its consumers. A `check` argument is the caller's access
+# control, and raises if the caller may not use the subscription. `refuse_output` raises for a subscription in which an
+# output connector keeps its progress, because clients must neither change nor consume it.
+
 from __future__ import annotations
 
 import asyncio
@@ -98,6 +102,7 @@ class LocalSubscriptions(Subscriptions):
         self._closed = False
         self._drop_at = IDLE_DISPATCHERS
         memory = context.memory
+        # `losses` records the events that were removed although a subscription still needed them.
         streams.losses.delivery_of = self.progress.delivery_of
         self._resumed = set(memory.subscriptions)
         """The subscriptions that a previous leader or process may have served, until they get a dispatcher here."""
@@ -148,6 +153,7 @@ class LocalSubscriptions(Subscriptions):
         **named: Any,
     ) -> Subscription:
         if any_selector:
+            # Try the ordinary way, but accept an existing subscription that differs only in its selector.
             creating = self.create(type, selector, name, options, start_from=start_from, **named)
             return await despite_selector(creating, self)
         if options is not None:
@@ -169,10 +175,12 @@ class LocalSubscriptions(Subscriptions):
         definition = make_definition(
             fields["type"], fields.get("selector"), fields.get("start_from"), context.limits
         )
+        # Feature level 1 rounds the numbers in a selector. A subscription that was stored so must still compare equal.
         definition = requests.as_stored(context, name, definition)
         given = {field: value for field, value in fields.items() if field not in Definition.__struct_fields__}
         options = make_options(given)
-        names = [*sorted(given), *(["start_from"] if fields.get("start_from") is not None else [])]
+        # An existing subscription is compared only in the settings that the caller has given, and not in the defaults.
+        given_names = [*sorted(given), *(["start_from"] if fields.get("start_from") is not None else [])]
         subscriptions = context.memory.subscriptions
         if name in subscriptions:
             requests.refuse_output(subscriptions[name])
@@ -183,7 +191,7 @@ class LocalSubscriptions(Subscriptions):
                 pointer="/name",
             )
         size = COMMAND_BYTES + len(definition.selector)
-        command = CreateSubscription(context.name, name, definition, options, names)
+        command = CreateSubscription(context.name, name, definition, options, given_names)
         result = await self._submit(command, size)
         made = result.state.subscription
         if result.created:
@@ -220,6 +228,7 @@ class LocalSubscriptions(Subscriptions):
         if wanted.selector == state.definition.selector:
             return (await self._submit(ChangeSubscription(*arguments))).state.subscription
         if check is not None:
+            # The new selector may reach other streams, so the caller needs access to those too.
             check(replace(state, definition=wanted).subscription)
         require_level(
             context.leadership.feature_level, SELECTORS_CHANGE, "a new selector", pointer="/selector"
@@ -229,6 +238,7 @@ class LocalSubscriptions(Subscriptions):
             # Acks that were collected for the old selector may be next in the log, and still move the checkpoint.
             await self._dispatchers[name].writer.finish_storing()
         changed = require_same(self._context, name, state.created_us)
+        # The checkpoint stays, so earlier events that only the new selector matches will not be delivered.
         await warn_of_passed_events(context, state.definition, changed)
         return changed.subscription
 
@@ -319,6 +329,7 @@ class LocalSubscriptions(Subscriptions):
         create = partial(self.create, type, selector, name, start_from=start_from)
         return PullingConsumer(
             self,
+            # This creates the subscription. If it exists with another `pool_size`, this consumer uses its own.
             partial(despite_pool_size, create, named),
             name,
             unique_consumer_name() if consumer is None else consumer,
@@ -458,12 +469,14 @@ class LocalSubscriptions(Subscriptions):
         self._waits.waiters.wake_all()
         if leading:
             self._resumed = set(self._context.memory.subscriptions)
+            # The outputs of a former leader may have sent events up to this position, but no later ones.
             self.outputs.inherited = self._context.memory.state.position
 
     async def _dispatcher(self, name: str, *, delivering: bool = True) -> Dispatcher:
         """The subscription's dispatcher, which is created if necessary. Raises NoLeader on a follower."""
         term = self._led_term()
         state = await await_state(self._context, name)
+        # A client may skip the parked events of an output, but must not take or acknowledge its other events.
         if delivering:
             requests.refuse_output(state)
         dispatcher = self._dispatchers.get(name)
@@ -471,6 +484,7 @@ class LocalSubscriptions(Subscriptions):
             return dispatcher
         if len(self._dispatchers) >= self._drop_at:
             self._drop_idle()
+        # In an ordered subscription, a parked event blocks the later events of its stream.
         blocked = await parked.blocked_streams(self._context, name) if state.options.ordered else {}
         state = require_same(self._context, name, state.created_us)
         if self._closed:
@@ -559,6 +573,7 @@ class LocalSubscriptions(Subscriptions):
         return Processed(processed=False, failure=failure and escape_controls(failure))
 
     async def stats(self, name: str) -> SubscriptionStats:
+        # The number says how many subscriptions share the limit on the work of counting their lag.
         return await self.progress.stats(name, 1)
 
     async def all_stats(self) -> builtins.list[SubscriptionStats]:

@@ -22,13 +22,7 @@ _HEADER_BYTES: Final = 1 << 17
 
 
 class Message(NamedTuple):
-    """A received message. `packet_id` is 0 at QoS 0. `payload` is incomplete if it is shorter than `size`.
-
-    The input sets the last five fields. `replayed` marks a retained message that was sent because of a
-    subscription, and `outdated` one that the session has got before, or has got a newer one for. If `shows_retain` is
-    true, new messages have the flag `retained` as their publisher set it. A message that may have to wait has
-    `arrived_us`. `discovered` says that discovery wants the message stored.
-    """
+    """A received message. `packet_id` is 0 at QoS 0. `payload` is incomplete if it is shorter than `size`."""
 
     topic: bytes
     payload: bytes
@@ -37,10 +31,16 @@ class Message(NamedTuple):
     dup: bool = False
     retained: bool = False
     subscription_ids: tuple[int, ...] = ()
+    # The remaining fields are not in the packet, but are set later by the input.
+    # A message is *replayed* if the broker had retained it, and sends it now because the input has subscribed.
     replayed: bool = False
+    # This says that the session has already received this message, or a newer one of its topic.
     outdated: bool = False
+    # This says that the broker passes on the publisher's flag `retained` in new messages too, which needs MQTT 5.
     shows_retain: bool = False
+    # An input that gathers messages before it stores them notes their arrival, so that the wait does not misdate them.
     arrived_us: int | None = None
+    # This says that the discovery of sensors wants the message stored.
     discovered: bool = False
 
 
@@ -64,6 +64,8 @@ class PacketReader:
         buffer += received
         self._discard -= at
         packets: list[Message | bytes] = []
+        # A packet begins at `at` with one byte, whose upper half is its type. The length of its body follows.
+        # `variable_integer` returns that number and the offset after it, or None if the number is still incomplete.
         while (header := variable_integer(buffer, at + 1)) is not None:
             length, start = header
             end = start + min(length, self._limit)
@@ -81,6 +83,8 @@ class PacketReader:
         return packets
 
     def _message(self, flags: int, body: bytes, length: int) -> Message:
+        # The body has the topic after its two-byte length, a packet id unless the QoS is 0, properties in MQTT 5, and
+        # the payload. `length` is its full size, even if `body` was cut. In `flags`, bit 3 is DUP, and bit 0 is RETAIN.
         at = 2 + int.from_bytes(body[:2])
         topic = body[2:at]
         packet_id = 0

@@ -1,5 +1,9 @@
 """Keeps the topics and filters that descriptions name, and finds a topic among them in nearly constant time."""
 
+# A *description* is a device's announcement of its sensors. It names the MQTT topics of their readings, to which the
+# input then subscribes. A filter such as `home/+/state` can match any number of topics that the user has never asked
+# for, so each such topic must be *admitted*, and a filter admits only `MAX_MATCHES`.
+
 from __future__ import annotations
 
 from collections import Counter
@@ -54,6 +58,8 @@ class NamedTopics:
 
     def covering(self, topic: str) -> list[str]:
         """Return the other filters that match all that `topic` matches."""
+        # Of each shape, only one filter can match: the topic with `+` at the shape's wildcard levels. Looking that one
+        # up saves testing every filter.
         levels = topic.split("/")
         candidates = (
             "/".join("+" if is_wild else level for is_wild, level in zip(shape, levels, strict=True))
@@ -67,6 +73,7 @@ class NamedTopics:
 
         Raises ValueError if the topic is too long, or if every such filter already has `MAX_MATCHES` topics.
         """
+        # Only a topic that is new, and that is wanted solely because of a wildcard, needs to be counted.
         if topic in self._uses or self.has_admitted(topic) or not (filters := self.covering(topic)):
             return
         check_topic(topic)
