@@ -54,6 +54,7 @@ class JournalOnly:
         self._rebuilding = rebuilding
         self.full = False
         """Whether this node is a witness whose journal is full, so that it refuses new entries."""
+        # The log calls `take` with committed entries, and asks `accepts` before it stores the leader's entries.
         consensus.take = self._take
         consensus.accepts = self._accepts
 
@@ -118,11 +119,14 @@ class JournalOnly:
         A witness needs space in its journal. Any other node needs space in its in-memory queue of committed entries.
         """
         if not self._consensus.is_witness:
+            # A message without entries, such as a heartbeat, needs no space.
             return not (entries and self._sequencer.committed_entries.is_full)
         self._retention.shorten()  # Drop any journal segments that the other members no longer need.
         size = sum(len(entry.data) for entry in entries)
-        last = self._journal.segment_count >= self._segments_max
-        full = last and (self.full or not self._journal.fits(size, len(entries)))
+        in_last_segment = self._journal.segment_count >= self._segments_max
+        # Once full, the witness stays so until a segment is dropped. Otherwise each heartbeat or small entry that still
+        # fits would clear the state.
+        full = in_last_segment and (self.full or not self._journal.fits(size, len(entries)))
         if full != self.full:
             self.full = full
             _log.log(

@@ -1,5 +1,12 @@
 """Records when a server was out of service, in a file of its own. The rules are in shoal.model.time.outages."""
 
+# The record has two uses. The owner is *told* of an outage by a report. And a sensor could deliver nothing during an
+# outage, so it gets more time, a *grace*, before it counts as silent.
+#
+# A crash cannot be recorded when it happens. So the node regularly saves the time as a *sign of life*, and the next
+# process counts the outage from the last one. A time's `quality` says what has set the clock, such as NTP. A board may
+# start with a wrong clock, and the outage then `awaits_clock`: its length is unknown until the clock is set.
+
 from __future__ import annotations
 
 from typing import Final
@@ -44,11 +51,13 @@ class OutageRecord:
         self._clock = clock
         self._file = StateFile(workplace, OUTAGES_FILE, _Saved)
         self._saved = _Saved(0, "unknown", "stop")
+        # These say whether the previous process has left a file, and whether this node knows a leader now.
         self._has_record = self._is_served = False
         self._at_start: Outage | None = None
         """The outage that the start of this process has ended."""
         self._began_ms: int | None = None
         """When this process first knew a leader, on the monotonic clock."""
+        # These are the monotonic times of the last save, and of the last loss of the leader.
         self._saved_ms = self._left_ms = 0
 
     async def start(self, last_event_us: int) -> None:
@@ -102,6 +111,7 @@ class OutageRecord:
         ]
 
     def may_be_untold(self) -> bool:
+        # An outage that seems too short for a report may still earn one when the clock is set.
         at_start = self._at_start
         return bool(self.untold() or (at_start and not at_start.told and at_start.awaits_clock))
 
@@ -118,6 +128,7 @@ class OutageRecord:
     def keep(self) -> None:
         """Save a sign of life if one is due."""
         is_due = self._clock.monotonic_ms() - self._saved_ms >= SAVE_MS
+        # Save early when the clock has been set, because the saved time may be wrong.
         if self._is_served and (is_due or self._clock.wall().quality != self._saved.quality):
             self._save("crash")
 

@@ -1,5 +1,7 @@
 """Checks rows against their digests, and repairs those in which a single bit has flipped. This module does no I/O."""
 
+# A row's digest (`hash_chain.row_digest`) is the first 16 bytes of the SHA-256 of its fields in msgpack.
+
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator, Sequence
@@ -11,7 +13,7 @@ import msgspec
 MENDED_BYTES: Final = 4096
 """The size of the largest row in which every bit is tried."""
 _SAME_BYTES: Final = 12
-"""Two unrelated hashes of 32 bytes agree in this many bytes less than once in 2**68 times."""
+"""Two unrelated hashes of up to 32 bytes agree in this many bytes less than once in 2**68 times."""
 
 
 def resembles(computed: bytes, stored: bytes | None) -> bool:
@@ -26,7 +28,9 @@ def mended(fields: Sequence[Any], digest: bytes) -> Sequence[Any] | None:
     try:
         encoded = msgspec.msgpack.encode(fields)
     except UnicodeEncodeError:
+        # Damage has left a text that is not valid Unicode, so there are no bytes to try.
         return None
+    # If the digest matches at least nearly, the fields are intact, and any damage is in the digest itself.
     if resembles(sha256(encoded).digest(), digest):
         return fields
     for each in flips(encoded) if len(encoded) <= MENDED_BYTES else ():

@@ -40,6 +40,7 @@ from shoal.system.ownership import give_to_owner, if_supported
 from shoal.types import LOST_MARK, MAX_VERSION, Event, Limits, timestamp
 
 EXPORT: Final = "unplaced-{}.jsonl"
+# The old store may have allowed larger events than the default does. MAX_VERSION only serves as a huge number.
 _LIMITS: Final = Limits(event_bytes=MAX_VERSION)
 
 
@@ -51,29 +52,33 @@ class Unplaced:
         self._names = examination.names
         self._new = new
         self._view = SqlView(new)
+        # This is called once for each event, to show progress.
         self._tick = tick
         self._deleted_before = lru_cache(maxsize=20_000)(self._proven_removal)
 
     def add_rows(self, backups: Sequence[Backup], key: tuple[str, int]) -> None:
         """Add the events of the backups, and then those of the file, whose names are less certain."""
+        # `key` identifies the store in a backup, by its name and the index of the log entry that created it.
         name_of = lru_cache(maxsize=20_000)(self._names.name_of)
         for backup in backups:
-            for row, stream, kind in backup.named_events(self._evidence, key):
-                self._add_row(EventRow(*row), stream, kind)
+            for row, stream, event_type in backup.named_events(self._evidence, key):
+                self._add_row(EventRow(*row), stream, event_type)
         for each in self._evidence.candidates("source != ?", FoundIn.BACKUP):
             self._add_row(each, name_of("stream", each.stream), name_of("type", each.type))
 
     def add_earlier(self, store: EarlierStore) -> None:
         """Add the events that an earlier salvage has lost. They are compared by id, as positions may have moved."""
-        for stream, kind, *columns in store.events():
+        for stream, event_type, *columns in store.events():
             row: EventRow[bytes] = EventRow(*columns)
             if self._view.stored_id(stream, row.event_id) is None:
-                self._add_row(row, stream, kind)
+                self._add_row(row, stream, event_type)
 
     def _add_row(self, row: EventRow[Any], stream: str | None, kind: str | None) -> None:
         self._tick()
+        # A placeholder has no content to rescue, and a deleted event must not come back.
         if row.metadata_type == LOST_MARK or (stream and row.version < self._deleted_before(stream)):
             return
+        # Skip an event that the new store has. Its id or its hash (`chain`) suffices, as the other may be damaged.
         sql = "SELECT 1 FROM event WHERE position = ? AND (event_id = ? OR chain = ?)"
         if self._new.connection.execute(sql, (row.position, row.event_id, row.chain)).get:
             return
@@ -85,12 +90,13 @@ class Unplaced:
         report = losses.report
         position = self._new.state.position
         lacking = {each.stream for each in report.lost}
+        # A collected event whose stream is unknown (NULL) matches any stream.
         sql = "SELECT 1 FROM unplaced WHERE digest = ? AND coalesce(stream = ?, 1)"
         for _, _, stream, event, epoch_us, reading_us in events:
             self._tick()
             if (
-                # The stream may lack events and has no tombstone, and neither the new store nor the export has this
-                # one.
+                # A loss that is tied to no stream may have hit any of them. The event is exported unless its stream has
+                # a tombstone, or the new store or the export has it already.
                 (stream in lacking or report.lost_positions or report.unknown)
                 and self._deleted_before(stream) < MAX_VERSION
                 and self._view.stored_id(stream, event.event_id) is None
@@ -114,7 +120,8 @@ class Unplaced:
         """Return the version before which a row with a digest, or a replayed command, has removed the events."""
         one = self._evidence.one
         end = f"SELECT max(iif(tombstoned, {MAX_VERSION}, visible_from))"
-        # `stream` has what the salvage has concluded, which is no proof. The other two have rows with valid digests.
+        # The scratch table `stream` has what the salvage has concluded, which is no proof. The others come from rows
+        # with valid digests: `head` has the states of streams, `removal` their cuts, and `deletion` their deletes.
         assumed, *proven = (
             one(f"{end} FROM {table} WHERE name = ?", stream) or 0 for table in ("stream", "head", "removal")
         )
@@ -147,6 +154,7 @@ class Unplaced:
         """Change the stream or id of an event if the new store, or an earlier line, would make an import refuse it."""
         if (head := self._view.head(event.stream_id)) is not None and head.tombstoned:
             event = replace(event, stream_id=f"unplaced-{event.stream_id[:120]}")
+        # Derive new ids until one is free in the stream. The insert returns no row if an earlier line has that id.
         sql = "INSERT OR IGNORE INTO used_id VALUES (?, ?) RETURNING 1"
         while (
             self._view.stored_id(event.stream_id, event.id_raw) is not None
@@ -165,7 +173,8 @@ def _valid(event: Event) -> Event:
     valid = Event(
         "unknown-stream", *numbers, event_id, "unknown-type", 0, event.data_raw, "application/octet-stream"
     )
-    # Starting from a valid stand-in, take over each of the event's fields that keeps it valid.
+    # Starting from a valid stand-in, take over each of the event's fields that keeps it valid. `metadata_type` comes
+    # first, because the metadata cannot be decoded without it.
     for name in ("metadata_type", *event.__struct_fields__):
         if _is_valid(better := replace(valid, **{name: getattr(event, name)})):
             valid = better

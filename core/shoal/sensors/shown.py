@@ -116,9 +116,12 @@ def heading(stream_id: str, said: StreamDescription, override: Override) -> Head
     """Return the names of a stream. Each word in them is from the id, the description or the override."""
     topic = topic_of(stream_id)
     device = said.device_name or _device(topic)
-    # The title is the device's name followed by `part`, which says what the stream has of that device.
+    # The title is the device's name followed by `part`, which says what the stream has of that device. Tasmota's topic
+    # `SENSOR` and a first-generation Shelly's `status` have all its readings, so they need no such addition. Neither a
+    # leading `sensor/` nor Shelly's first channel, as in `switch:0`, tells the reader anything.
     is_whole_device = topic.part == "SENSOR" or (topic.publisher, topic.part) == ("shelly1", "status")
     part = "" if is_whole_device else topic.part.removeprefix("sensor/").removesuffix(":0")
+    # Tasmota reports its relays on the topic `STATE`, among diagnostics.
     if topic.part == "STATE" and any(each.quantity == "switch" for each in said.fields.values()):
         part = "switch"
     endpoint = _endpoint(said)
@@ -137,7 +140,9 @@ def heading(stream_id: str, said: StreamDescription, override: Override) -> Head
         name = topic.device.removesuffix(f"/{endpoint}") or device or ""
         group = readable(name.rpartition("/")[0]) if "/" in name else None
     else:
+        # A device of a known publisher, or one that sends bare values, has several streams. The group joins them.
         group = device if topic.publisher or BARE in said.fields else None
+    # An id from InfluxDB's line protocol, such as `climate,room=barn`, has the names in its tags.
     if not title and (series := series_names(stream_id)):
         title, group = series
     return Heading(
@@ -167,6 +172,7 @@ def needed_fields(said: StreamDescription, override: Override) -> set[str]:
     """Return the fields that `shown` needs even if their values look like ids, times or constant labels."""
     # A description that only marks a diagnostic does not make a time or an id worth showing.
     described = (name for name, each in said.fields.items() if each != _ONLY_DIAGNOSTIC)
+    # Tasmota sends units as fields, such as `TempUnit`. `shown` needs them for the other fields, and then hides them.
     return {*described, *override.fields, *table.TASMOTA_UNITS}
 
 
@@ -211,18 +217,19 @@ def shown_value(
 
 
 def _with_silence(fields: list[ShownField], stream: LatestStream) -> list[ShownField]:
-    # A sensor that also reports its own health does that at least daily. The attributes of an entity do not count.
+    # A sensor that sends diagnostics beside its measurements reports at least daily. That does not hold for the streams
+    # that Home Assistant writes (`ENTITY`), whose extra fields are attributes that accompany a change.
     reports_health = {each.diagnostic for each in fields} == {True, False} and not ENTITY.search(
         stream.stream_id
     )
     # What came with the last change of the main field rests with it, as a plug's meter does with its power.
-    rest_us = next((each.epoch_us for each in fields[:1] if _rests(each)), None)
+    main_rests_since_us = next((each.epoch_us for each in fields[:1] if _rests(each)), None)
     # If every field came with that last change, the diagnostics show no reports of their own.
-    reports_health &= any(each.epoch_us != rest_us for each in fields)
+    reports_health &= any(each.epoch_us != main_rests_since_us for each in fields)
     judged = []
     for each in fields:
         drifts = _drifts(each)
-        rests = _rests(each) or (not drifts and each.epoch_us == rest_us)
+        rests = _rests(each) or (not drifts and each.epoch_us == main_rests_since_us)
         field = replace(each, regular=each.regular and not rests, resting=rests or UNSET)
         is_live_voltage = _is_measured_voltage(each, stream.stream_id) and not (
             rests or each.resting or each.value == 0
@@ -235,10 +242,10 @@ def _with_silence(fields: list[ShownField], stream: LatestStream) -> list[ShownF
 
 
 def _rests(field: ShownField) -> bool:
-    """Whether the field is quiet because nothing changes.
-
-    Only a load rests at another number than 0. Anything else that stops there may be a broken probe.
-    """
+    """Whether the field is quiet because nothing changes."""
+    # `field.resting` says that the value changed and was then not repeated. That is normal for a state, for electric
+    # power (a *load*) at any value, and for a 0 in a field that does not drift. Any other number that stops may come
+    # from a broken probe.
     is_load = field.unit in {"W", "kW"} or field.label == "Power"
     return bool(field.resting) and (is_load or field.kind != "number" or not (field.value or _drifts(field)))
 
@@ -284,12 +291,14 @@ def _field(
     diagnostic = _first(said.diagnostic, known.rank >= table.DIAGNOSTIC)
     # A field to which an admin has given a rank is no diagnostic, unless the admin says so too.
     diagnostic = _first(override.diagnostic, diagnostic and override.rank is None)
+    # `NUMBER` is the rank of an unknown number. With a unit, it is probably a measurement, and so is shown earlier.
     rank = table.MEASUREMENT if known.rank == table.NUMBER and said.unit else known.rank
     # The ranks from `table.DIAGNOSTIC` on are those of diagnostics, so move the rank to the side that was chosen.
     if diagnostic != (rank >= table.DIAGNOSTIC):
         rank = table.OTHER_DIAGNOSTIC if diagnostic else table.MINOR
     states, words, alarming = states_of(field, known, said)
-    # Theengs names an entity after its model and its field, as in `LYWSD03MMC-hum`.
+    # The Bluetooth gateway Theengs makes labels from the model and the field, as in `LYWSD03MMC-hum`. The table's label
+    # reads better, if the table has the field's whole name (`is_exact`).
     is_generated = guessed.is_exact and (said.label or "").endswith(f"-{field.field}")
     label = override.label or (label if is_generated else said.label or label)
     percent = _battery_percent(field, known, unit)
@@ -313,28 +322,33 @@ def _field(
 
 def _with_quantity(field: LatestField, guessed: Guess, said: FieldDescription) -> tuple[Known, str]:
     """Choose between what the field's name says and what its quantity says. Returns the choice and a label."""
+    # `said.on` is set for a binary sensor, whose values are states even if they are 0 and 1.
     is_number = field.kind == "number" and said.on is None
     quantity = said.quantity or ""
     known = (table.CLASSES_OF_NUMBERS if is_number else table.CLASSES_OF_STATES).get(quantity)
-    # A name such as `device_temperature` says more than its class. The class of a calculated value, such as a
-    # percentage made from `battery_ok`, does not fit the field.
+    # A name that the table has (`is_exact`) wins in two cases. An empty unit marks a description of a calculated value,
+    # such as a percentage made from `battery_ok`, whose quantity does not fit the stored field. And a number's name,
+    # such as `device_temperature`, says more than its quantity, `temperature`.
     if guessed.is_exact and (said.unit == "" or (is_number and field.field != BARE)):
         return guessed.known, guessed.label
     label = readable(quantity) if quantity and field.field == BARE else guessed.label
     if known is None:
         return guessed.known, label
+    # A quantity does not settle the unit: a temperature may be in °C or °F. It labels only a field without a name.
     return known._replace(unit=guessed.known.unit), (known.label or label) if field.field == BARE else label
 
 
 def _hazard_on_tile(label: str, states: list[str], words: dict[str, str]) -> table.Hazard | None:
+    # Recognise a detector by what the web page shows of it: the words for its states, or its label.
     if any(words.get(each, each).lower() == "wet" for each in states):
         return "leak"
     return hazard_named(label) if states else None
 
 
 def _is_low(field: LatestField, known: Known, percent: float | None, words: dict[str, str]) -> bool:
+    # A battery is reported either as a flag, whose states are shown as "low" and "OK", or as a percentage.
     if known.words == table.LOW:
-        # rtl_433 may give `battery_ok` as a level between 0 and 1.
+        # An `inverted` flag, such as `battery_ok`, is false when low. rtl_433 may send it as a level from 0 to 1.
         is_level = known.inverted and field.kind == "number"
         return (
             float(field.value) * 100 <= table.LOW_BATTERY_PERCENT

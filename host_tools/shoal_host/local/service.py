@@ -155,6 +155,8 @@ def plan_install(system: System, installation: Installation, listen: str | None)
     directories = directories_of(config, DATA_DIR, system.root)
     data_dir = system.path(DATA_DIR / config.data_dir)
     port = split_address(config.listen)[1]
+    # Port 0 picks any free port, but the agent's unit must name it. `config.listen` was parsed back from the settings,
+    # so it differs from a `listen` that the file cannot hold, such as one with a line break.
     if port == 0 or listen not in {None, config.listen}:
         raise ConfigError("--listen", "write HOST:PORT, with a port from 1 to 65535")
     same_port = listen is None or _variables(old_settings).get("SHOAL_LISTEN", DEFAULT_LISTEN).endswith(
@@ -320,10 +322,11 @@ def adopt_backup_key(system: System, config: Config, key: str) -> None:
 
 
 def _provide_key(system: System, file: Path, key: str | None = None) -> None:
-    """Write the key for the node, whose sandbox does not let it write below /etc. An existing one is the default."""
+    """Write the key for the node, whose sandbox does not let it write below /etc."""
     file.parent.mkdir(parents=True, exist_ok=True)
     if key is not None:
         save_key(file, key)
+    # Without `key`, an existing file is kept, and `ensure_key` generates a missing one.
     is_new = not file.exists()
     ensure_key(file)
     if account := _account(system):
@@ -379,7 +382,8 @@ def _unit(name: str, installation: Installation, config: Config) -> str:
     client_variables += [f"SHOAL_STORE={store.name}" for store in config.stores[:1]]
     ca_dir = config.tls_dir
     certificate = config.http.tls_cert
-    # The node may have kept its certificate for HTTPS.
+    # The agent must trust the authority behind the node's HTTPS. A node that has joined a cluster has the cluster's
+    # authority in `MEMBER_DIR`, but may still serve its earlier certificate, so look beside the certificate instead.
     if certificate and ca_dir and ca_dir.name == MEMBER_DIR:
         ca_dir = certificate.parent if (DATA_DIR / certificate.with_name("ca.pem")).exists() else None
     if ca_dir:
@@ -396,7 +400,8 @@ def _with_name(agent_unit: str, file: Path) -> str:
     """Return the unit of an agent that records under the name in `file`, if there is one. Raises ConfigError."""
     if not (name := _read(file).strip()):
         return agent_unit
-    load({"node_id": name}, {}, None)  # The node's user can write the file, and must not get to write a unit.
+    # This only validates the name. The node's user can write the file, and must not get to add lines to a unit.
+    load({"node_id": name}, {}, None)
     return agent_unit.replace("shoal_device.agent", f"shoal_device.agent --node {name}")
 
 
@@ -448,7 +453,8 @@ def _reason_in_log(since_s: float) -> str:
     ask = partial(subprocess.run, capture_output=True, text=True, errors="replace", timeout=10, check=False)
     try:
         ask(["journalctl", "--sync"])
-        # The last words of a process may reach the log too late to be filed under its unit.
+        # Select by the program's name, because its last lines may reach the log too late to be filed under its unit.
+        # systemd uses the name in parentheses for errors that occur before the program is executed.
         log = ask(
             [
                 "journalctl",

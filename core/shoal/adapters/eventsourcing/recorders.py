@@ -323,13 +323,16 @@ def _read(
         limit = high + 1 - low if limit is None else min(limit, high + 1 - low)
     if limit is not None and limit <= 0:
         return []
-    # A forward read of everything would warn of the removal for which this raises an error.
+    # Without a limit, always read backward. If the stream's beginning was removed, a forward read would issue a warning
+    # in addition to the BeginningRemoved below.
     if limit is None:
         events = store.streams.read(stream, None, None, "backward")[:: 1 if desc else -1]
     else:
         events = store.streams.read(stream, start, limit, "backward" if desc else "forward")
     oldest = min((event.version for event in events), default=low + 1)
-    # The oldest wanted event is missing. Unless `limit` ended a backward read early, it may have been removed.
+    # An aggregate that is built without its first events would be wrong. `low` is the oldest wanted version in shoal's
+    # numbering. If the result lacks it, as an empty one does, it may have been removed, unless `limit` ended a backward
+    # read early. `begins_at` is set only after such a removal.
     if oldest > low and not (desc and len(events) == limit):
         begins_at = store.streams.read_page(stream, None, 1).begins_at
         if begins_at is not None:

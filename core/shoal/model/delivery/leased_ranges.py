@@ -4,6 +4,10 @@ It is used only while the subscription has no `Item` in memory, and the consumer
 it gets the next. In any other case, `split` first converts the ranges to items.
 """
 
+# An `Item` is the delivery state of one event, and a `Grant` is the request or connection with which a consumer got its
+# events. A consumer works through its batch in order, so only the lease of the first unacknowledged event is timed.
+# Each ack starts the timeout of the next event, which is why one deadline is enough for a range.
+
 from __future__ import annotations
 
 from collections.abc import Sequence
@@ -38,6 +42,7 @@ class _Range(NamedTuple):
             item.grant = self.grant
             item.due_ms = self.due_ms
             item.attempt = 1
+            # The event has been leased (`taken`), and has gone out to the consumer (`sent`).
             item.taken = item.sent = True
         return items
 
@@ -126,6 +131,7 @@ class LeasedRanges:
 
         Call this when building the `Settle` command that replicates them.
         """
+        # Only one `Settle` command is in flight at a time, so no earlier proposal is overwritten.
         self._proposed = self._acked
         self._acked = []
         self.unreplicated = 0

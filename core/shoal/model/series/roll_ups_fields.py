@@ -4,6 +4,10 @@ A *row* holds the roll-ups of one stream for some time, with a *column* for each
 `{"celsius": 21.5, "door": "open", "humidity": null}` has a *number*, a *state* and a *blank*.
 """
 
+# A column's name is normally a JSON pointer, such as `/air/celsius`. A series may also ask for the *dotted path*
+# `air.celsius`, which means either that nested field or a single key with a dot. If an event has such a key, the dotted
+# path gets a column of its own, which collects both meanings.
+
 from __future__ import annotations
 
 from collections import Counter
@@ -31,6 +35,7 @@ TYPES_PER_FIELD: Final = 2
 """A row has room for this many times as many pairs of event type and field as it has for fields."""
 ARRAY_ITEMS: Final = 64
 """Only the beginning of a longer array is read."""
+# A series names its field in at most `FIELD_BYTES`. As a pointer, that gains a slash, and escapes may double it.
 _LONGEST_NAME: Final = 2 * FIELD_BYTES + 1
 """No series can name a longer pointer. Each field below it would hold a copy of it in memory."""
 
@@ -51,6 +56,7 @@ class Reading(NamedTuple):
 
     def add(self, name: str, value: Any) -> None:
         """Note `value` as a number or a blank, and as a state, as far as it is one."""
+        # A blank ends the validity of the field's last number. A word does that too, so it can be a blank and a state.
         if (number := number_in(value)) is not None:
             self.numbers[name] = number
         elif value is not ABSENT and not isinstance(value, dict | list):
@@ -115,15 +121,20 @@ def admit(kept: Collection[Key], readings: Sequence[Reading], left_out: set[str]
         overall: Counter[Key] = Counter()
         for (_, name), count in typed.items():
             overall[Key(states, None, name)] += count
-        own = [key for key in kept if key.states == states and not key.opening]
-        _choose(admitted, overall, limit, sum(key.event_type is None for key in own), left_out)
+        # An `opening` column only repeats some readings of another column, so it does not count against the limits.
+        counted = [key for key in kept if key.states == states and not key.opening]
+        _choose(admitted, overall, limit, sum(key.event_type is None for key in counted), left_out)
         pairs = {
             Key(states, *pair): count
             for pair, count in typed.items()
             if Key(states, None, pair[1]) in admitted
         }
         _choose(
-            admitted, pairs, TYPES_PER_FIELD * limit, sum(key.event_type is not None for key in own), left_out
+            admitted,
+            pairs,
+            TYPES_PER_FIELD * limit,
+            sum(key.event_type is not None for key in counted),
+            left_out,
         )
     return admitted
 

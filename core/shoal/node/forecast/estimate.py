@@ -70,7 +70,7 @@ class Rules(NamedTuple):
 class Disk(NamedTuple):
     """A disk with `room_bytes` left for events, and by how much the databases and other programs fill it each day.
 
-    `was_cut` says that a new policy may be why `streams` account for less than `own_per_day`.
+    `was_cut` says that a new policy has removed events whose growth is in `own_per_day`, but which the sample missed.
     """
 
     room_bytes: int
@@ -90,10 +90,11 @@ def growing_streams(
     store: str, days: Sequence[Sequence[SampledEvent | None]], events_per_day: float, now_us: int
 ) -> list[Growing]:
     """Return the streams that grow, from a sample of each day's events. None stands for a removed event."""
-    # `days` is oldest first, and `events_per_day` is the rate of the whole store. A sampled event's `share` is its
-    # stream's part of the store's events from that event on, and `later_events` is the stream's number of them. A
-    # stream's rate is normally its share of the store's rate. An import shrinks the other streams' shares, so their own
-    # counts, from the first day on which they were sampled, set a lower bound.
+    # `days` is oldest first, and `events_per_day` is the rate of the whole store.
+    #
+    # A stream's rate is normally the store's rate times its `share`, which is its fraction of all events since the
+    # sampled one. A large import into another stream makes that share too small. So the stream's own events since it
+    # was first sampled (`later_events`), divided by the days since then, set a lower bound.
     least_per_day: dict[str, float] = {}
     for index, day in enumerate(days):
         for each in filter(None, day):
@@ -207,6 +208,7 @@ def days_until_full(disk: Disk, growth_days: Sequence[float]) -> float | None:
     def growth(days: float) -> float:
         pairs = zip(disk.streams, growth_days, strict=True)
         own = unexplained * days + sum(stream.bytes_per_day * min(days, limit) for stream, limit in pairs)
+        # The sample is only an estimate, so the measured growth of the databases caps it.
         return min(own, disk.own_per_day * days) + foreign * days
 
     low, high = 0.0, HORIZON_DAYS

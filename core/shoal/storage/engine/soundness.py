@@ -32,6 +32,8 @@ class Misleading(DatabaseCorrupt):
 
 def check_file(connection: apsw.Connection, store: str, *, every_page: bool) -> Damage | None:
     """Return the worst damage that SQLite finds in the names of a store and, with `every_page`, in its whole file."""
+    # `store` is empty for the catalogue. `quick_check` reads every page, but only `integrity_check` compares indexes
+    # with their tables. That is slower, so it is used only for the small tables of names.
     checks = [f"PRAGMA quick_check({_FINDINGS})"] if every_page else []
     if store:
         checks += [
@@ -47,7 +49,7 @@ def check_file(connection: apsw.Connection, store: str, *, every_page: bool) -> 
     raising = next(filter(_RAISES.search, lines), None)
     others = (line for line in lines if not (_RAISES.search(line) or _FOLLOWS.search(line)))
     # A store is merely `unreadable` if unreadable pages explain every finding. Anything else could give wrong results.
-    # Damage to the catalogue, for which `store` is empty, always counts as `misleading`.
+    # Damage to the catalogue always counts as `misleading`.
     if (other := next(others, None)) is not None or raising is None or not store:
         return Damage(store, "misleading", other or lines[0])
     return Damage(store, "unreadable", raising)
@@ -60,9 +62,11 @@ def _lacks_recent_ids(connection: apsw.Connection) -> bool:
         "WHERE NOT EXISTS (SELECT 1 FROM event i INDEXED BY event_by_id "
         "WHERE i.event_id = e.event_id AND i.stream = e.stream)"
     )
-    # If the index has such an event under another id, the row was altered instead, and a retry still finds it.
+    # If the index has such an event under another id, the row was altered instead, and a retry still finds it. The `+`
+    # keeps SQLite from using the position for a lookup, so that it scans the index.
     indexed = "SELECT position FROM event INDEXED BY event_by_id WHERE +position >= ?"
     try:
+        # Each row is a tuple of one position, so the lowest also serves as the bindings of the second query.
         missing = set(connection.execute(unfound, (CHECKED_IDS,)))
         return bool(missing) and not missing <= set(connection.execute(indexed, min(missing)))
     except apsw.Error as error:
@@ -96,7 +100,7 @@ def check_ends(connection: apsw.Connection) -> None:
 
 
 def check_head(connection: apsw.Connection, stream_id: str, *, for_append: bool = False) -> None:
-    """Raise Misleading if a stream's head was altered.
+    """Raise Misleading if a stream's head, which is its row in the table `stream`, was altered.
 
     `for_append` also reads the place in the index where the stream's next event belongs. That finds a head that is
     older than the events, and a damaged page that the append could not be written to.
@@ -110,5 +114,6 @@ def check_head(connection: apsw.Connection, stream_id: str, *, for_append: bool 
         f"SELECT version, visible_from, tombstoned, chain, digest, {later} FROM stream s WHERE name = ?",  # noqa: S608
         (stream_id,),
     ).fetchone()
+    # `found[5]` says that an event is newer than the head. `found[4]` is the digest of the name and the columns before.
     if found is not None and (found[5] or stream_digest(stream_id, *found[:4]) != found[4]):
         raise Misleading("the head of a stream is not what was stored")

@@ -37,7 +37,7 @@ NAMES_BYTES: Final = 256 * 1024
 STEP_EVENTS: Final = 5_000
 STEP_BYTES: Final = 1024 * 1024
 STEP_ROWS: Final = 32
-"""One step reads at most this many events and bytes, and writes at most this many rows."""
+"""One step reads at most this many events and bytes, and writes at most this many rows. Callers limit the events."""
 SAMPLE_EVENTS: Final = 100
 SAMPLE_ROWS: Final = 2
 ROW_OVERHEAD_BYTES: Final = 100
@@ -112,12 +112,18 @@ async def _merge_some(
     level = context.leadership.feature_level
     # Write the newest format that the feature level allows. Each of these two levels adds one version.
     version = roll_ups_codec.FIRST_VERSION + sum(level >= each for each in (TIMED_ROLL_UPS, BLANKS_ROLLED_UP))
-    index = await context.descriptions()
+    # These give each field's *sieve*: the values and periods that an admin has excluded, and that are not rolled up.
+    descriptions = await context.descriptions()
     while True:
         stored = await context.read_applied(_stored_at, context.queries, stream_id, interval_us, starts)
         if stored is not None:
             merged = await context.compute(
-                merge, stored, taken, interval_us, version, lambda name: index.sieve(stream_id, path_of(name))
+                merge,
+                stored,
+                taken,
+                interval_us,
+                version,
+                lambda name: descriptions.sieve(stream_id, path_of(name)),
             )
             # A single row cannot be halved, so it is accepted at any size.
             if sum(len(row.data) for row in merged.rows) <= ROWS_BYTES or len(starts) == 1:
@@ -131,7 +137,8 @@ def _stored_at(
     """Return the stored rows with these starts and this interval, or None if they are too large for one command."""
     rows: list[RollUp] = []
     for start_us in starts:
-        # A moment lies in at most one row of each interval that the stream ever had.
+        # A moment lies in at most one row for each length of interval that the stream ever had. Those are few, so the
+        # page needs no limit in bytes, and MAX_VERSION serves as a huge one.
         page, _ = queries.roll_up_page(connection, stream_id, start_us, start_us + 1, MAX_VERSION)
         rows += (_readable(row) for row in page if row.key == (start_us, interval_us))
         if len(rows) > 1 and sum(len(row.data) for row in rows) > ROWS_BYTES:
@@ -191,6 +198,7 @@ async def remove_roll_ups(
             except RollUpsOutdated:
                 if (refusals := refusals + 1) == ATTEMPTS:
                     raise
+                # Catch up with the leader, so that the next attempt sees the change that outdated this one.
                 await context.read_barrier(None)
                 continue
         count = count + trimmed.intervals

@@ -1,5 +1,10 @@
 """The streams of a local store: validates each call, then submits a command to the sequencer or reads rows."""
 
+# A stream's `Head` is its current state, such as its last version. SQLite commits rarely, so listings combine its rows
+# with `changed_heads`, the heads that are newer in memory. `read_barrier` waits until this node has applied what a read
+# must see, and None asks for the strictest consistency. `check_bounds` refuses a time that seems to be in seconds or
+# milliseconds. It is awaited because it first looks whether the store really has events from 1970.
+
 from __future__ import annotations
 
 import asyncio
@@ -166,6 +171,7 @@ class LocalStreams(Streams):
         history: str | None = None,
     ) -> Tail:
         only_new = after is None and getattr(selection, "since", None) is None  # The filter is checked later.
+        # `tail_pages` runs only when it is first iterated. Take the position now, so that no event until then is lost.
         if only_new and (memory := self._context.memory_if_open):
             after = memory.state.position
         return events_of(self.tail_pages(selection, after, stream_id, history=history))
@@ -210,7 +216,7 @@ class LocalStreams(Streams):
         self._check_archive(archive)
         await check_bounds(self, {"before": before}, None)
         done: list[Scavenged] = []
-        uncovered: list[str] = []
+        without_snapshot: list[str] = []
         events = visited = 0
         deadline_ms = self._context.now_ms() + scavenging.BATCHES_MS
         async for stream_id in self._ids_from(pattern, start):
@@ -218,7 +224,7 @@ class LocalStreams(Streams):
             slow = archive is not None and len(done) == removals.ARCHIVED_STREAMS_AT_ONCE
             slow |= visited > 0 and self._context.now_ms() > deadline_ms
             if limit is not None and (events >= limit or visited == removals.STREAMS_AT_ONCE or slow):
-                return ScavengedStreams(done, uncovered, stream_id)
+                return ScavengedStreams(done, without_snapshot, stream_id)
             visited += 1
             try:
                 with scavenging.unknown_outcome_if(lambda: bool(done) and not dry_run):
@@ -229,6 +235,7 @@ class LocalStreams(Streams):
                         keep_versions=keep_versions,
                         require_snapshot=require_snapshot,
                         force=force,
+                        # Roll-ups take no limit. A dry run removes nothing, so it could not resume within a stream.
                         limit=None if limit is None or dry_run or roll_ups else limit - events,
                         dry_run=dry_run,
                         archive=archive,
@@ -239,14 +246,15 @@ class LocalStreams(Streams):
             except InvalidRequest as error:
                 if error.pointer != "require_snapshot":
                     raise
-                uncovered.append(stream_id)
+                without_snapshot.append(stream_id)
                 continue
             if result.events or result.roll_ups or result.held_by:
                 done.append(result)
             events += result.events + result.roll_ups
+            # The limit has stopped the removal within this stream, so the next call begins with the same one.
             if result.left:
-                return ScavengedStreams(done, uncovered, stream_id)
-        return ScavengedStreams(done, uncovered, None)
+                return ScavengedStreams(done, without_snapshot, stream_id)
+        return ScavengedStreams(done, without_snapshot, None)
 
     async def _ids_from(self, pattern: str, start: str | None) -> AsyncIterator[str]:
         """Yield the ids of the streams that match `pattern` in ascending order, beginning with `start`."""
@@ -308,6 +316,7 @@ class LocalStreams(Streams):
         """Validate the options of an append, and return its command."""
         context = self._context
         level = context.leadership.feature_level
+        # Each write may name one deletion of its stream, whose event ids it is then allowed to use again.
         for deletion in reuse_ids:
             if deletion is not None:
                 check_range("reuse_ids", deletion, 0, MAX_VERSION)
@@ -425,6 +434,7 @@ class LocalStreams(Streams):
             else await scavenging.first_retained(context, stream_id, head, parse_timestamp(before, "before"))
         )
         end = end_of_removal(head, before_version, retained, keep_versions)
+        # `force` sets both `ignore_holds` and `may_skip`, so that events go even if a subscription still needs them.
         how = scavenging.Options(require_snapshot, force, force, limit, dry_run, archive)
         return await scavenging.remove_before(
             context, self.roll_up_reports, stream_id, head, end, how, losses=self.losses
@@ -671,6 +681,7 @@ class LocalStreams(Streams):
                 context, stream_id, after, when, compile_within_stream(selection)
             )
         deletes = context.memory.deletes
+        # `deletes` counts the store's deletes. One ends the wait too, so that the tail notices its stream's tombstone.
         async for page, head in source:
             yield page, head
             if head is not None:

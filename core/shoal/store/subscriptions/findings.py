@@ -44,6 +44,7 @@ from shoal.store.subscriptions.source import matching_rows
 APPLYING_SECONDS = 0.2
 READING_SECONDS = 1
 """How long a finding waits for the database. It then uses what was read, as a slow node needs its report most."""
+# A check for a stall spends at most this many database searches on finding the next unsettled event.
 STALL_SEARCHES = 4
 HOUR_US = 3_600_000_000
 LOSS_REPORTED_US = 24 * HOUR_US
@@ -62,7 +63,8 @@ async def find_parked(context: StoreContext, may_see: MaySee) -> list[Finding]:
     """Report the parked events of the subscriptions and outputs whose type and selector pass `may_see`."""
     subscriptions = context.memory.subscriptions
     if subscriptions:
-        # The writer counts parked events when it applies them. If it is busy or fails, its last counts will do.
+        # The writer thread counts parked events when it applies them, and an empty query waits until it has caught up.
+        # If it is busy or fails, its last counts will do.
         with suppress(TimeoutError, ShoalError):
             await asyncio.wait_for(context.read_applied(lambda _: None), APPLYING_SECONDS)
     found = []
@@ -71,6 +73,7 @@ async def find_parked(context: StoreContext, may_see: MaySee) -> list[Finding]:
         if state is None or not count:
             continue
         if state.owner is Owner.OUTPUT:
+            # An output is reported only to a caller who may see a subscription to all events.
             if may_see("all", None):
                 found.append(parked_events(context.name, "output", output_name(state), count))
         elif may_see(state.definition.type, exact_value(state.definition.selector, None)):
@@ -107,8 +110,8 @@ class Retries:
         before_ms = self._context.now_ms() - RETRYING_MS
         for name, state in self._context.memory.subscriptions.items():
             since_ms = self._since_ms.get(name, {})
-            # Each item of `attempts` is a position and its number of failures. One failure proves nothing: after a
-            # start, each event in flight is recorded as failed in advance.
+            # Each item of `attempts` is a position and its number of failures. One failure proves nothing: an event
+            # that may have crashed a node is recorded as failed before its next delivery, in case it does so again.
             old = [each for each in state.attempts if each[1] > 1 and since_ms.get(each[0], inf) <= before_ms]
             done = settled(state) if old else 0
             old = [each for each in old if each[0] > done]
@@ -146,8 +149,8 @@ async def _has_overdue(context: StoreContext, dispatcher: Dispatcher, lag: Lag) 
     with suppress(TimeoutError, ShoalError):
         async with asyncio.timeout(READING_SECONDS):
             await lag.count(STALL_SEARCHES, STALL_SEARCHES * PAYLOAD_ROWS)
-            # In the first case, the next unsettled event is known to be at `settled_through + 1`, the dispatcher has
-            # not read that far (`scanned`), and no consumer is working on anything.
+            # A due event may still be only in the database. That is so if the next unsettled event is known to be at
+            # `settled_through + 1`, the dispatcher has not read that far (`scanned`), and nothing is in flight.
             if lag.knows_next and lag.settled_through >= delivery.scanned and not delivery.in_flight:
                 # No consumer has asked for this event, so only its age tells how long it has been due.
                 rows, _ = await context.read_applied(
@@ -156,8 +159,9 @@ async def _has_overdue(context: StoreContext, dispatcher: Dispatcher, lag: Lag) 
                 before_us = context.clock_state().reading.epoch_us - STALLED_MS * 1_000
                 if rows and rows[0][CLOCK_US] <= before_us:
                     return True
-    # In the second case, the dispatcher has loaded a due event into its `window`. One at or before `settled_through`
-    # has been deleted since, and does not count unless it is a replay. `nothing_due_ms` is when none was last due.
+    # Otherwise, look at the events that the dispatcher has loaded into its `window`. One at or before `settled_through`
+    # has been deleted since, and does not count unless it is the replay of a parked event. `nothing_due_ms` is the last
+    # time at which no event was due.
     is_due = delivery.in_flight > 0 or any(
         each.replay or each.position > lag.settled_through for each in delivery.window.due()
     )

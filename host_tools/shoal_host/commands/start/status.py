@@ -1,5 +1,8 @@
 """`shoal status`: the state of a node, its cluster and a store on one screen."""
 
+# A `Survey` holds what the nodes have answered. `asked` is the first responding node's `View` of the cluster. `parts`
+# maps each question about the store to its answer, or to the error that came instead.
+
 from __future__ import annotations
 
 import asyncio
@@ -56,7 +59,8 @@ async def _ask(client: ClusterClient, store: str) -> Survey:
 
 
 def _exit_code(survey: Survey, report: dict[str, Any]) -> int:
-    # A leader notices only after some seconds that it has lost its quorum or NATS, but it stops answering at once.
+    # A leader notices only after some seconds that it has lost its quorum or NATS, so its view may still look healthy.
+    # But requests that need a working leader, such as that for the subscriptions, already fail.
     is_stalled = not report["ok"] and isinstance(survey.parts["subscriptions"], Unavailable)
     if is_stalled or not accepts_writes(diagnose(survey.responses)):
         return UNAVAILABLE
@@ -93,6 +97,7 @@ def report_of(survey: Survey) -> dict[str, Any]:
 
 def _cluster(view: View) -> dict[str, Any]:
     up = sum(member["alive"] for member in view["members"])
+    # This is how many more voters may fail. It is negative without a quorum.
     margin = view["quorum"]["margin"]
     is_writable = view["leader"] is not None and margin >= 0
     return {
