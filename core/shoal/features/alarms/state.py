@@ -3,6 +3,10 @@
 A node without alarms never loads this module.
 """
 
+# A *subject* is what an alarm fires for, such as a stream, and an *incident* is one period of firing for it. A *notice*
+# is the stored form of a notification, and an *all-clear* is the notice that an incident is over. An alarm tracks at
+# most `MAX_FIRING` (100) incidents at a time. Further subjects are its *overflow*, and share one notice.
+
 from __future__ import annotations
 
 from collections.abc import Mapping
@@ -52,7 +56,7 @@ class StoredMute(msgspec.Struct, frozen=True):
 class LowBattery(msgspec.Struct, frozen=True):
     """A battery that was found low, with the stream that reports it, and its lowest level if it has one.
 
-    `fine_since_us` is when its tile stopped warning.
+    `fine_since_us` is when it began to seem fine again. The warning ends if that lasts for two days.
     """
 
     stream: str
@@ -67,12 +71,11 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     - `position`: the position of the last event that was evaluated.
     - `waiting[i]`: how many of the newest notices in `outbox` have not been delivered to target i.
     - `pending`: when the condition began (microseconds since 1970), for each subject that is not firing yet.
-    - `groups[i]`: for each notice that target i may have been sent, by its id, the number of the message that has it.
-      Earlier releases ignore it.
+    - `groups[i]`: maps the id of each notice that target i may have been sent to the number of its message.
     - `overflow`: how many subjects exceeded `MAX_FIRING`, as reported in the last notification.
     - `past`: the latest incidents that have ended, oldest first.
-    - `announced`: the streams of a value alarm that have had a description. Earlier releases ignore it.
-    - `silent`: the time of the last reading of each sensor that it has reported as silent. They ignore that too.
+    - `announced`: the streams of a value alarm that have had a description. One that loses it counts as removed.
+    - `silent`: the time of the last reading of each sensor that the alarm has reported as silent.
     - `defaults`: the default targets that it uses, by their ids. Their secrets are not stored with the alarm.
     - `untold`: the firing subjects of which no target has been notified. They get no all-clear.
     - `due`: the firing subjects that are notified as soon as they are not muted.
@@ -80,7 +83,8 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     - `told_us`: when each firing subject was last notified, if the alarm has reminders.
     - `mutes`: the mutes by their subjects.
 
-    Earlier releases ignore `untold`, `due` and `low_batteries`. `told_us` and `mutes` need feature level 8.
+    Earlier releases ignore `groups`, `announced`, `silent`, `untold`, `due` and `low_batteries`.
+    `told_us` and `mutes` need feature level 8.
     `pending`, `overflow` and `past` are stored only at feature level 3 or higher.
     """
 
@@ -91,6 +95,8 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
     outbox: list[Notice] = []
     firing: dict[str, Incident] = {}
     pending: dict[str, int] = {}
+    # A target that people read gets several notices combined into one message. The grouping is stored before the first
+    # attempt, so that a new leader repeats the same messages with the same ids.
     groups: dict[int, dict[str, int]] = {}
     overflow: int = 0
     past: tuple[PastIncident, ...] = ()
@@ -117,10 +123,11 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
         """Return the keys of the mutes that hold back a subject's notifications."""
         names = {WHOLE_ALARM, subject}
         if isinstance(self.rule.condition, ProblemCondition):
-            # Such a subject ends with what it is about: `... main/attic`, `... on board-1` or `member-down board-1`.
-            _, slash, in_store = subject.partition("/")
-            _, on, node_id = subject.rpartition(" on " if slash else " ")
-            names |= {in_store, node_id if on else subject}
+            # The subject of a problem ends with what it is about, and a mute may name only that. So `attic` mutes `...
+            # main/attic`, where `main` is the store, and `board-1` mutes `... on board-1` and `member-down board-1`.
+            _, slash, name_in_store = subject.partition("/")
+            _, separator, node_id = subject.rpartition(" on " if slash else " ")
+            names |= {name_in_store, node_id if separator else subject}
         return [name for name in names if name in self.mutes]
 
     def set_mutes(self, mutes: dict[str, StoredMute]) -> None:
@@ -169,6 +176,7 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
             self.queue(notice)
         self.untold.discard(subject)
         self.due.discard(subject)
+        # The time of the previous notification is outdated. This class has no clock, so it cannot set the new one.
         self.told_us.pop(subject, None)
 
     def _drop_repeat(self, subject: str) -> None:
@@ -254,15 +262,19 @@ class AlarmState(msgspec.Struct, omit_defaults=True):
 
 def upgrade_losses(store: str, alarms: dict[str, AlarmState]) -> None:
     """Continue the incidents of earlier releases, in which a lost sensor had a subject for each of its alarms."""
+    # A value alarm reports a lost sensor as a problem, for which a problem alarm then fires. The subject used to end
+    # with `STORE/ALARM STREAM`, and now ends with `STORE/STREAM`. Without this renaming, the incident would end and
+    # begin again. All pairs of alarms are tried, and the prefix picks those that have these two roles.
     kind = f"warning: alarm-sensor-lost {store}/"
-    for problems, (name, watching) in product(alarms.values(), alarms.items()):
-        for subject, incident in [*problems.firing.items()]:
+    for problem_alarm, (name, value_alarm) in product(alarms.values(), alarms.items()):
+        for subject, incident in [*problem_alarm.firing.items()]:
             if subject.startswith(prefix := f"{kind}{name} ") and incident.message.startswith(
                 f"alarm {name} "
             ):
                 stream_id = subject.removeprefix(prefix)
-                problems.firing[kind + stream_id] = problems.firing.pop(subject)
-                watching.silent.setdefault(stream_id, 0)
+                problem_alarm.firing[kind + stream_id] = problem_alarm.firing.pop(subject)
+                # The sensor must still count as reported. The time of its last reading was not stored, so it is 0.
+                value_alarm.silent.setdefault(stream_id, 0)
 
 
 def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:
@@ -271,6 +283,7 @@ def encode(alarm: AlarmState, *, level_2: bool) -> tuple[bytes, bytes]:
     urls = (*alarm.rule.notify, alarm.rule.heartbeat) if alarm.rule.heartbeat else alarm.rule.notify
     public = replace(alarm, rule=_with_urls(alarm.rule, tuple(map(hide_secrets, urls))))
     public.defaults = {number: hide_secrets(url) for number, url in alarm.defaults.items()}
+    # At feature level 2, all alarms share one document, whose format lacks these fields.
     if level_2:
         public = replace(public, pending={}, overflow=0, past=())
     return msgspec.json.encode(public), msgspec.json.encode(urls)
@@ -285,10 +298,7 @@ def decode(content: bytes, secrets: bytes | None) -> AlarmState:
 
 
 def decode_all(items: Mapping[str, Item]) -> tuple[dict[str, AlarmState], dict[int, str]]:
-    """Return the alarms and the default targets in a store's collection.
-
-    After a crash, an alarm may still have earlier defaults. The ids tell which of its queues belong to today's.
-    """
+    """Return the alarms and the default targets in a store's collection."""
     defaults: dict[int, str] = {}
     stored = alarm_items(items)
     if item := stored.default_targets:
@@ -296,8 +306,13 @@ def decode_all(items: Mapping[str, Item]) -> tuple[dict[str, AlarmState], dict[i
         urls = msgspec.json.decode(item.secrets) if item.secrets else public["rule"]["notify"]
         defaults = dict(zip(public["ids"], urls, strict=True))
     alarms = {name: decode(*each) for name, each in stored.alarms.items()}
+    # An alarm stores its default targets with their secrets hidden, so the full URLs are looked up by id. New defaults
+    # are saved before the alarms, so after a crash an alarm may still have the id of a removed target. That URL stays
+    # redacted until `follow` drops it.
     for alarm in alarms.values():
-        alarm.defaults = {number: defaults.get(number, shown) for number, shown in alarm.defaults.items()}
+        alarm.defaults = {
+            number: defaults.get(number, redacted) for number, redacted in alarm.defaults.items()
+        }
     return alarms, defaults
 
 

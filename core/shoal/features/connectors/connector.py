@@ -94,9 +94,13 @@ class Activity:
         self._error_us = self._clock.wall().epoch_us
 
     def uptime(self, heard_us: int) -> Uptime:
-        """Return the uptime. The connector's start counts as an interruption for a sensor last heard before it."""
+        """Return an input's uptime as it concerns a sensor that was last heard at `heard_us`."""
+        # Alarms use this so as not to blame a sensor for silence while its input was disconnected. The connector's
+        # start counts as an interruption too, if the sensor has not been heard since.
         is_unbroken = self.state == "running" and self.error is None and heard_us >= self._started_us
+        # This is the total uptime at the moment of the last interruption.
         interrupted_ms = None if is_unbroken else self._earlier_uptime_ms
+        # The last two values name what is disconnected now, if anything, and all that the sensor reports through.
         return Uptime(
             self.uptime_ms(), interrupted_ms, None if self.state == "running" else self.label, (self.label,)
         )

@@ -20,6 +20,8 @@ from typing import Final
 from shoal.outbound.urls import HIDDEN
 
 _LAYERS: Final = 3
+# The alternatives are `%40`, an HTML entity, `\u0040` or a surrogate pair of such escapes, `\U00000040`, `\x40`, a
+# control character such as `\n`, a backslash before punctuation or a space, and SQL's doubled quote.
 _ESCAPE: Final = re.compile(
     rb"%[0-9a-fA-F]{2}|&#?\w{1,24};|(?:\\u[dD][89abAB][0-9a-fA-F]{2})?\\u[0-9a-fA-F]{4}"
     rb"|\\U00(?:0[0-9a-fA-F]|10)[0-9a-fA-F]{4}|\\x[0-9a-fA-F]{2}|\\[abfnrtv]|\\[!-/:-@\[-`{-~ ]|''"
@@ -33,7 +35,9 @@ _UNUSUAL_BYTES: Final = 6
 """A part of this length is masked unless it looks like ordinary words. A whole secret is masked even then."""
 _ANY_BYTES: Final = 9
 """A part of this length is always masked."""
+# Ordinary words are in lower case, apart from the first letter, and may have one punctuation mark at each end.
 _ORDINARY: Final = re.compile(rb"[\W_]?[A-Za-z][a-z ]*[\W_]?")
+# Beside one of these, the text appears to be cut off. The brackets stand for marks such as `[...]`.
 _ELLIPSES: Final = (b"..", "…".encode(), b"[", b"]")
 _ENDS: Final = (b"", b";", b'"', b"'", b")")
 
@@ -45,6 +49,7 @@ class Mask:
 
     def __init__(self, secret: str = "", user: str = "") -> None:
         self._forms = _forms_of(secret, user) if secret else set()
+        # The byte FF never occurs in UTF-8, so ordinary text cannot match across two forms.
         self._joined = b"\xff\xff".join(sorted(self._forms))
         """All forms in one string, so that one search tells whether some bytes are part of any form."""
         self._parts = {form[at : at + _CUT_BYTES] for form in self._forms for at in range(len(form))}
@@ -114,6 +119,7 @@ def _forms_of(secret: str, user: str) -> set[bytes]:
         # Inside longer data, the Base64 of the secret depends on its offset.
         encoded |= {b64encode(sent[offset:]).rstrip(b"=") for offset in (1, 2)}
         forms |= {sent.hex().encode(), sent.hex().upper().encode()}
+    # URL-safe Base64 has `-_` in place of `+/`, and a query string has `+` in place of a space.
     forms |= encoded | {form.translate(bytes.maketrans(b"+/", b"-_")) for form in encoded}
     return forms | {form.replace(b" ", b"+") for form in forms}
 

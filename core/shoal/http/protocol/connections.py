@@ -199,8 +199,9 @@ class Connection(RequestLoop):
         self._writable: asyncio.Event | None = None
         # This is the refused body that `skip` is dropping, if any.
         self._skipped: StreamReader | None = None
+        # This is the transport if it has no TLS. Unlike one with TLS, it waits forever to send its last bytes when it
+        # is closed, so the stall timer must be able to abort it. By then aiohttp has set `self.transport` to None.
         self._plain: asyncio.Transport | None = None
-        """A transport without TLS, which has no time limit for closing. aiohttp forgets it when it begins to close."""
         # This is true once no further request will be served. The stall timer then runs until the connection is lost.
         self._has_ended = False
 
@@ -226,6 +227,7 @@ class Connection(RequestLoop):
         self._cancellable_task = None
         if self._live:
             self.set_live(live=False)
+        # While its body is incomplete, the request stays in progress, so the rest is not taken for the next head.
         if request.content.is_eof():
             self._responses += 1
         else:
@@ -463,6 +465,7 @@ class _Refusal(asyncio.Protocol):
 
     def data_received(self, data: bytes) -> None:
         lines = (line.partition(":") for line in data[:_HEAD_BYTES].decode("latin-1").split("\r\n"))
+        # A browser's `EventSource` gives up for good at any status but 200, but reconnects after a closed connection.
         if event_source.may_have_sent({name.lower(): value.strip() for name, _, value in lines}):
             self._close()
         else:

@@ -139,6 +139,8 @@ def single_expected_version(*sources: int | UnsetType | None) -> int:
 
 def check_expected_version(version: int, pointer: str) -> int:
     """Validate and return an expected version. Raises InvalidRequest for -3: only -1, -2 and -4 are special values."""
+    # The special values are NO_STREAM (-1), ANY_VERSION (-2) and STREAM_EXISTS (-4). The request's schema checks the
+    # range from -4 upwards, but a range cannot exclude -3.
     if version == params.NO_EXACT_VERSION:
         raise InvalidRequest(
             "the expected version -3 is not valid; the special values are -1, -2 and -4", pointer=pointer

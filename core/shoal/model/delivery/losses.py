@@ -6,6 +6,7 @@ from typing import Final
 
 import msgspec
 
+# A merged record names at most this many `other_streams`, which limits its size.
 NAMED_STREAMS: Final = 1_000
 
 
@@ -31,6 +32,7 @@ class Loss(msgspec.Struct, omit_defaults=True):
     def decode(cls, data: bytes) -> Loss:
         """Read a record, and fill in `events`."""
         loss = msgspec.json.decode(data, type=cls)
+        # 0 means that the record has no `events`: `encode` sets that default, and `omit_defaults` leaves it out.
         loss.events = loss.events or loss.implied
         return loss
 
@@ -57,8 +59,10 @@ class Loss(msgspec.Struct, omit_defaults=True):
 
     def merge(self, other: Loss) -> None:
         """Add another loss of the same subscription."""
+        # `erased` stays as it is, because the store merges only losses that agree in it.
         if other.stream_id == self.stream_id and other.first_version <= other.last_version:
             self._widen(other.first_version, other.last_version)
+        # This removes repeated names. The first name is this record's own stream, which the slice leaves out.
         names = dict.fromkeys((self.stream_id, *self.other_streams, other.stream_id, *other.other_streams))
         self.other_streams = [*names][1 : NAMED_STREAMS + 1]
         self.parked += other.parked

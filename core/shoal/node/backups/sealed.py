@@ -42,10 +42,11 @@ class Sealed:
         self.key = key
         self.files = files
         opened = [unseal(file, key) for file in reversed(files)]
-        # `opened[-1]` is from the chosen folder, and the last of its `histories` is that folder's own.
+        # `files` has the successors last. They supersede the chosen folder, so the order is reversed. `opened[-1]` is
+        # thus from the chosen folder, and the last of its `histories` is that folder's own.
         self.current = [each for each in opened if opened[-1].histories[-1] in each.histories]
         """The secrets of any nodes that have taken over the chosen folder's tokens, and then that folder's own."""
-        # This has all opened secrets. Those that have not taken over the chosen folder's tokens come last.
+        # A restore takes tokens only from `current`, but passwords from this list of all opened secrets.
         self.newest_first = [*self.current, *(each for each in opened if each not in self.current)]
 
 
@@ -103,6 +104,8 @@ def find_sealed(restored: Path, chosen: Path, successors: Sequence[Path], key: s
     `restored` is that folder, or with `--until` one of its origins. Raises as `unseal` does.
     """
     files = versions_in(chosen)[-1:] or versions_in(restored)[-1:]
+    # The other folders only supplement that first file, so they are ignored if there is none. `Sealed` raises if it
+    # cannot open a file. Only the first file may fail the restore, so each of the others is tried here beforehand.
     for folder in (restored, *successors) if files else ():
         for file in versions_in(folder)[-1:]:
             with suppress(InvalidRequest, DatabaseCorrupt):  # the caller warns of unused files

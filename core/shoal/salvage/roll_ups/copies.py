@@ -38,16 +38,16 @@ def add_backed_up(
     newest = backups[0]
     removals = "roll_up_removals"
     none_removed = current or (meta is not None and meta.get(removals) == newest.meta(name).get(removals))
-    # This maps the backup's stream ids to those in the damaged file.
-    own = {row[0]: names.id_of(row[1]) for _, row in newest.rows(name, "stream")}
-    # The rows of a current backup are trusted like those of the file itself, whose source is TREE.
+    # This maps the row id of each stream in the backup to its row id (`number`) in the damaged file.
+    ids_in_file = {row[0]: names.id_of(row[1]) for _, row in newest.rows(name, "stream")}
+    # TREE is the most trusted source: the file's intact b-trees. The rows of a current backup are just as good.
     source = FoundIn.TREE if current else FoundIn.BACKUP
     for table, (stream, *fields) in newest.rows(name, "rolled_up"):
-        if (number := own.get(stream)) is not None:
+        if (number := ids_in_file.get(stream)) is not None:
             evidence.add(table, source, (number, *fields))
     # A row is (id, stream, life, start_us, interval_us, end_us, data, digest).
     for is_latest, (_, stream, *fields, _) in _rows_as_of(evidence, backups, name):
-        if (number := own.get(stream)) is not None and (
+        if (number := ids_in_file.get(stream)) is not None and (
             none_removed or evidence.one(f"SELECT 1 FROM roll_up_key WHERE {_HAS_KEY}", number, *fields[:3])
         ):
             evidence.add_roll_up(source if is_latest else FoundIn.BACKUP, (number, *fields))
@@ -88,7 +88,10 @@ def add_logged(
 
     A command may have been refused. So its row is added only if the index has the key, and the stream was cut that far.
     """
-    listed = (
+    # A command does not name the life of its rows. That is the latest life which had begun by `first_version`, the
+    # stream's first readable version before the command. `visible_from` is the first readable version now, so it must
+    # have reached the end of the command's cut.
+    life_query = (
         "SELECT life FROM roll_up_key k JOIN stream s ON s.id = k.stream "
         "WHERE stream = ? AND start_us = ? AND interval_us = ? AND life <= ? AND visible_from >= ? ORDER BY life DESC"
     )
@@ -96,11 +99,13 @@ def add_logged(
         if index > through:
             break
         if isinstance(command, DeleteStream):
+            # A deleted stream's roll-ups stay in the file for a while, and `choice` must not take them for current.
             evidence.execute("INSERT OR IGNORE INTO logged_delete VALUES (?)", (command.stream_id,))
         elif isinstance(command, RollUpAndCut | RemoveRollUps):
             number = names.id_of(command.stream_id)
             first = command.first_version
+            # `RemoveRollUps` cuts no events. Its rows are what remains of roll-ups that it removed in part.
             end = command.before_version if isinstance(command, RollUpAndCut) else first
             for row in command.rows:
-                if (life := evidence.one(listed, number, *row.key, first, end)) is not None:
+                if (life := evidence.one(life_query, number, *row.key, first, end)) is not None:
                     evidence.add_roll_up(FoundIn.JOURNAL, (number, life, *row.key, row.end_us, row.data))

@@ -1,5 +1,14 @@
 """A database file that is filled from a Raft snapshot and then verified. No other connection has it open."""
 
+# The events arrive first, while the sender keeps working. The other tables follow, all as of one log entry. Then
+# `derive` makes the events agree with those tables and builds the indexes, and `verify` checks the result.
+#
+# Several transfers may fill one file, as when an interrupted one is resumed, or when a restore applies incremental
+# backups. Each continues the events and replaces the other tables, except `ROWS`, the table of roll-ups. An incremental
+# backup has only the new roll-ups. Before them, it lists the keys of the earlier ones that still exist, as *runs* of
+# evenly spaced keys. The runs arrive as rows of `KEPT`, which is not a real table. Earlier roll-ups that are in no run
+# are removed.
+
 from __future__ import annotations
 
 from collections.abc import Generator, Sequence
@@ -175,7 +184,7 @@ class IncomingStore(Incoming):
         self._roll_ups = IncomingRollUps(self.connection)
 
     def clear(self) -> None:
-        """Delete all rows except events and roll-ups, and expect the runs of the roll-ups that stay."""
+        """Delete all rows except events and roll-ups, and prepare for the next transfer's runs."""
         super().clear()
         self._roll_ups = IncomingRollUps(self.connection)
 
@@ -186,6 +195,7 @@ class IncomingStore(Incoming):
             if table == KEPT:
                 self._roll_ups.keep(Run(*row) for row in rows)
                 return
+            # New roll-ups follow the last run, so the earlier ones beyond that run can be removed now.
             self._roll_ups.end_runs()
         super().insert(table, rows)
 
@@ -236,15 +246,18 @@ class IncomingStore(Incoming):
         self._begin()
         execute = self.connection.execute
         execute(
+            # Events arrive before the other tables, so their stream may have been deleted since they were sent.
             "DELETE FROM event WHERE stream IN (SELECT id FROM stream WHERE tombstoned) "
             "OR position > coalesce((SELECT value FROM meta WHERE key = 'position'), 0)"
         )
         if has_deletions(self.connection):
             self._remove_deleted()
+        # `reclaim` lists the streams whose deleted events still await removal. This file has none left.
         execute("DELETE FROM reclaim")
         self._fill("tagged", self._tag_entries())
         if has_related(self.connection):
             self._fill("related", self._related_entries())
+            # `related` indexes the correlation and causation ids. The 0 records that no event remains to be indexed.
             begin_backlog(self.connection, 0)
         execute("UPDATE type SET events = (SELECT count(*) FROM event WHERE type = type.id)")
         execute("UPDATE tag SET events = (SELECT count(*) FROM tagged WHERE tag = tag.id)")
@@ -261,6 +274,8 @@ class IncomingStore(Incoming):
     def _remove_deleted(self) -> None:
         """Remove the received rows of deleted events in the order of the file, and record their ids as deleted."""
         meta = read_meta(self.connection)
+        # The ids are kept so that a late retry of an append is recognised. For that, `Reclaimer.step` needs the store's
+        # time and its count of deleted ids. It does not need the store's position, which is left at 0.
         state = StoreState(0, int(meta.get("epoch_us", 0)), int(meta.get("deleted_ids", 0)))
         execute = self.connection.execute
         execute(
@@ -277,6 +292,7 @@ class IncomingStore(Incoming):
 
     def verify(self, found: Verification) -> None:
         """Verify the store's hash chains, digests, tags and counts, and add any problems to `found`."""
+        # The lambda makes no pauses, since nothing else uses the file. `structure` would add SQLite's integrity check.
         StoreVerifier(self.connection, self.path.name, found, lambda: None).verify(structure=False)
 
     def _fill(self, table: str, entries: Generator[Entry]) -> None:
@@ -300,8 +316,8 @@ class IncomingStore(Incoming):
 
     def _tag_entries(self) -> Generator[Entry]:
         execute = self.connection.execute
-        numbers = dict(execute("SELECT name, id FROM tag"))
+        tag_ids = dict(execute("SELECT name, id FROM tag"))
         with closing(execute("SELECT position, tags FROM event WHERE tags NOT NULL")) as rows:
             for position, raw in rows:
                 for tag in set(decode_tags(raw)):
-                    yield numbers.get(tag), position
+                    yield tag_ids.get(tag), position

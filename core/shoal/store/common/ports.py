@@ -1,5 +1,8 @@
 """The interfaces through which the store uses consensus and the database. Other packages implement them."""
 
+# A stream's *head* has its last version, its first readable version and its tombstone flag. An event is *readable*
+# unless a delete or a cut has covered it. Its row may stay in SQLite for a while after that.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Container, Iterable, Iterator, Mapping, Sequence
@@ -31,7 +34,7 @@ T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
 
 IdRow = tuple[str, bytes | str, int, int | None, bytes | None]
-"""An event's stream id, id, version, own time and data. The data is None if only the id is remembered."""
+"""An event's stream id, id, version, `occurred_us` and data. The data is None if only the id is remembered."""
 
 
 class Proposed(msgspec.Struct, frozen=True):
@@ -135,7 +138,7 @@ class Consensus(Protocol):
         """Propose one entry. `done` is called later, after all earlier entries were delivered.
 
         If `done` receives DiskFull, nothing was written. If it receives Superseded, the entry will never be applied.
-        After any other error, the outcome is unknown.
+        After any other error, the outcome is unknown. `use_reserve` lets the entry use the disk's reserved space.
         """
 
     async def change(self, configuration: Configuration) -> int:
@@ -318,6 +321,7 @@ class Removable(msgspec.Struct, frozen=True):
     @property
     def names_bytes(self) -> int:
         """The number of bytes needed to list the removed events' types and tags in a command."""
+        # This is an estimate, which allows 8 bytes for what is encoded with each name.
         return sum(len(name) + 8 for names in (self.removed.types, self.removed.tags) for name in names)
 
 
@@ -490,7 +494,11 @@ class Queries(Protocol):
         indexes: Mapping[str, Indexed],
         needed: Mapping[str, Container[str]],
     ) -> list[LatestStream]:
-        """Return the latest values of each named stream that has readable events."""
+        """Return the latest values of each named stream that has readable events.
+
+        `indexes` has the field indexes that are already cached. `needed` has each stream's fields that are returned
+        even if they look like ids or labels.
+        """
 
     def events_of_id(
         self, connection: Any, event_id: bytes | str, stream_id: str | None, patterns: Sequence[str] = ()
@@ -507,7 +515,7 @@ class Queries(Protocol):
         system: bool,  # noqa: FBT001 - the reader queue passes arguments by position
         also: str | None = None,
     ) -> list[StreamInfo]:
-        """Return up to `count` readable streams, sorted by id."""
+        """Return up to `count` readable streams, sorted by id. `also` is a second pattern that they must match."""
 
     def count_snapshots_and_tombstones(self, connection: Any, patterns: Sequence[str]) -> tuple[int, int]:
         """Count both in the streams that match any pattern, without system streams."""
@@ -542,6 +550,7 @@ class Queries(Protocol):
         include all the events that it claims to cover.
         """
 
+    # In this and the following queries, `name` is the name of a subscription.
     def parked_rows(
         self, connection: Any, name: str, after: int, count: int, max_bytes: int
     ) -> tuple[list[tuple[Row, str, int, bool]], bool]:

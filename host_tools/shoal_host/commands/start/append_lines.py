@@ -51,10 +51,12 @@ def batches(records: Iterable[Record], size: int, *, has_more: Callable[[], bool
     batch: list[Record] = []
     batch_bytes = 0
     for record in records:
+        # A table's row of units is no event. It is a record only because the chained ids after it depend on it.
         if record.is_units:
             continue
         batch.append(record)
         batch_bytes += len(record.event.data)
+        # `has_next` says that another event from the same line has already been read.
         if len(batch) >= size or batch_bytes >= _BATCH_BYTES or not (record.has_next or has_more()):
             yield batch
             batch = []
@@ -139,6 +141,8 @@ class BatchAppender:
         self.tally = Tally()
         self._are_timed_rows = is_idempotent and table is not None and bool(table.time_columns)
         self._row_ids: RowIds | None = None
+        # With `skip_known`, the store takes the new events of a batch that is partly stored. Without it, the store
+        # refuses such a batch, and `_append` splits it, so that the expected version can follow the stored events.
         self._skips_known = expected_version == ANY_VERSION
         self._target = target
         self._first_expected_version = expected_version
@@ -202,6 +206,7 @@ class BatchAppender:
             except WrongExpectedVersion:
                 self._may_be_chained = False
             self._sending = []
+        # Even the skipped rows pass through `with_ids`, because a row's id depends on how many equal rows precede it.
         events = await self._row_ids.with_ids(store.streams, [record.event for record in batch])
         with_ids = [Record(record.line, event) for record, event in zip(batch, events, strict=True)]
         # Leave out the leading rows that `_skip_earlier_imports` has already counted.
@@ -216,6 +221,7 @@ class BatchAppender:
         recognises events that have since been removed. Raises WrongExpectedVersion at the first new row.
         """
         self._sending = [record.line for record in batch]
+        # If older releases misparsed a row's time, `misread` is the event as they stored it.
         timed = [record.misread or record.event for record in batch]
         timeless = [msgspec.structs.replace(event, occurred_at=None) for event in timed]
         # Retry without `occurred_at`, which shoal's first release did not store.
@@ -264,11 +270,13 @@ class BatchAppender:
     async def _count(self, store: Store, result: Appended, events: list[NewEvent]) -> None:
         self._sending = []
         await self.tally.add(store.streams, result, events)
+        # Unless any version will do, the next batch expects the version that this one reached, so that an append by
+        # another writer in between is noticed.
         if not result.duplicate and self._expected_version != ANY_VERSION:
             self._expected_version = int(result)
         elif self._expected_version not in {ANY_VERSION, STREAM_EXISTS}:
-            # A duplicate append returns its original version, which may be outdated. So never lower the expected
-            # version.
+            # A duplicate append returns its original version, which may be outdated. So it never lowers the expected
+            # version, and does not replace STREAM_EXISTS.
             self._expected_version = max(self._expected_version, int(result))
 
     def _explain(self, error: ShoalError) -> None:

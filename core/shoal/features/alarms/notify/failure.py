@@ -1,5 +1,9 @@
 """Tells the owner that the node must stop. Nothing can be stored any more, so this bypasses the outbox."""
 
+# A node stops when its storage fails. If it is restarted, it may fail again each time, so it reports at most once in
+# `QUIET_S`. The time of the last report must outlive the process without relying on the failed storage. It is therefore
+# the date of a *marker*, an empty file in a runtime or temporary directory.
+
 from __future__ import annotations
 
 import asyncio
@@ -63,6 +67,7 @@ def _is_recent(marker: Path, now_s: float) -> bool:
 
 def _mark(marker: Path, now_s: float) -> None:
     try:
+        # The file is created anew and exclusively, so that a link which another user has put there is not followed.
         marker.unlink(missing_ok=True)
         marker.touch(0o600, exist_ok=False)
         os.utime(marker, (now_s, now_s))

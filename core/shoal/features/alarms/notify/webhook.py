@@ -40,6 +40,7 @@ _HINTS: Final = {
 def transmit(url: str, delivery: Delivery | None, attempt: Attempt) -> Outcome:
     """Post a notification once, or GET a heartbeat's URL for None. Raises ExchangeFailed, OSError."""
     tls = verifying_context() if url.lower().startswith("https:") else None
+    # This function is called in a worker thread, so the request needs its own event loop.
     return asyncio.run(_request(url, delivery, attempt, tls))
 
 
@@ -49,6 +50,7 @@ async def _request(
     method = "GET"
     sent = Post(url, {}, hint="check the URL")
     body = None
+    # At most the beginning of a response is read, so compression is neither requested nor undone.
     headers = {"User-Agent": "shoal", "Accept-Encoding": "identity"}
     if delivery is not None:
         method = "POST"
@@ -66,6 +68,9 @@ async def _request(
         ):
             if delivery is None and await response.content.read(len(_UNKNOWN_CHECK)) == _UNKNOWN_CHECK:
                 return Outcome("failed", "the server has no such check: copy its URL again")
+            # ntfy is a push service for phones, which can run on any host. Once a response reveals it, the sender
+            # combines notifications, because people read them. With a UnifiedPush URL, ntfy passes them to a program
+            # instead, which needs them one by one.
             is_ntfy = not is_unified_push(url) and await _is_from_ntfy(response)
             return _outcome(sent, response.status, response.headers)._replace(is_ntfy=is_ntfy)
     except aiohttp.ClientConnectorCertificateError as error:
