@@ -22,8 +22,9 @@ from shoal.system.text_files import read_text
 from shoal.system.utf8_mode import use_utf8
 
 _REPEATED = frozenset({"store", "seeds", "archives", "nats.servers"})
+# The garbage collector runs after this many new objects, which is the default from Python 3.13 on. With the earlier
+# default of 700, the live objects of 64 concurrent appends would be enough to trigger it again and again.
 _YOUNG_OBJECTS = 2_000
-"""The garbage collector's threshold, as from Python 3.13 on. The former 700 is less than 64 appends in flight hold."""
 _EPILOG = """\
 Each option can also be set as an environment variable (SHOAL_DATA_DIR, ...) or as a key in the TOML file (data_dir).
 The command line takes precedence over the environment, and the environment over the file. All options are optional.
@@ -35,6 +36,8 @@ cannot be used.
 
 def main(argv: Sequence[str] | None = None) -> int:
     """Run `shoald` with `argv`, by default the process's arguments, and return the exit code."""
+    # A caller that passes `argv`, such as a test, owns the process. The process-wide set-up below is then skipped, and
+    # so is the tuning of the garbage collector in `_run`.
     if argv is not None:
         return _run(argv)
     open_standard_files()
@@ -69,6 +72,7 @@ def _lasting_objects() -> Iterator[None]:
 
     Searching them again and again slows the start, each full collection and the exit.
     """
+    # Collect rarely during the block, because nearly all that imports create stays alive.
     gc.set_threshold(20_000)
     try:
         yield
@@ -96,9 +100,10 @@ def parser() -> argparse.ArgumentParser:
 
 
 def read_config(arguments: Mapping[str, Any], environ: Mapping[str, str]) -> Config:
-    """Load the configuration from the arguments, the environment, the TOML file and the data. Raises ConfigError."""
+    """Load the configuration from the arguments, the environment and the TOML file. Raises ConfigError."""
     values = dict(arguments)
     path = values.pop("config", None) or environ.get(CONFIG_FILE_VARIABLE)
+    # `with_member_settings` adds the cluster's settings, if the node has stored any in its data directory.
     return load(values, environ, _read_file(path) if path else None, with_member_settings)
 
 

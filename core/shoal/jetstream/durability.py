@@ -3,6 +3,9 @@
 The main check is that each server syncs a message to disk before acknowledging it.
 """
 
+# `streams` here are not shoal's streams, but what NATS reports of two of its own: the log, and the bucket that has the
+# *copies* of the databases. A *greeting* is the INFO message with which a NATS server opens each connection.
+
 from __future__ import annotations
 
 import asyncio
@@ -58,6 +61,7 @@ class ServerChecks:
     @property
     def warnings(self) -> list[Finding]:
         """Return the current problems with the NATS servers and the connection."""
+        # `problem` says why the node receives no messages, and `denial` describes a recently refused publish.
         errors = {"connection": self._connection.problem, "permission": self._connection.denial}
         of_connection = [nats_error(subject, text) for subject, text in errors.items() if text]
         return [*of_connection, *self._of_servers, *self._of_streams]
@@ -90,6 +94,7 @@ class ServerChecks:
         except Unavailable as error:
             _log.info("the settings of NATS cannot be checked now: %s", error)
             if self.replicas is not None:
+                # `margin` is how many more servers may fail. A negative one says that JetStream does not respond.
                 self.replicas = replace(self.replicas, margin=-1)
         except ShoalError as error:
             self._of_streams = self._logged([nats_error("streams", str(error))])
@@ -125,7 +130,8 @@ def _guest_warning(connection: Connection) -> Finding | None:
     """Warn if guests, the clients that NATS admits without credentials, can or may reach the log."""
     client = connection.client
     stream = connection.names.stream
-    # A server that knows no keys sends no nonce, so the node cannot present its key.
+    # `key_is_optional` says that the node's only login is a key, and that the server also admits clients without one.
+    # The node is then a guest if it has connected as one, or if the server knows no keys and so sends no nonce to sign.
     if client.key_is_optional and (client.is_guest or "nonce" not in client.greeting):
         what = "this node uses its log as a guest of NATS, so anybody without credentials has admin access"
         remedy = "Make the node's key a user of the guests' account, remove `no_auth_user`, and restart NATS"

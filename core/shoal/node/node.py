@@ -110,6 +110,7 @@ class Node:
             self._layout.summaries,
             dependencies.files,
             dependencies.clock,
+            # The summaries of series are only a cache, so they leave this much of the disk free for what matters more.
             spare_bytes=2 * (config.storage.reserve_bytes + config.storage.segment_bytes),
             vfs=dependencies.vfs,
         )
@@ -156,6 +157,8 @@ class Node:
 
     async def _open(self, open_consensus: Callable[[Resources], Awaitable[Consensus]]) -> None:
         config = self.config
+        # The *reserve* is a preallocated file. It is released when the disk is full, so that a clean-up has room to
+        # run.
         self._reserve = Reserve(self.dependencies.files, config.data_dir, config.storage.reserve_bytes)
         # `fail` needs `_engine`, `_damage` and `sequencer`, which do not exist yet. The parts only keep it for their
         # background work, which must not begin before `_make_pipeline`.
@@ -236,8 +239,11 @@ class Node:
             for future in (self.failed, self.leadership.made):
                 if future.done():
                     future.result()
-        # Await nothing more. On JetStream, `others` keeps the driver from leading until it has read as far as the other
-        # nodes have applied, in case NATS has lost entries. An await would let it claim a term before `others` exists.
+        # Nothing more may be awaited until `open` has set `_others`. NATS may have lost entries, so a node on JetStream
+        # must not lead before it has read as far as the other nodes have applied. `_others` enforces that, and an await
+        # would let the driver claim a term without the check.
+        #
+        # These calls only start background work: they preallocate the journal's next segment, and the reserve.
         self._retention.prepare()
         self._free_space.keep()
 
@@ -433,6 +439,8 @@ class Node:
 
     def _on_committed(self, report: Report) -> None:
         if not self._closed:
+            # The journal leaves `floor_bytes` of the disk free, so that the databases can grow. The more free pages
+            # they have inside their files, the less of that room they need.
             self._reserve.reusable_bytes = report.free_bytes
             self._journal.floor_bytes = self._reserve.floor_bytes
             self.sequencer.committed(report.index, report.positions)
@@ -448,6 +456,7 @@ class Node:
         self._transfer_if_full()
 
     def _transfer_if_full(self) -> None:
+        # A leader with a full disk refuses the whole cluster's appends, so it tries to hand the leadership over.
         if self.sequencer.disk_full is not None:
             self.consensus.transfer_if_full()
 
@@ -482,7 +491,7 @@ class Node:
     # -- copies of the databases between nodes ---------------------------------------------------
 
     def make_exporter(self, *, anonymous: bool = False) -> Exporter:
-        """Return an exporter for one copy of the databases, which is `anonymous` for a backup."""
+        """Return an exporter for one copy of the databases. `anonymous`, for backups, omits identities and secrets."""
         from shoal.storage.transfer.exporter import Exporter  # late, because many nodes never need it
 
         return Exporter(self._engine, anonymous=anonymous)

@@ -14,6 +14,9 @@ A row that fails is dropped if the hash before it is certain. Otherwise, as afte
 the row, and it is picked as *unverified* if it is plausible.
 """
 
+# A row may be found several times: in its table, on orphaned or free pages of the damaged file, in a backup, or in the
+# journal. That place is the copy's *source*, and the most trustworthy source sorts first.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
@@ -51,6 +54,7 @@ class _Hope(NamedTuple):
     earlier: _Hope | None
 
 
+# This maps each tip to the rows that are verified if the tip proves right, or to None if no row depends on it.
 Tips = dict[bytes, _Hope | None]
 
 
@@ -62,7 +66,7 @@ def follow(
 ) -> Iterator[Pick]:
     """Yield the usable ones among `rows`, which are sorted by version and source.
 
-    `anchors` has the hashes that digests vouch for, by version.
+    `anchors` has the stream's anchors by version.
     """
     tips: Tips = {}
     next_version = 0
@@ -99,6 +103,7 @@ def _step(
         for previous, hope in tips.items() if event_type is not None else ():
             fields = row.hashed(name, event_type or "")
             computed = link(previous, fields, bool(row.own_id), row.reading, row.occurred_us)
+            # `resembles` tolerates damaged bytes in the stored hash, if far more bytes agree than could by chance.
             if resembles(computed, row.chain) or computed in anchors:
                 picks += _fulfilled(hope)
                 good.append((row, pick))
@@ -108,7 +113,8 @@ def _step(
     if not good:
         stored: Tips = {row.chain: None for row, _ in copies if row.chain is not None}
         return picks, dict(islice((stored | hoped).items(), _TIPS)), False
-    # A backup may have the event for which an earlier salvage wrote a placeholder.
+    # A backup may have the event for which an earlier salvage wrote a placeholder. Both then match their own hashes.
+    # Prefer the real event, and otherwise the copy from the best source.
     first, pick = good[0]
     real = (each for row, each in good if row.metadata_type != LOST_MARK and row.position == first.position)
     return [*picks, next(real, pick)], proven, True

@@ -185,6 +185,8 @@ class UpdateSteps:
             if crash == pending.last_crash:
                 break
             if crash.slot == pending.slot:
+                # `data` is the state of the data partition. If that was full, read-only or missing, it may have caused
+                # the crash, so the firmware is not blamed.
                 return FailedCheck(crash.reason, own_fault=crash.data == "ok", log=crash.log)
         # No crash was recorded, so either the kernel failed to boot or the power was cut. Count that as the new
         # firmware's fault only if it happens repeatedly.

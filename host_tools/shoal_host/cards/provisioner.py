@@ -68,6 +68,7 @@ class Provisioner:
     def __init__(self, file: SettingsFile, base: Path, keys_dir: Path) -> None:
         self.keys = ClusterKeys(keys_dir, file.cluster)
         self._file = file
+        # Relative paths in the provisioning file start from this directory.
         self._base = base
         inventory = self.keys.inventory()
         self._founders = inventory.founders
@@ -146,6 +147,7 @@ class Provisioner:
                 "the board has stored its certificate, and will keep using it: remove the https setting",
             )
         records = self._checked(board, old_settings.get("bootstrap_expect", 0))
+        # Keep the mark of an earlier `new_credentials`, on which the board may not have acted yet.
         if previous is not None:
             records = records._replace(
                 provisioning=replace(records.provisioning, new_owner=previous.new_owner)
@@ -191,6 +193,8 @@ class Provisioner:
         self.keys.cluster_id = str(old_settings.get("cluster_id", self.keys.cluster_id))
         self._founders = (board.node_id,)
         if previous and keeps_settings:
+            # `_checked` gives every card with HTTPS the setting `advertise`, so that setting is taken as the sign of
+            # HTTPS.
             self._file = replace(self._file, https="advertise" in old_settings)
             records = self._with_settings(self._checked(board, 1), previous)
         else:
@@ -205,6 +209,7 @@ class Provisioner:
             if word.startswith("AAAA")
         }
         ssh_keys = tuple(key for key in records.provisioning.ssh_keys if old_ssh_keys.isdisjoint(key.split()))
+        # `new_owner` is the id of the new admin token. It tells the board that these credentials replace its own.
         return records._replace(
             provisioning=replace(
                 records.provisioning, ssh_keys=ssh_keys, new_owner=records.credentials.tokens[0].id
@@ -268,6 +273,8 @@ class Provisioner:
         if not self._has_secret(board):
             shoald["discovery.methods"] = ["static"]
         shoald |= given
+        # Build the settings as the board will, only to validate them. The directories are therefore stand-ins, and the
+        # discovery secret, which is made later, is assumed to exist.
         settings = store_settings(
             replace(system, shoald=shoald), Path("/data"), Path("/keys"), {*files, "discovery-secret"}
         )
@@ -313,6 +320,7 @@ class Provisioner:
             records = records._replace(
                 credentials=Credentials(files, tokens, ensure_key(self.keys.backup_key_file))
             )
+            # This raises if a record does not fit into its block.
             records.pieces()
         return records
 

@@ -25,6 +25,18 @@ removes it. These terms describe the special cases:
 - A *rescan* reads the events after the checkpoint again, as for a new selector.
 """
 
+# These names recur below:
+#
+# `_changes` has what still awaits replication. Its set `settled` has the durably settled positions beyond the
+# checkpoint, which arise when events are acknowledged out of order.
+#
+# A stream is *busy* if a pull says that its consumer is still working on that stream. The pull passes over the stream's
+# events, which would only use up `max_in_flight` and retries while they wait at the consumer.
+#
+# A pull's `key` identifies the request, so that a repeat after a lost response gets the same events.
+#
+# `head` is the store's last position. A lease beyond it cannot have been issued.
+
 from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Mapping, Sequence
@@ -124,6 +136,7 @@ class Delivery:
         parked = self._events.parked
         for item in list(self._window):
             if item.state in (READY, WAITING) and not item.replay and parked.holds_back(item):
+                # If all of the stream's parked events are being replayed, the event *joins* the end of that replay.
                 self._events.park(item, BEHIND_PARKED, joins=parked.joins(item.stream_id))
 
     def change(self, options: SubscriptionOptions) -> None:
@@ -144,7 +157,8 @@ class Delivery:
         tracked = (
             len(self._window) + self._ranges.size + len(self._changes.settled) + len(self._changes.early)
         )
-        # Events beyond `scanned` may fill the window, and make room only once the scan has reached them.
+        # During a rescan, the window may be full of events beyond `scanned`, which must wait until the scan reaches
+        # them. The scan in turn waits for room. To break that deadlock, there is then always room for one event.
         is_stuck = self.scanned < self._rescan_through and not any(self._window.through(self.scanned))
         return max(int(is_stuck), self.options.max_in_flight + AHEAD_ITEMS - tracked)
 
@@ -156,11 +170,14 @@ class Delivery:
     @property
     def waits_for_settlement(self) -> bool:
         """Whether further deliveries may have to wait until pending acks are replicated."""
+        # With `keeps_streams`, a lease reserves the event's stream for its consumer until the event is durably settled.
         return not self.capacity() or (self._events.ready_queues.keeps_streams and self.waiting > 0)
 
     @property
     def is_full(self) -> bool:
         """Whether no more events can be loaded until an earlier one is acknowledged, and no stream is busy."""
+        # Being full makes `take_settlement` store the unsettled events as replays, to get past slow ones. While streams
+        # are busy, the window also fills with events that were merely passed over, which need not be slow.
         return not (self.capacity() or self._events.ready_queues.busy_streams) and bool(
             self._window.first_unsettled()
         )
@@ -297,6 +314,7 @@ class Delivery:
     def replay(self) -> None:
         """Request a replay of parked events, even in streams where an earlier replay failed and stopped."""
         self.replays_wanted = True
+        # Only a replay that was inherited from the former leader can have crashed it, and this one is new.
         self._maybe_poison_replays_through = 0
         self._events.parked.resume()
 
@@ -381,11 +399,13 @@ class Delivery:
         """Expand the leased ranges into one `Item` per event. Call this before accessing any individual event."""
         if not self._ranges.size:
             return
+        # The acks of `proposed` are being replicated, and those of `acked` wait for the next settlement.
         proposed, acked, leased = self._ranges.split()
         self._changes.add_acks(proposed, acked)
         for item in (*proposed, *acked, *leased):
             self._window.add(item, chained=self.options.ordered)
             self._events.ready_queues.add(item)
+            # Reserve the event's stream for its consumer, as an individual lease would have done.
             self._events.ready_queues.hold(item)
         if leased:
             # Only the first event's ack timeout runs. The others wait in `ahead` until the consumer reaches them.
@@ -428,6 +448,7 @@ class Delivery:
         given = {lease: lease.position for lease in leases}
         items = [item for item in self._window.at(given.values()) if self.lease_of(item) in given]
         if items:
+            # The events were not sent, so a repeat of their pull must count as a new one.
             self.consumers.forget_pull(items[0].grant)
         self.release(items)
 
@@ -547,6 +568,7 @@ class Delivery:
         if action == "skip":
             self._changes.early.update(early)
         elif early:
+            # A skip can be noted like an early ack. A retry or a park needs an item, which an unread event lacks.
             raise expired(lease for lease in leases if lease.position in early)
         self._events.now_ms = now_ms
         for item in items:
@@ -586,6 +608,7 @@ class Delivery:
         """Return the items of `leases`, and the *early* positions: those that this leader has not read yet."""
         self._split_ranges()
         if any(lease.term < self._term for lease in leases):
+            # A lease does not name its consumer. Count it as a sign of life of the former leader's active consumer.
             self.consumers.record_former_activity(self._events.now_ms)
         return self._checks.look_up(leases, head, self.scanned, self.capacity())
 
@@ -649,6 +672,8 @@ class Delivery:
             if item is not None:
                 was_parked = park.pop(position, None) is not None
                 self._events.restore(item, state, was_parked=was_parked, lease_valid=due_ms > now_ms)
+        # The batch also had failure counts, which still hold and must go into the next batch. `attempts` has them as
+        # (position, failures), and what is left of `park` has those of replays.
         self._changes.requeue(
             [each for each in settlement.attempts if not self.is_settled(each[0])],
             [each for each in park.values() if not self.is_settled(each.position)],

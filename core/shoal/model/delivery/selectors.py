@@ -9,6 +9,9 @@ The rules for payload selectors:
 - Every operator except `$exists: false` requires that its key exists.
 """
 
+# A *placeholder* stands for an event that damage has destroyed (`is_lost`). Nobody knows whether that event's type,
+# tags or payload would have matched, so only its stream can rule a placeholder out.
+
 from __future__ import annotations
 
 import operator
@@ -42,7 +45,7 @@ _COMPARISONS: dict[str, Callable[[Any, Any], bool]] = dict(
 
 
 class _Missing:
-    """A placeholder for a missing key. It is not equal to, less than or greater than any payload value."""
+    """Stands for a missing key. It is not equal to, less than or greater than any payload value."""
 
 
 _MISSING: Final = _Missing()
@@ -53,7 +56,7 @@ class Selector(msgspec.Struct, frozen=True):
 
     - `matches` tests a row against the whole definition. It never raises for a malformed payload.
     - `stream_id` and `selection` are the parts that indexes can evaluate. `residual` tests the rest, if any.
-      Together they also select placeholders, which `matches` never sees, because none is ever held in memory.
+      Together they also select placeholders. `matches` need not, as it is for new rows. For stored rows, use `selects`.
     - `routes` is a prefilter of (kind, name) pairs, such as ("tag", "red"). A matching row has at least one of them.
     """
 
@@ -102,6 +105,7 @@ def selects(selector: Selector, row: Row) -> bool:
     """Like `selector.matches`, but the placeholder of a destroyed event is selected unless its stream rules it out."""
     if not is_lost(row):
         return selector.matches(row)
+    # `LOST_STREAM` has the placeholders whose stream is unknown too, so any pattern might have matched.
     if row[STREAM_ID] == LOST_STREAM and selector.stream_id is None:
         return True
     return selects_stream(selector, row[STREAM_ID])
@@ -219,11 +223,13 @@ def _compared(holds: Callable[[Any, Any], bool], wanted: float | Decimal) -> _Te
 
     def exactly(value: Any) -> bool:
         if type(value) is float:
+            # `repr` gives the digits as they were written, such as 0.1, instead of their binary approximation.
             value = Decimal(repr(value))
         return type(value) in _NUMBERS and holds(value, wanted)
 
     def as_doubles(value: Any) -> bool:
         if type(value) is Decimal:
+            # A whole number that a double would round becomes an int, and stays exact. Any other ends as a float.
             value = plain_number(value)
             value = float(value) if type(value) is Decimal else value
         return type(value) in _NUMBERS and holds(value, wanted)
@@ -238,6 +244,7 @@ def _one_of(operands: list[Any]) -> _Test:
 
     def test(value: Any) -> bool:
         if type(value) is Decimal:
+            # The first look-up finds an exactly equal operand, and the second finds one that is equal as a double.
             return plain_number(value) in hashed or float(value) in hashed
         if type(value) is str or type(value) in _NUMBERS:
             return value in hashed

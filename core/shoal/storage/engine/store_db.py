@@ -9,7 +9,7 @@ because apsw must reacquire the GIL after every statement, which is slow while t
 # store's position and other `_STATE` values likewise wait in the dictionary `db.meta`, until `commit` writes them.
 #
 # Rows refer to streams, types and tags by row ids, which are called `number` here. An event's `chain` is a hash of the
-# event and of its predecessor's hash in the same stream.
+# event and of its predecessor's hash in the same stream. Other rows have a `digest`, a checksum that reveals damage.
 #
 # A delete, or a *cut* of a stream's oldest events, hides the events by changing the stream's head. The `Reclaimer`
 # removes their rows. `Head.deletion` says how long their ids are remembered, so that late retries are recognised.
@@ -141,6 +141,8 @@ class StoreDb:
             int(meta.get("epoch_us", 0)),
             int(meta.get("deleted_ids", 0)),
             decode_corrections(meta.get(CORRECTIONS)),
+            # `with_archive` turns a policy without an archive back into the plain type, which earlier releases can
+            # read.
             tuple(with_archive(each, each.archive) for each in _decode_policies(meta["policies"]))
             if "policies" in meta
             else (),
@@ -301,6 +303,7 @@ class StoreDb:
         if "tags" in columns:
             self._index_tags(rows)
         if "metadata" in columns:
+            # This indexes the causation and correlation ids, which stand in the metadata.
             index_rows(self.db.connection, rows)
         self.rows_inserted += len(rows)
 
@@ -378,10 +381,13 @@ class StoreDb:
         head = change.head
         number, chain = self._put_head(change.stream_id, head)
         self.db.connection.execute("DELETE FROM snapshot WHERE stream=?", (change.stream_id,))
+        # This drops the stream's parked events, which can no longer be replayed.
         self._subscriptions.forget_stream(change.stream_id)
         self.deleted_roll_ups.add(number)
         if head.deletion is not None:
             save_deletion(self.db.connection, number, head.version, chain, head.deletion)
+            # This delete adds remembered ids, so drop a batch of expired ones in return. If more may be left,
+            # `expiring` makes the reclaimer continue with them.
             self.reclaimer.expiring |= not self.damaged and forget_oldest(self.db.connection, self.state)
         # A soft delete at feature level 1 has no `deletion`, and its rows stay in the file.
         if head.deletion is not None or head.tombstoned:
@@ -426,6 +432,7 @@ class StoreDb:
             "WHERE e.stream=?3 AND e.version=snapshot.version AND e.epoch_us > snapshot.epoch_us)",
             (change.stream_id, head.visible_from, number),
         )
+        # Keep the types and tags, so that an append condition can tell whether a removed event might have matched.
         save_removed(self.db.connection, change.removed)
         self._begin_to_reclaim(number, head)
 
@@ -456,6 +463,8 @@ class StoreDb:
         """
         execute = self.db.connection.execute
         events = f"FROM event WHERE {condition}"
+        # The unary plus keeps SQLite from choosing the index of types for the grouping, over one that serves
+        # `condition`.
         for kind, count in execute(f"SELECT type, count(*) {events} GROUP BY +type", values):
             self._type_counts[kind] = self._type_counts.get(kind, 0) - count
         for position, tags in list(execute(f"SELECT position, tags {events} AND tags NOT NULL", values)):

@@ -15,6 +15,12 @@ event never counts as later than its arrival. `latest` takes these steps for all
 4. It adds the fields that only roll-ups still have.
 """
 
+# A `view` consists of SQLite's events up to the position `view.base`, and the later ones in `view.tail`. For deletes
+# that SQLite has not committed yet, `view.hidden` maps each stream to its first readable version.
+#
+# `DEVICE_REPORTS` are the types of a microcontroller's events about itself, such as `device.booted`. They are not
+# readings, so they say nothing about when or how often a sensor is heard.
+
 from __future__ import annotations
 
 import json
@@ -80,6 +86,7 @@ MIN_SEARCHED_EVENTS: Final = 2_048
 """The smallest search budget that a stream gets, however many streams share `SEARCHED_EVENTS`."""
 RECENT_BYTES: Final = 64 * 1024
 """The maximum amount of event data that is decoded per stream, apart from what its field index needs."""
+# The tail enters a field index in steps of this many events, because a step has all its payloads decoded at once.
 _TAIL_STEP: Final = 256
 
 
@@ -146,15 +153,19 @@ def stream_ids(connection: apsw.Connection, view: ScanView, search: StreamSearch
         "AND name = ifnull(:stream, name) AND name GLOB :prefix AND name GLOB :pattern "
         "AND name NOT GLOB :excluded"
     )
+    # A name must also contain all `words`, be in `or_ids`, or match one of `or_patterns`. With empty `words` every name
+    # passes, so no condition is needed. With None, only the other two ways count.
     if search.words is None or search.words:
-        # Unlike `json_each` itself, the tables `word` and `pattern` are not parsed again for each stream. Without
-        # them, SQLite looks the ids up, and scans nothing.
+        # The words and patterns are materialised as tables, so that their JSON is not parsed again for each stream.
+        # Their conditions are added only if needed, because with ids alone SQLite can use its index instead of a scan.
         ways = ["name IN (SELECT value FROM json_each(:or_ids))"]
         if search.words:
             ways.append("NOT EXISTS (SELECT 1 FROM word WHERE name NOT GLOB word.value)")
         if search.or_patterns:
             ways.append("EXISTS (SELECT 1 FROM pattern WHERE name GLOB pattern.value)")
         matches += f" AND ({' OR '.join(ways)})"
+    # `VISIBLE` tests an event `e`, but needs only its version. A stream is readable if its last event is, so a row with
+    # the stream's version stands in for that event.
     sql = f"""
         WITH word AS MATERIALIZED (SELECT value FROM json_each(:words)),
             pattern AS MATERIALIZED (SELECT value FROM json_each(:or_patterns))
@@ -215,6 +226,7 @@ def latest(
             if window is not None:
                 found[name] = unreadable_stream(name, window.version)
             continue
+        # Without a window, the stream has rows in the tail. The last of them then gives the version, and 0 is not used.
         version, first_us = (
             (0, _of_row(rows[0]).clock_us) if window is None else (window.version, window.first_us)
         )
@@ -233,20 +245,25 @@ def latest(
         ]
         payloads |= {row[POSITION]: row[DATA] for row in rows}
     payloads |= _payloads_at(connection, [each.position for events in to_decode.values() for each in events])
+    # Only a complete index shows that no event has a field any more, so that its value must come from the roll-ups.
     rolled_up = roll_ups.with_roll_ups(
         connection, view.roll_ups, [n for n in heads if indexes[n].is_complete]
     )
     # A stream with fewer than `RECENT_EVENTS` has no earlier times, and those of a damaged stream may be wrong.
     times_to_extend = {
-        name: heads[name][-1] for name in heads if len(newest[name]) == RECENT_EVENTS and name not in damaged
+        # The last item of a head is the list of recent times.
+        name: heads[name][-1]
+        for name in heads
+        if len(newest[name]) == RECENT_EVENTS and name not in damaged
     }
     histories = _histories(connection, view, times_to_extend, tails)
     for name, (version, last_us, first_us, heard_us) in heads.items():
-        # Work on a copy, because a query may run twice.
+        # Add the tail to a copy of the index. Under load, a query may be cut short and repeated with the same index.
         index = indexes[name].fields.copy() if tails[name] else indexes[name].fields
         for rows in (tails[name][at : at + _TAIL_STEP] for at in range(0, len(tails[name]), _TAIL_STEP)):
             index.add(_decoded(_of_row(row), row[DATA]) for row in rows)
-        # The mean interval is given only if the events cover more than `HOLD_US`, which is a little over a day.
+        # `latest_fields` compares the mean interval with the recent one, to see whether the sensor ever pauses. A daily
+        # pause shows only in events that cover over a day (`HOLD_US`). For a shorter time, 0 stands for "unknown".
         mean_us = (last_us - first_us) / max(1, version - index.first) if last_us - first_us > HOLD_US else 0
         recent = (_decoded(each, payloads[each.position]) for each in to_decode[name])
         fields = latest_fields(recent, index, needed.get(name, ()), mean_us, histories.get(name, ()))
@@ -382,6 +399,7 @@ def _next_version(connection: apsw.Connection, name: str, window: _Window, after
         return None
     if last.high == earlier.position:
         return earlier.version
+    # Convert the position to a version: that of the stream's last event at or before `last.high`.
     return (version_after(connection, name, last.high) or 0) - 1
 
 

@@ -58,7 +58,8 @@ async def first_retained(context: StoreContext, stream_id: str, head: Head, befo
     A lost event counts as having happened with the next event that survived, so its placeholder stays as long.
     """
     count = 1
-    # These are the versions of the latest run of consecutive placeholders.
+    # `gap` has the versions of the latest run of consecutive placeholders. That run is retained too if it ends directly
+    # before the first recent event, or at the end of the stream.
     gap = range(0)
     at: int | None = head.visible_from
     while at is not None:
@@ -66,9 +67,12 @@ async def first_retained(context: StoreContext, stream_id: str, head: Head, befo
         rows, at = await context.read_applied(
             context.queries.stream_rows_within, stream_id, at, head.version, bounds, Span(before_us)
         )
+        # The query returns all placeholders, and the events that are dated late enough. `first_recent` checks those
+        # again, because an event that is dated after its arrival may count as having happened when it arrived.
         recent_version = first_recent(filterfalse(is_lost, rows), before_us, context.clock_state())
         for version in (row[VERSION] for row in rows if is_lost(row)):
             if recent_version is None or version < recent_version:
+                # A placeholder extends the run if it follows directly, and otherwise begins a new one.
                 gap = range(gap.start if gap and gap.stop == version else version, version + 1)
         if recent_version is not None:
             return gap.start if gap and gap.stop == recent_version else recent_version
@@ -83,6 +87,7 @@ async def size_before(context: StoreContext, stream_id: str, head: Head, end: in
     if end - start <= SCAN_LIMIT:
         part = await context.read_applied(context.queries.removable, stream_id, start, end - 1)
         return part.bytes
+    # `surplus` estimates what a policy would remove that keeps this many events, with no limit on age or bytes.
     kept = head.version + 1 - end
     return (await context.read_applied(context.queries.surplus, stream_id, kept, None, None)).bytes
 
@@ -111,7 +116,9 @@ class Options(NamedTuple):
     """How events are removed, as in `Streams.scavenge`. Its `force` is `ignore_holds` together with `may_skip`."""
 
     require_snapshot: bool = False
+    # A subscription *holds* its unprocessed events for a limited time, which protects them from removal.
     ignore_holds: bool = False
+    # This lets events go even if their roll-ups cannot be written.
     may_skip: bool = False
     limit: int | None = None
     dry_run: bool = False
@@ -132,6 +139,8 @@ async def remove_before(
 ) -> Scavenged:
     """Remove a stream's events before version `wanted`, as far as its subscriptions and the limit allow."""
     first = head.visible_from
+    # Each backlog is of a subscription that has not processed all of these events. `held` is the first version that the
+    # subscription still holds.
     unsettled = [] if wanted == first else await backlogs(context, stream_id, first, wanted)
     holding = [] if how.ignore_holds else [each for each in unsettled if each.held < wanted]
     end = min([wanted, *(each.held for each in holding)])
@@ -342,6 +351,7 @@ async def _archive(
     for name in names:
         await context.archives.check(name)
     count = min(end - start, ARCHIVED_EVENTS)
+    # `copying` makes the read check the events' hashes, so that no altered event gets into an archive.
     with copying():
         page = await read_page(context, stream_id, start, count, ARCHIVED_BYTES, backward=False)
     if (await live_head(context, stream_id)).recreated_from != head.recreated_from:
@@ -366,11 +376,13 @@ async def _remove_range(
     size = 0
     at = start
     width = SCAN_LIMIT
+    # This gathers the types and tags for the next command. Its `bytes` stays 0, because `size` counts those.
     collected = Removable()
     while at < end:
         stop = min(end, at + width)
         part: Removable = await context.read_applied(context.queries.removable, stream_id, at, stop - 1)
-        # A command lists the types and tags of the events that it removes. If they do not fit, try a shorter range.
+        # A command lists the types and tags of the events that it removes, so that later append conditions can tell
+        # whether they might have matched one. If the names do not fit, try a shorter range.
         if part.names_bytes > NAMES_BYTES and stop - at > 1:
             width = max(1, width // 8)
             continue

@@ -63,12 +63,14 @@ class Postgresql:
     """Inserts each batch of events in one transaction. The constructor raises ValueError for a wrong URL."""
 
     _connection: asyncpg.Connection[asyncpg.Record] | None = None
+    # The id changes when the table is replaced. `connect` returns it, so that the caller then sends the events again.
     _table_id = ""
 
     def __init__(self, url: str) -> None:
         options = url_options(url, ("table", "sslmode", "sslrootcert"))
         self._server = server_of(url, "output")
         self._database = unquote(urlsplit(url).path[1:]) or self._server.user
+        # The slice has the user and the password.
         if not self._server.user or not "".join((self._database, *self._server[3:])).isprintable():
             raise ValueError("write postgresql://USER:PASSWORD@HOST/DATABASE, without control characters")
         self._ca_file = options.get("sslrootcert")
@@ -181,7 +183,7 @@ class Postgresql:
         return await self._open(None)
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
-        """Insert the events that the table lacks, and return when they are committed."""
+        """Commit the events that the table lacks. Return the reasons for those that it cannot hold, by position."""
         connection = self._connection
         if connection is None:
             raise Outage("not connected to PostgreSQL")
@@ -189,6 +191,9 @@ class Postgresql:
         try:
             with _translated_errors():
                 await self._insert(connection, rows)
+        # `Suspect` means that a rule of the table, such as a trigger, may refuse all events and not only these. The
+        # caller halves the batch, and parks an event only if others are accepted. For a single event, `_check_values`
+        # may raise `Refused` instead, which blames the event and so parks it at once.
         except Suspect:
             # Keep the connection usable after a refused insert. Other errors need no rollback, because the connection
             # is then closed.
