@@ -30,12 +30,21 @@ def read_start(log: Log, applied: int | None) -> LogStart:
     `applied` is None on a node without databases. Such a node never applies entries, so none are kept.
     """
     first, last = log.first_index, log.last_index
+    # `log.read` returns the entries after the given index.
     tail = [
         _entry(record) for record in log.read(max(first - 1, last - TAIL) if applied is None else applied)
     ]
-    entries, known = ([], first - 1) if applied is None else (tail, applied)
+    # Without databases, the entries that the journal has dropped count as applied.
+    entries, applied_index = ([], first - 1) if applied is None else (tail, applied)
     return LogStart(
-        first, log.previous_term, log.terms, last, entries, log.configurations, known, _proven_commit(tail)
+        first,
+        log.previous_term,
+        log.terms,
+        last,
+        entries,
+        log.configurations,
+        applied_index,
+        _proven_commit(tail),
     )
 
 
@@ -93,6 +102,7 @@ def write_sole_voter(log: Log, own: Own, term: int, random_bytes: bytes) -> None
     """
     state = HardState(max(term, log.hard_state.term) + 1)
     before = log.configurations[-1][1] if log.configurations else Configuration()
+    # Keep the hash of this node's public key, because a member without one is accepted with any key.
     known = before.find(own.node_id)
     key_hash = b"" if known is None else known.key_hash
     members = (Member(own.node_id, own.incarnation, key_hash=key_hash),)
@@ -103,6 +113,7 @@ def write_sole_voter(log: Log, own: Own, term: int, random_bytes: bytes) -> None
             Kind.CONFIGURATION,
             log.last_index + 1,
             state.term,
+            # `after_change` lists the keys of the removed members as retired.
             encode_configuration(after_change(before, alone)),
         ),
     ]

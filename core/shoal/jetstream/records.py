@@ -4,6 +4,8 @@ An entry's index is the message's sequence number in the stream. Messages that t
 no-op entries, so the indexes have no gaps.
 """
 
+# Throughout, a `record` of None stands for a message that another program has published to the stream.
+
 from __future__ import annotations
 
 import struct
@@ -90,6 +92,8 @@ _ENTRY_KINDS: Final = {RecordKind.ENTRY: Kind.NORMAL, RecordKind.CONFIGURATION: 
 
 def yields(record: Record | None, entry: Entry) -> bool:
     """Whether `entry` is consistent with `record`, the JetStream record at the same log index."""
+    # This mirrors `Replay.add`, which makes a no-op of a foreign message, of one from a former leader, of a record
+    # about the log itself, such as a claim, and of every part but the first.
     if record is None or record.term < entry.term or record.kind not in _ENTRY_KINDS or record.part:
         return entry.kind == Kind.NO_OP
     if entry.kind == Kind.NO_OP:
@@ -131,6 +135,7 @@ class Replay:
 
     def add(self, record: Record | None) -> list[Entry]:
         """Process the next JetStream message, and return the log entries that it completes. Raises LogLost."""
+        # A lower term means that the publisher had already been replaced as the leader, so its record has no effect.
         if record is None or record.term < self.term:
             return self._skip(FOREIGN_ID if record is None else record.id)
         # A record must name the one before it, and keep its term. Only a claim raises the term, by exactly one.
@@ -152,6 +157,7 @@ class Replay:
     def _skip(self, record_id: int) -> list[Entry]:
         self.sequence += 1
         self.last_id = record_id
+        # Buffer the message as an empty part, so that it becomes a no-op along with any unfinished entry before it.
         self._parts.append(b"")
         return self._release_parts()
 

@@ -22,6 +22,7 @@ IN_PROBLEMS: Final = (
 )
 """The kinds in the health's `problems`, in order. The commands of earlier releases detect the others by themselves."""
 
+# `repeated` matches the pattern any number of times, without backtracking.
 _SENTENCE: Final = repeated(r"""(?<!\w)'[^']*'|"[^"]*"|(?!\. ).""")
 """A full stop within a quoted name ends no sentence."""
 _FIRST_SENTENCE: Final = re.compile(rf"({_SENTENCE})\. (.*)", re.DOTALL)
@@ -58,6 +59,7 @@ def in_health(health: Mapping[str, Any]) -> list[Finding]:
 
 def _of_problem(text: str) -> Finding:
     if failing := _FAILING.match(text):
+        # A text that names no store is about the store `main`.
         noun, name, store = failing.groups("main")
         return of_text("connector-failing", "warning", text, f"{noun}/{name}").in_store(store)
     if "`shoal salvage" in text.partition(". ")[2]:
@@ -78,5 +80,6 @@ def in_plan(plan: Mapping[str, Any]) -> list[Finding]:
 
 
 def misses_values(warning: str | None) -> bool:
-    """Return whether an alarm's `warning` reports a fault."""
+    """Return whether an alarm's `warning` says that it misses values which it should check."""
+    # The alarm cannot run, follows too many streams and ignores the rest, or has lost a sensor that it watched.
     return (warning or "").startswith(("cannot be evaluated", "follows ", "has lost "))

@@ -10,16 +10,21 @@ that the damaged file shows, but whose entries are lost. A *cut* removes a strea
 - The replay is *shifted* once entries are missing, or if its start is not exact. Later events may then get other
   versions and positions than they had, and are reported as unverified.
 - An append is *doubted* if it is stored now, but may originally have been refused.
-- A lost version is *vacated* if a replay has removed it. Its position was only a guess, and may have been that of
-  another lost event. So that position goes to `$lost`, the stream for placeholders of unknown streams, and the file is
-  written and replayed a second time, without a row for that version.
 
 Some queries read the scratch database `Evidence`. There, `kept` lists the events of the new store, and its `candidate`
 is NULL for a lost one. `by_id` is what remains of the index of event ids.
-
-For example, entries are missing, and the next append expects version 7 of a stream that ends at 5. Its sender must have
-seen versions 6 and 7, so they get placeholders, and the append is stored.
 """
+
+# As an example of a relaxed check, suppose that entries are missing, and the next append expects version 7 of a stream
+# that ends at 5. Its sender must have seen versions 6 and 7, so they get placeholders, and the append is stored.
+#
+# A store may be written and replayed twice. Suppose that version 3 of a stream is lost, and its placeholder is put at
+# position 40 by a guess. Position 40 may really have held a lost event of an unknown stream. If the replay then deletes
+# version 3, nothing marks that other loss any more. So the caller gives position 40 to `$lost`, the stream for
+# placeholders of unknown streams, and starts again. Version 3 now has no row at all, and is called *vacated*.
+#
+# A `Head` has a stream's last `version` and its first readable one (`visible_from`). `Head(-1)` stands for a stream
+# that never had an event.
 
 from __future__ import annotations
 
@@ -122,6 +127,7 @@ class _View(SqlView):
         found = super().stored_id(stream_id, event_id)
         if found is not None:
             return found
+        # The event may be lost while its id survives in the damaged file's index. A retry is then still a duplicate.
         sql = (
             "SELECT k.version, k.position FROM by_id i JOIN kept k ON k.position = i.position AND k.stream = i.stream "
             "JOIN stream s ON s.id = k.stream WHERE i.event_id = ? AND s.name = ? AND k.candidate IS NULL"
@@ -132,10 +138,12 @@ class _View(SqlView):
         return None
 
     def first_match(self, query: Query, after: int) -> int | None:
+        # This finds the event that makes an append's condition fail. Normally every placeholder does, because its event
+        # might have matched. But where this salvage has put one, the original check still saw the real event.
         while (position := super().first_match(query, after)) is not None:
-            # The placeholder of an earlier salvage also failed the condition when it was first checked.
-            earlier = self._evidence.one("SELECT candidate FROM kept WHERE position = ?", position)
-            if earlier or not self.is_lost(position):
+            # A row that was in the damaged store counts as it did then, even if it is an earlier salvage's placeholder.
+            surviving_row = self._evidence.one("SELECT candidate FROM kept WHERE position = ?", position)
+            if surviving_row or not self.is_lost(position):
                 return position
             self.doubted = True
             # The lost event may not have matched, so the search continues at the next event that is no placeholder.
@@ -282,9 +290,11 @@ class Replayer:
         ).get or (-1, GENESIS)
         is_vacated = version < head.visible_from - 1
         if is_vacated:
-            # The store forgets parked events only up to a row that it finds.
+            # A cut drops the stream's parked events up to the position of the last removed version. A vacated version
+            # has no row to give that position, so first cut up to the last row that exists.
             store.apply([replace(change, head=replace(head, visible_from=version + 1))], store.state)
         store.apply([change], store.state)
+        # The record of the removal needs a hash, which the missing row cannot give either.
         if is_vacated and head.deletion is not None:
             save_deletion(store.connection, number, head.visible_from - 1, last_hash, head.deletion)
 
@@ -334,6 +344,8 @@ class Replayer:
         self._store.apply([change], state)
         for each in simple_changes([change]):
             if isinstance(each, RowsAppended):
+                # If the file already had this entry's effects, an accepted append would now be a duplicate. As it has
+                # stored new rows instead, it may originally have been refused.
                 if view.doubted or index <= self._start.probably:
                     self._losses.doubt(each.rows[0][POSITION])
                     self._doubted.update(row[STREAM_ID] for row in each.rows)
@@ -357,7 +369,9 @@ class Replayer:
             # A doubted stream's versions may have moved, so the command would cut too few events.
             if command.stream_id in self._doubted:
                 raise RollUpsOutdated(command.stream_id)
-            if not (self._start.meta_current or self._interval_of(command.stream_id)):  # Its policy is lost.
+            # The policy that asked for these roll-ups was lost with the meta table, so the state machine would refuse
+            # them. Let it decide only the cut, and attach the roll-ups to its result below.
+            if not (self._start.meta_current or self._interval_of(command.stream_id)):
                 roll_ups = change_of(
                     command, self._view.head(command.stream_id) or Head(-1), command.removals
                 )
@@ -370,6 +384,7 @@ class Replayer:
         return replace(change, roll_ups=roll_ups) if roll_ups and isinstance(change, StreamCut) else change
 
     def _interval_of(self, stream_id: str) -> int | None:
+        # This is the length of the stream's roll-up intervals, or None if no policy rolls the stream up.
         return roll_up_ms_of(self._store.state.policies, self._store.state.roll_up_ms, stream_id)
 
     def _may_have_been_accepted(self, command: RollUpAndCut) -> bool:

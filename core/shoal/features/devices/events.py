@@ -168,11 +168,12 @@ def _converted(clock_ms: int, behind_ms: int, report: wire.Report) -> tuple[int,
     `behind_ms` is how far the device's clock is now behind the node's clock. The quality is "node" if that offset
     applies to the timestamp, and "estimated" if the timestamp predates the device's latest start.
     """
+    # `start_ms` is what the device's clock read when it last woke or started. The clock is exact while the device is
+    # awake, but drifts during sleep.
     if not report.start_ms or clock_ms >= report.start_ms:
         return clock_ms + behind_ms, "node"
-    if (
-        0 < report.set_ms <= clock_ms
-    ):  # the device's clock was correct at `set_ms`; assume linear drift after that
+    # The clock was right when it was set at `set_ms`, and had its whole error by `start_ms`. Interpolate between them.
+    if 0 < report.set_ms <= clock_ms:
         behind_ms = behind_ms * (clock_ms - report.set_ms) // (report.start_ms - report.set_ms)
     return clock_ms + behind_ms, "estimated"
 
@@ -192,6 +193,7 @@ def writes_of(
         if derived is not None and draft.stream in id_conflicts:
             derived, metadata = None, metadata | {"record": derived}
         content = (draft.type, draft.data, draft.content_type, _encode(metadata))
+        # The second argument (`own_id`) makes the store check the id for duplicates, which a new id cannot have.
         return TimedEvent(derived or new_id(), derived is not None, *content, occurred_us=draft.occurred_us)
 
     runs = groupby(drafts, lambda draft: draft.stream)

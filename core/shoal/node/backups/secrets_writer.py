@@ -1,5 +1,8 @@
 """Keeps a node's secrets encrypted in its own folder of backups. No failure here stops the backups of events."""
 
+# A `Line` is the folder with the backups of one history. Its files of secrets are called `versions`, oldest first. Each
+# new one replaces the others, so there are several only after an interrupted write.
+
 from __future__ import annotations
 
 import asyncio
@@ -36,8 +39,8 @@ _log: Final = logging.getLogger("shoal.node")
 class SecretsWriter:
     """Writes the secrets. `writer` is the thread of `engine`, and `flush` passes all acknowledged entries to it.
 
-    A missing key is generated only if the node's folder has no file of secrets, because the owner may have saved the
-    key to such a file. So `write` must first have listed the folder, unless the node begins a history that `is_new`.
+    A missing key is generated only if the node's folder has no file of secrets, because the owner may still have the
+    key that opens one. So `write` must first have listed the folder, unless the node begins a history that `is_new`.
     """
 
     def __init__(
@@ -111,6 +114,8 @@ class SecretsWriter:
             self._fail(f"the backup key {self._key_file} is missing", _without_key(versions))
             return
         try:
+            # The file lists the histories whose tokens this node has had. Its tokens supersede theirs, so that a
+            # restore of an older backup brings back none that was revoked since.
             histories = await asyncio.to_thread(note_histories, self._data_dir, line.history)
         except OSError as error:
             self._fail(error)
@@ -134,6 +139,7 @@ class SecretsWriter:
             ):
                 return ""
         except InvalidRequest:
+            # `unseal` raises this if the key does not fit.
             warning = (
                 f"the backup key has changed, and the former one no longer opens {folder}: save {self._key_file} on "
                 "another machine. Members that share a directory need the same key"

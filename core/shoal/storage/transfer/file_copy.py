@@ -81,6 +81,7 @@ class FileCopy:
                             self._raise_if_stopping()
                             if spare_bytes() < 0:
                                 raise full
+            # Verifying takes long and reads only the copies, so release the node's own files first.
             self.close()
             for name in file_names(self.state):
                 self._verify(directory / name)
@@ -111,6 +112,7 @@ class FileCopy:
     def _raise_if_stopping(self) -> bool:
         if self.stopping:
             raise ShuttingDown("the node is closing")
+        # As SQLite's progress handler, this lets the statement continue.
         return False
 
     def close(self) -> None:
@@ -136,5 +138,6 @@ def remove_identity(path: Path, added: Mapping[str, Any] | None = None) -> None:
 
 
 def _damaged(what: str) -> DatabaseCorrupt:
+    # Only nodes on JetStream make such copies. Their role is `cache`, because NATS can supply their data again.
     advice = advise(Damaged(), Setup(role="cache"))
     return DatabaseCorrupt(f"this node's databases are damaged ({what}). {advice}")

@@ -12,6 +12,12 @@ A buffered event must not be handed out once its lease has ended. Two checks see
   subscription was reset. `_fill` then asks the store to extend them, and drops the events for which that fails.
 """
 
+# If the store refuses a lease, its event is simply delivered again. Only if the program's own work has *outlasted* the
+# ack timeout does the consumer raise LeaseExpired unasked, because the program must then change. `LostLeases` tells the
+# cases apart, by timing each event from `hand_out` on.
+#
+# `busy_streams` are the streams on which workers are still busy. A pull leaves their events for later.
+
 from __future__ import annotations
 
 import asyncio
@@ -161,12 +167,14 @@ class PullingConsumer(Consumer):
         self._last_lease = ""
         """The lease of the batch's last event, whose ack is sent at once."""
         self._pulling: asyncio.Task[tuple[list[Delivered], int]] | None = None
+        # These count the subscription's resets and the store's refusals of leases. The default, `int`, always gives 0.
         self._resets = resets
         self._refusals = 0
         self._checked = (0, 0)
         """The value of `_doubts` when the store last confirmed the leases of the buffered events."""
         # This records the process and the event loop that entered the consumer. No others may await its calls.
         self._home: Home | None = None
+        # `_fetch` waits for this future instead of the pull itself, so that `stop` can end the wait too.
         self._woken: asyncio.Future[None] | None = None
         self.is_stopped = False
 
@@ -345,6 +353,7 @@ class PullingConsumer(Consumer):
                 self._sizer.consumed(fetched_ms)
                 self._sizer.fetched(len(events), fetched_ms)
             self._acks.limit = max(WAITING_ACKS, self._sizer.count)
+        # Restart the timer for sending acks, so that the wait for events does not make the next ack due at once.
         self._acks.idle()
 
     async def _pull(self, most: int, busy_streams: Sequence[str]) -> tuple[list[Delivered], int]:
@@ -397,6 +406,7 @@ class PullingConsumer(Consumer):
             except ShoalError as error:
                 if self._on_attempt is None or not error.retryable:
                     raise
+        # The consumer is ending, perhaps since the attempts above began. This last attempt must not give up early.
         return await self._retrying(call)
 
     async def _ack_leases(self, leases: list[str]) -> int:
@@ -567,6 +577,7 @@ class PullingConsumer(Consumer):
 
 def _awaits_leader(error: ShoalError) -> bool:
     """Whether a node was reached, but its leader was missing or slow. A wrong address must end the program."""
+    # `last` is the code of the error with which the client's last attempt ended.
     is_slow = isinstance(error, OutcomeUnknown) and error.facts.get("last") != Unreachable.code
     return is_slow or isinstance(error, NoLeader | NoQuorum)
 

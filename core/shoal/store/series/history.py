@@ -13,6 +13,10 @@ A series is `sampled` if it was estimated from only some of its events. A query'
 point and neither measure, which is the cheapest way to learn when its readings begin and end.
 """
 
+# An *increase* is how much a counter, such as an energy meter, has grown in an interval. A *time mean* weights each
+# value by how long it held. A query's `every` asks for intervals of the calendar, such as days, instead of a number of
+# `points`. `query.span(default)` is the query's range, with any open end taken from `default`.
+
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
@@ -79,6 +83,7 @@ class History(NamedTuple):
         if whole is None:
             found = await _read(self.step, self.sources[-1].part_of(query))
         else:
+            # Only now is the whole range known. Refuse it if it has too many intervals.
             if query.every is not None:
                 query.every.check(whole)
             # The intervals divide `whole`, so they stay the same for a source that reads only a part of it.
@@ -142,7 +147,7 @@ class History(NamedTuple):
     ) -> Series:
         """Return the series of the first of the growing `spans` that has enough readings, or else of the last.
 
-        A `sampled` result ends the search. Zeros are not enough if `later` suggests that the counter only paused at 0.
+        A `sampled` result ends the search.
         """
         # An increase needs several readings, because the nearest ones may be false, as the 0 in 500, 0, 501 is.
         # Up to `SHORT_READINGS` in a row can be false, so this is room for two such groups, each with a true reading.
@@ -151,6 +156,8 @@ class History(NamedTuple):
             # With `looks_back`, a roll-up counts even if it began before the span.
             found = await self.series(query._replace(points=1, every=None, looks_back=True, **span._asdict()))
             has_enough = sum(each.events for each in found.points.values()) >= needed
+            # A counter may *sleep*: it reads 0 for a while, and then continues where it was. If `later` suggests that,
+            # look further back for its value before the zeros, or its whole total would count as an increase.
             if found.sampled or (has_enough and not may_begin_asleep(found, later)):
                 break
         return found

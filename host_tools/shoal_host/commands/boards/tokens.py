@@ -65,10 +65,10 @@ def _place_options(command: Callable[..., None]) -> Callable[..., Any]:
         source = context.get_parameter_source
         if source("url") == source("data_dir") == ParameterSource.COMMANDLINE:
             raise click.UsageError("pass either --url or --data-dir")
-        unnamed = source("data_dir") == ParameterSource.DEFAULT
-        if source("url") == ParameterSource.COMMANDLINE or (url and unnamed and not data_dir.exists()):
+        is_default_dir = source("data_dir") == ParameterSource.DEFAULT
+        if source("url") == ParameterSource.COMMANDLINE or (url and is_default_dir and not data_dir.exists()):
             target = Target(check_urls(context, None, url), chosen_token(token, token_file), "main", ca_file)
-        elif url and unnamed:
+        elif url and is_default_dir:
             note(f"using the directory {data_dir}; for the node at SHOAL_URL, pass --url")
         command(target=target, data_dir=data_dir, **rest)
 
@@ -149,6 +149,7 @@ def create(
         return
     file = _file_in(data_dir)
     text, token = make_token(role, name=name, streams=streams, created_us=time.time_ns() // 1000)
+    # A token file that has lost its content cannot be read. Replace it, so that the owner can regain access.
     file.clear_if_wiped()
     _check_total_size(file, token)
     if not file.requires_token():
@@ -248,6 +249,7 @@ def revoke(token_id: str, *, patience_s: float, target: Target | None, data_dir:
 
 
 def _file_in(data_dir: Path) -> TokenFile:
+    # The directory of `shoal up --nodes` only contains those of its nodes, and no node would read tokens from it.
     refuse_cluster(data_dir)
     return TokenFile(data_dir)
 
