@@ -63,11 +63,14 @@ class RemoteTail:
     async def _batches(self, after: int | None) -> AsyncGenerator[Batch, None]:
         check_history(self._span.history)
         if after is None:
+            # The response that gives the head also stores its history id in `_span`, so that the two belong together.
             with one_history(self._span):
                 after = await self._head() if self._since is None else 0
             # The empty batch tells `BatchedTail` that the starting position is fixed.
             yield ()
         elif after:
+            # Unless the caller names a history, assume that its position is from the first one that this client saw.
+            # After a restore, the node then refuses the position, instead of resuming at an unrelated event.
             self._span.history = self._span.history or self._transport.history
         self._position = require_int(after, "after")
         options = self._transport.options
@@ -103,6 +106,7 @@ class RemoteTail:
             nodes.failed(node, now_ms)
             has_untried = nodes.has_untried(now_ms, ())
             if first_attempts:
+                # An untried node is tried at once. After that, the pause grows with the number of failures.
                 pause_ms = first_attempts.pause_ms(broken, 0 if has_untried else failures)
             else:
                 self._notify(broken)
@@ -135,6 +139,8 @@ class RemoteTail:
         if event.position <= self._position:
             return None
         self._position = event.position
+        # Make the client's later reads include this event, on any node. Those reads use the latest history that the
+        # client has seen, in which a position of another history would mean nothing.
         if self._span.history == self._transport.latest_history:
             self._transport.record_position(event.position)
         return (
@@ -159,6 +165,7 @@ class _Start:
 
     def pick(self) -> Endpoint:
         """Choose the node for the next attempt."""
+        # `pick` avoids the `busy` nodes, so that each other node gets its long attempt first.
         node = self._nodes.pick(self._options.clock.monotonic_ms(), busy=self._waited_for)
         if self._nodes.has_no_alternative:
             self._waited_for.add(node)
@@ -168,8 +175,10 @@ class _Start:
         """Return the pause after a failure, which is none for 0 `rounds`. Raises `error` after the last attempt."""
         nodes = self._nodes
         options = self._options
+        # The lack of a leader passes by itself, so it uses up time but no attempt.
         if not awaits_election(error):
             self._attempts += 1
+        # Usually only time limits a call. Attempts count if the caller asks for that, or if the address may be wrong.
         if options.counts_attempts(nodes) and self._attempts >= options.retry.attempts * len(nodes):
             raise error
         left_ms = self._deadline_ms - options.clock.monotonic_ms()

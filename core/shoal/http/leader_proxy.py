@@ -143,6 +143,7 @@ class TlsSessions:
             self._sessions[node_id] = new_session(_Connector(self._certificates, node_id))
         url = URL(f"https://{address}{target}", encoded=True)
         context = self._certificates.http_context()
+        # No host name is checked, because `_Connector` checks that the certificate is that of the member.
         return self._sessions[node_id].request(method, url, ssl=context, server_hostname="", **options)
 
     async def close(self) -> None:
@@ -170,6 +171,7 @@ class LeaderProxy:
                 "the node is shutting down; it is not known whether the leader carried out the request",
                 outcome="unknown",
             )
+        # A leader of an older release may not know the request. The route's hook then raises a clearer error.
         if upstream.status in {400, 404} and call.route.explain_refusal is not None:
             call.route.explain_refusal(call, body)
         return upstream
@@ -239,6 +241,7 @@ class LeaderProxy:
             return web.Response(status=upstream.status, body=await upstream.read(), headers=headers)
         connection = cast("Connection", request.protocol)
         if upstream.content_type == SSE:
+            # A *live* response stays open for new events, and is exempt from the timeout for stalled clients.
             connection.set_live()
             _limit_received(upstream)
         response = call.streaming_response(upstream.content_type, status=upstream.status, headers=headers)
@@ -259,14 +262,16 @@ class LeaderProxy:
             async with asyncio.timeout(STALLED_AFTER_S):
                 await connection.writable()
                 return
-        before = call.share.size
+        # `share` is this request's part of the memory budget. It grows by the buffers for as long as the client stalls.
+        usual_bytes = call.share.size
         cut_off = partial(disconnect, call.request)
-        if not call.share.try_grow(before + STALLED_BYTES):
+        if not call.share.try_grow(usual_bytes + STALLED_BYTES):
             cut_off()
             raise ConnectionResetError("too many clients have stopped reading")
+        # Within this block, the budget cuts a slow client off if other requests are waiting for memory.
         with call.share.paced_by_client(cut_off):
             await connection.writable()
-        call.share.keep(before)
+        call.share.keep(usual_bytes)
 
     async def get_from_member(self, node_id: str, path: str) -> bytes | None:
         """Send a GET request to another member. Returns the body, or None if the request fails."""

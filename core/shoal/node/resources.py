@@ -66,9 +66,10 @@ async def open_raft(resources: Resources) -> RaftDriver:
         await run_job(worker, partial(write_first_configuration, journal, alone))
     elif config.mode == "single" and not journal.configuration.members:
         # A journal without members comes from a former JetStream node, which an operator has converted to single mode
-        # to rescue its data. Make this node the sole voter.
-        mark = resources.dependencies.entropy(MARK_BYTES)
-        await run_job(worker, partial(write_sole_voter, journal, own, journal.last_term, mark))
+        # to rescue its data. Make this node the sole voter. It gets a new, random history id, because it may lack
+        # events whose positions it will now reuse.
+        history_seed = resources.dependencies.entropy(MARK_BYTES)
+        await run_job(worker, partial(write_sole_voter, journal, own, journal.last_term, history_seed))
     start = await run_job(worker, partial(read_start, journal, opened.applied))
     core = RaftNode(
         own,
@@ -76,11 +77,13 @@ async def open_raft(resources: Resources) -> RaftDriver:
         journal.hard_state,
         random=resources.random,
         now_ms=clock.monotonic_ms(),
-        # A seeded generator would repeat itself in a virtual machine that is rolled back with its memory.
+        # Each term has a random part, so that a node which was rolled back is unlikely to reuse a term for other
+        # entries. The seeded `random` would repeat itself in a virtual machine that is rolled back with its memory.
         next_term=lambda term: next_term(term, resources.dependencies.entropy(2)),
     )
     if config.mode == "single":
         require_only_member(own.node_id, core.configuration, config.data_dir)
+    # A node that still waits for a copy of the leader's databases must not lead.
     core.rebuilding = opened.rebuilding
     return RaftDriver(
         core, journal, worker, clock, own=own, give_reserve=resources.release_reserve, failed=resources.failed

@@ -1,5 +1,9 @@
 """Gathers what a store has lost into its report. This module does no I/O."""
 
+# A salvage copies what it can from a damaged database, and then replays the journal on that copy. The journal has
+# commands and not their outcomes, so each append is decided again. With events missing, the decision may differ from
+# the original one: `doubt` records appends that may be wrongly accepted, and `refused` counts the opposite case.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
@@ -26,16 +30,17 @@ class Losses:
         self._unverified: dict[str, list[Versions]] = {}
 
     def lose(self, stream_id: str, version: int, position: int, *, estimated: bool) -> None:
-        """Record a new placeholder."""
-        known = self.report.lost_positions
+        """Record a new placeholder. `estimated` says that the lost event's exact position is unknown."""
+        runs = self.report.lost_positions
+        # An event of a known stream is reported by its version. `LOST_STREAM` has the others, reported by position.
         if stream_id != LOST_STREAM:
             _extend(self._lost, stream_id, version)
             if estimated:
                 _extend(self._estimated, stream_id, version)
-        elif known and known[-1].last + 1 == position:
-            known[-1] = Positions(known[-1].first, position)
+        elif runs and runs[-1].last + 1 == position:
+            runs[-1] = Positions(runs[-1].first, position)
         else:
-            known.append(Positions(position, position))
+            runs.append(Positions(position, position))
 
     def distrust(self, stream_id: str, version: int) -> None:
         """Record an event that cannot be verified."""
@@ -57,7 +62,7 @@ class Losses:
         return bool(self._lost or self.report.lost_positions)
 
     def finish(self, first_readable: Callable[[str], int]) -> StoreReport:
-        """Return the report, without the events that the journal has deleted since. Call it once."""
+        """Return the report, without the events that the journal's replay has deleted anyway. Call it once."""
         report = self.report
         report.lost, report.estimated, report.unverified = (
             _readable(runs, first_readable) for runs in (self._lost, self._estimated, self._unverified)

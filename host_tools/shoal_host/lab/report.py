@@ -5,6 +5,9 @@ A `FaultRecord` has three times: the fault is injected at `begin_us` and lifted 
 lasts until `over_us`. A fault that the run did not really test counts as a violation too.
 """
 
+# In a *run* of the lab, clients use a cluster while faults are injected into it. The calm period at the start is
+# recorded as the pseudo-fault `NONE`, with an empty `node`. The fault records therefore span the whole run.
+
 from __future__ import annotations
 
 import signal
@@ -79,6 +82,7 @@ class Report(msgspec.Struct, frozen=True):
     faults: list[FaultRow]
     violations: list[str]
     elections: int | None = None
+    # This is the path of the file with the recorded lines.
     history: str = ""
     replacements: tuple[ReplacementRecord, ...] = ()
     consumers: tuple[str, ...] = ()
@@ -149,6 +153,7 @@ def _longest_outage(acks_us: Sequence[int], faults: Sequence[FaultRecord]) -> tu
     begin_us, end_us = max(pairwise(marks), key=lambda gap: gap[1] - gap[0])
     # The key is the time for which a fault and its recovery overlap the gap.
     worst = max(faults, key=lambda record: min(end_us, record.over_us) - max(begin_us, record.begin_us))
+    # The text stays empty for a record without a node, such as that of the calm period.
     return end_us - begin_us, worst.node and f"{worst.fault} at {worst.node}"
 
 

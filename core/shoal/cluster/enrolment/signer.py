@@ -146,9 +146,9 @@ class Enroller:
             writer.close()
 
     def _admits(self, host: str) -> bool:
-        known = host in self._failed or len(self._failed) < HOSTS_MAX
+        can_count_failures = host in self._failed or len(self._failed) < HOSTS_MAX
         return (
-            known
+            can_count_failures
             and self._failed[host] < FAILED_PER_HOST_MAX
             and self._in_flight[host] < IN_FLIGHT_PER_HOST_MAX
             and self._in_flight.total() < IN_FLIGHT_MAX
@@ -186,6 +186,8 @@ class Enroller:
     def _offer(self, authorities: Authorities) -> Offer:
         # Earlier releases cannot read every HTTPS authority, so those follow in `Enrolled`.
         ca_pem = b"".join(roots(authorities.ca_pem))
+        # The authority vouches for this server's TLS key. The applicant's token names the authority, so the applicant
+        # can rule out an impostor before it sends the token's secret.
         voucher = sign_statement(authorities.signing, offered(self._key_hash(), ca_pem))
         return Offer(ENROLMENT_VERSION, ca_pem, voucher)
 
@@ -222,6 +224,7 @@ class Enroller:
         return None if wall.quality == "unknown" else wall.epoch_us
 
     async def _age(self) -> None:
+        # A board may not know the date, so tokens expire by a countdown, and by the wall clock only if that is known.
         while True:
             try:
                 await asyncio.to_thread(self._tokens.age, AGE_S, self._wall_us())

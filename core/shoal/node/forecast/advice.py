@@ -62,6 +62,7 @@ def remedy(disk: Disk, rules: Rules, *, can_roll_up: bool) -> Remedy:
     sentences = []
     if disk.foreign_per_day > disk.own_per_day / 10:
         sentences.append(f"Files other than the databases grow by {_size(disk.foreign_per_day)}B a day")
+    # `days_of_growth` is the time until retention stops a stream's growth. Leave out those that stop within a day.
     growing = [each for each in disk.streams if days_of_growth(each, rules) > 1]
     if growing:
         names = ", ".join(map(shlex.quote, _fastest(growing)))
@@ -91,7 +92,9 @@ def remedy(disk: Disk, rules: Rules, *, can_roll_up: bool) -> Remedy:
 
 
 def _fastest(streams: Sequence[Growing]) -> list[str]:
-    """Name the streams that grow most. Short streams matter only together, so a pattern stands for them."""
+    """Name the streams that grow most."""
+    # `has_ended` says that the sample of events met only the stream's last one. That is typical of many short streams,
+    # such as one for each order. They matter only together, so a pattern stands for them.
     rates = {_pattern(each.stream_id): each.bytes_per_day for each in streams if not each.has_ended}
     for family in _families([each for each in streams if each.has_ended]):
         rates[family.pattern] = sum(each.bytes_per_day for each in family.streams)
@@ -143,7 +146,7 @@ def _proposals(disk: Disk, rules: Rules, families: Sequence[_Family]) -> list[tu
 
 
 def _fit(disk: Disk, limits: Sequence[float]) -> bool:
-    """Whether the streams that have a limit reach it before the disk is full."""
+    """Whether the streams that have a limit reach it before the disk is full. `limits` has their days of growth."""
     pairs = zip(disk.streams, limits, strict=True)
     # A stream that grows for more than twice the longest proposed age counts as having no limit.
     growth = sum(each.bytes_per_day * days for each, days in pairs if days <= 2 * AGES_DAYS[0])
@@ -153,7 +156,9 @@ def _fit(disk: Disk, limits: Sequence[float]) -> bool:
 def _policy(family: _Family, age_days: int, rules: Rules) -> RetentionPolicy:
     """Return a policy for `family`. It keeps the archive and the stricter limits of a policy that it replaces."""
     max_bytes = None
-    if math.isinf(rules.age_wait_days):  # an age limit alone would remove nothing on this board
+    # Age limits wait for a synchronised clock, and the wait is infinite on a board that has none. So add a limit on
+    # bytes, which keeps about as many days of the family's fastest stream.
+    if math.isinf(rules.age_wait_days):
         per_day = max(each.events_per_day * each.event_bytes for each in family.streams)
         max_bytes = 1000 * max(1, round(age_days * per_day / 1000))
     policy = RetentionPolicy(family.pattern, family.pattern, age_days * DAY_MS, None, max_bytes)

@@ -28,9 +28,13 @@ from shoal.storage.filters import JOINS, READABLE, VISIBLE, fields, glob, globs,
 from shoal.store.common.ports import Bounds, ScanView
 from shoal.types import LOST_MARK, MAX_VERSION, EventFilter
 
+# The type lets the index find placeholders. Only `LOST_MARK` proves one, because users may append that type too.
 _SOURCE: Final = (
     f"event e INDEXED BY event_by_type {JOINS} WHERE e.type = :type AND e.metadata_type = '{LOST_MARK}'"
 )
+# `READABLE` and `:hidden` leave out deleted events. `VISIBLE` does both, and also applies the reader's *scope*: the
+# stream patterns that it may read (`:globs`), and whether it wants system streams. A placeholder in `LOST_STREAM` could
+# be from any stream, so neither the scope nor `:pattern` applies to it.
 _SELECTED: Final = (
     f"{_SOURCE} AND e.position BETWEEN :low AND :high AND s.name = ifnull(:stream, s.name) "  # noqa: S608 - constants
     f"AND CASE s.name WHEN '{LOST_STREAM}' THEN {READABLE} "

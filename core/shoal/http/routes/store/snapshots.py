@@ -1,5 +1,8 @@
 """HTTP routes for snapshots. A snapshot is a stream's aggregated state, saved by a client."""
 
+# Before it calls a handler with a `ReadQuery`, `shoal.http.service` waits for the consistency that the query asks for.
+# The handlers therefore read with `consistency="local"`, which does not wait again.
+
 from __future__ import annotations
 
 from collections.abc import Mapping
@@ -71,6 +74,7 @@ async def save(call: Call, query: NoQuery) -> web.StreamResponse:
     raw = await call.body()
     content_type = call.request.headers.get("Content-Type")
     payloads = await call.context.bodies.parse(_payloads, raw, content_type, limits)
+    # The body may be large, so drop this reference before the wait for the commit.
     del raw
     store = call.store
     await store.snapshots.save_encoded(SaveSnapshot(store.name, call.stream_id, call.version, *payloads))
@@ -79,6 +83,7 @@ async def save(call: Call, query: NoQuery) -> web.StreamResponse:
 
 def _payloads(raw: bytes, content_type: str | None, limits: Limits) -> _Payloads:
     """Return the body in its stored form: (state, state's content type, metadata, metadata's content type)."""
+    # The body's own object adds one level of nesting, which must not count against the limit for the payloads.
     deeper = bodies.deeper(limits, 1)
     if body_type(content_type) == CBOR:
         state = bodies.decode(raw, content_type, SentState, deeper)
