@@ -4,6 +4,11 @@ An item is an event or a mapping (see `shoal.base.tagged.fields_of`). Integers o
 never converted to floats. Folding uses the C extension if that is installed.
 """
 
+# In a fold, each field of an event replaces that field of the state, unless its value has a *tag*. `Sum(5)`, which is
+# `{"$sum": 5}` in JSON, adds 5 instead. `Overwrite` replaces explicitly. `read_tag` turns the JSON form into these
+# classes. So `{"n": 1}` and then `{"n": {"$sum": 5}}` give the state `{"n": Sum(6)}`, which `finalize` makes `{"n":
+# 6}`.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -125,6 +130,7 @@ def _fold(
     if wrapped:
         fields = partial(fields_of, exact=True) if exact else fields_of
     if (extension := native.load(native.EXTENSION)) is not None:
+        # This does in C what the loop below does. It is handed the Python functions and classes that it needs.
         extension.fold(items, state, exact, wrapped, fields, _added, Sum, Overwrite, Event)
         return state
     for item in items:

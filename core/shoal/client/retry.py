@@ -79,8 +79,10 @@ def final_error(error: ShoalError, effect: Effect, *, unknown_before: bool) -> S
     if effect is Effect.NONE:
         error.outcome = "not-applied"
         return error
+    # `unknown_before` says that an earlier attempt had an unknown outcome. A later failure does not undo that attempt.
     if unknown_before and not _decided(error):
         error.outcome = "unknown"
+    # Events that were leased unnoticed are delivered again, so the caller of a LEASED call has nothing to check.
     if error.outcome == "unknown" and effect is not Effect.LEASED and isinstance(error, Unavailable):
         return OutcomeUnknown(
             f"{error.detail}; the request may or may not have been applied", last=error.code

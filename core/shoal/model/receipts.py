@@ -9,6 +9,9 @@ token `ab12` and the header `Shoal-Progress: 00000000000000f3=1:250` saves the r
 document `receipts/f3`. It says that this output has offered its events through position 250, in round 1.
 """
 
+# An output asks its target for the receipts in order to learn whether the target has lost events, as by a restore, and
+# from which position they must be sent again.
+
 from __future__ import annotations
 
 import re
@@ -73,6 +76,8 @@ def parse_receipts(header: str) -> dict[str, Progress]:
 
 def is_behind(found: Mapping[str, Progress], given: Mapping[str, Progress]) -> bool:
     """Return whether a store's receipts are older than those it has given, as after a rollback of its disk."""
+    # `found` has the store's receipts now, and `given` those that it returned earlier. Progress compares by round, and
+    # then by position. A missing receipt proves nothing, because `with_receipt` may have displaced it.
     return any(found.get(name, each) < each for name, each in given.items())
 
 

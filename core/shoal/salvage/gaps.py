@@ -141,6 +141,7 @@ class Gaps:
                 self._lose(position, stream, version)
 
     def _lose(self, position: int, stream: int, version: int) -> None:
+        # The event has no copy, but its position counts as verified, because an index gave it.
         self._execute("INSERT INTO kept VALUES (?,?,?,NULL,1)", (position, stream, version))
         self._tick()
 
@@ -199,7 +200,7 @@ class Gaps:
     # -- positions without an event --------------------------------------------------------------
 
     def _holes(self) -> Iterator[range]:
-        """Yield the runs of positions that no event has yet, from the last to the first."""
+        """Yield the ranges of positions that no event has yet, from the last to the first."""
         before = self.end + 1
         for (position,) in self._execute("SELECT position FROM kept ORDER BY position DESC"):
             if position < before - 1:
@@ -256,15 +257,20 @@ class Gaps:
         Such a position may have held an event of an unknown stream, which would then have no placeholder.
         """
         self._execute("DELETE FROM guess")
+        # This runs after the new store was written and the journal's later entries were *replayed* on it. Their deletes
+        # and cuts may have removed placeholders. `first_left` gives a stream's first version that is still there. If
+        # any position changes hands, the caller writes the store again.
         for stream, name in self._execute("SELECT id, name FROM stream WHERE id IN (SELECT stream FROM run)"):
             first = first_left(name)
             self._execute(
+                # These are the removed placeholders whose positions no index confirms.
                 "INSERT INTO guess SELECT position, 0, 0 FROM kept k WHERE stream = ?1 AND version < ?2 "
                 "AND candidate IS NULL AND NOT verified AND NOT EXISTS "
                 "(SELECT 1 FROM by_id WHERE position = k.position AND stream = ?1)",
                 (stream, first),
             )
             if self._evidence.connection.changes():
+                # These versions now lack placeholders, so the second replay must remove them in any case.
                 self._evidence.vacated[name] = first
         if self._evidence.vacated:
             self._execute("DELETE FROM kept WHERE position IN (SELECT position FROM guess)")
@@ -296,23 +302,27 @@ class Gaps:
 
     def _unexplained(self) -> Iterator[int]:
         """Yield the free positions that no delete or cut of a known stream accounts for."""
+        # If no stream has ever had events removed, every free position held an event that is now lost.
         if not self._one("SELECT 1 FROM stream WHERE visible_from OR tombstoned"):
             yield from self._free()
             return
-        # Each position was given to one version of one stream, and streams are never forgotten.
-        counted = self._one("SELECT total(version + 1) FROM stream")
+        # Each position was given to one version of one stream, and streams are never forgotten. So if the known streams
+        # have had as many versions as there are positions, no position is left for an unknown one.
+        known_versions = self._one("SELECT total(version + 1) FROM stream")
         # An earlier salvage's placeholders may count a position twice, so the sum can hide missing versions.
-        recounted = self._one("SELECT 1 FROM stream WHERE name = ?", LOST_STREAM)
-        doubtful = not self._evidence.is_whole("stream") or self._one(
+        was_salvaged = self._one("SELECT 1 FROM stream WHERE name = ?", LOST_STREAM)
+        may_lack_versions = not self._evidence.is_whole("stream") or self._one(
             "SELECT 1 FROM stream WHERE NOT certain"
         )
-        if counted >= self.end and not (recounted and doubtful):
+        if known_versions >= self.end and not (was_salvaged and may_lack_versions):
             return
         # The first tree is the event table, and the others are its indexes.
-        indexed = any(map(self._evidence.is_whole, EVENT_TREES[1:]))
+        has_whole_index = any(map(self._evidence.is_whole, EVENT_TREES[1:]))
         # An index that looks whole may be outdated, so it is believed only if it explains enough positions.
-        enough = indexed and sum(1 for _ in self._unowned(self._listed())) >= self.end - counted
-        yield from self._unowned(self._listed() if enough else self._suspect())
+        lists_enough = (
+            has_whole_index and sum(1 for _ in self._unowned(self._listed())) >= self.end - known_versions
+        )
+        yield from self._unowned(self._listed() if lists_enough else self._suspect())
 
     def _unowned(self, positions: Iterator[int]) -> Iterator[int]:
         """Yield the positions that are not known to have held a deleted event."""

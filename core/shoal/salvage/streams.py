@@ -16,6 +16,11 @@ pages may be *stale*: valid, but outdated. `Streams.decide` takes these steps:
 5. `_store` writes the stream to the table `stream`.
 """
 
+# A *head* is a stream's row in the table `stream`, and the stream's `number` is that row's id. The head has the last
+# `version`, the first readable version (`visible_from`), and the hash of the last event (`chain`). A copy of an event
+# is *verified* if the hash chain confirms it. A row of `kept` is (position, stream, version, candidate, verified), and
+# no two rows may share a position, or a stream and version.
+
 from __future__ import annotations
 
 from collections import defaultdict
@@ -38,6 +43,9 @@ _NEVER: Final = 2**62
 # A copy's `source` says where it was found. Up to this value, it was in use in the damaged file. Higher values stand
 # for backups, free pages and the journal.
 _IN_USE: Final = int(FoundIn.ORPHAN)
+# The indexes by id and by type have no versions, so their entries are matched with candidates by position. `by_id` also
+# has ids that were taken from event rows, and only those that are `indexed` come from the index itself. The `+` keeps
+# SQLite from searching by stream instead of by position.
 _PLACES: Final = "SELECT version FROM candidate c WHERE stream = ?1 AND version >= ?2 AND "
 _WITNESSES: Final = {
     "event": _PLACES + f"source <= {_IN_USE}",
@@ -132,6 +140,7 @@ class Streams:
             "SELECT k.position, k.stream, event_id FROM kept k CROSS JOIN candidate ON number = candidate "
             "CROSS JOIN stream s ON s.id = k.stream WHERE k.version >= first AND verified = ? ORDER BY k.position"
         )
+        # The first event to claim an id keeps it, so the verified ones go first. The others become placeholders.
         for verified in (True, False):
             for position, *key in self._execute(sql, (verified,)):
                 self._execute("INSERT OR IGNORE INTO used_id VALUES (?, ?)", key)
@@ -158,6 +167,7 @@ class Streams:
         for version, chain, *_ in (*((head.version, head.chain) for head in heads), *self._deletions(number)):
             anchors[version].append(chain)
         rows = self._evidence.candidates("stream = ? ORDER BY version, source", number)
+        # A pick is a usable copy of an event. Its `number` is that of its candidate.
         for pick in follow(name, rows, anchors, self._type_name):
             fields = (pick.position, number, pick.version, pick.number, pick.verified)
             if pick.verified:
@@ -197,6 +207,7 @@ class Streams:
         return max(deleted, -1 if last is None else last), deleted + 1
 
     def _keep_verified(self, fields: tuple[int, int, int, int, bool]) -> None:
+        """Keep a verified event. It displaces any unverified one that has taken its position or its version."""
         self._execute("INSERT OR IGNORE INTO kept VALUES (?,?,?,?,?)", fields)
         if not self._evidence.connection.changes():
             self._execute(
@@ -250,6 +261,7 @@ class Streams:
             for head in heads
         )
         if not certain:
+            # The stream may have grown since its last known head, so a single tree is enough to show further versions.
             version = self._extend(number, version)
         if version < 0 and not heads:
             return None
@@ -260,6 +272,8 @@ class Streams:
     def _listed_beyond(self, number: int, version: int) -> int:
         """Return the stream's highest version above `version` that two different trees know, or `version`."""
         sql = (
+            # An entry of the index by stream may be damaged, so it counts only if the index of ids gives its position
+            # to the same stream, no kept event has another version there, and the version before it is known too.
             "SELECT version FROM by_stream x WHERE stream = ? AND version > ? AND EXISTS "
             "(SELECT 1 FROM by_id i WHERE i.position = x.position AND i.stream = x.stream) "
             "AND NOT EXISTS (SELECT 1 FROM kept k WHERE k.position = x.position AND k.version != x.version) "
@@ -270,7 +284,7 @@ class Streams:
         return version if found is None else int(found)
 
     def _extend(self, number: int, version: int) -> int:
-        """Return the last of the versions that follow `version` without a break in any one tree."""
+        """Raise `version` for as long as the next one is kept, or has a free position in the index by stream."""
         sql = (
             "SELECT 1 FROM by_stream x WHERE stream = ?1 AND version = ?2 "
             "AND NOT EXISTS (SELECT 1 FROM kept WHERE position = x.position) "
@@ -330,7 +344,7 @@ class Streams:
         """Keep only the events that are known not to be deleted.
 
         A delete removes rows in the order of their versions, and the table `reclaim` lists the stream until all are
-        gone. A row that is confirmed therefore proves that it and all later ones are readable, unless it is listed.
+        gone. So unless the stream is in `reclaim`, an event that two trees still have is readable, like all later ones.
         """
         whole = self._evidence.is_whole
         end = stream.version + 1
@@ -348,7 +362,8 @@ class Streams:
             self.findings.vanished.append(stream.name)
             stream.visible_from = first
             stream.certain = False
-            # A soft delete would have left a record.
+            # If all events are gone, the stream was deleted. A soft delete would have left a row in `deletion`, so if
+            # that table is whole, the delete was permanent.
             stream.tombstoned = first == end and whole("deletion")
         seen, confirmed, denials = self._first_confirmed(stream)
         # The versions below `safe_from` are withheld.
@@ -361,7 +376,8 @@ class Streams:
             # The current head is lost, and a delete could have left the rows in place. So no row proves anything.
             safe_from = end
         else:
-            # If the stream is not deleted forever, the table `deletion` can stand in for the second tree.
+            # Normally two trees must have an event. But if they confirm any (`confirmed < end`), the stream was not
+            # deleted permanently. Any other removal would be in `deletion`, so if that is whole, one tree is enough.
             safe_from = seen if confirmed < end and whole("deletion") and not denied else confirmed
         sql = "UPDATE kept SET candidate = NULL WHERE stream = ? AND version >= ? AND version < ?"
         self._execute(sql, (stream.number, stream.visible_from, safe_from))
@@ -370,9 +386,12 @@ class Streams:
 
     def _records_deletes(self, stream: _Stream) -> bool:
         """Whether a delete of the stream would have removed rows. At feature level 1, it changed only the head."""
+        # A file of level 1 never removes rows. In a later file, the question is whether the stream dates from level 1,
+        # and may have been deleted then. That is checked only if no removal of its events is known.
         if not self._has_deletions or stream.visible_from:
             return self._has_deletions
-        # Sizes are stored from level 2 on, so a size that includes the first event shows that the stream is younger.
+        # `first_size` has the recorded size of the stream's first `BLOCK` versions. Only events that were appended from
+        # level 2 on count in it. So if it covers all of those that were found, the stream began after level 1.
         stored = self._one("SELECT bytes FROM first_size WHERE stream = ?", stream.number)
         rows = self._evidence.candidates(
             "number IN (SELECT candidate FROM kept WHERE stream = ? AND version < ? AND verified)",
@@ -406,6 +425,9 @@ class Streams:
     def _deletion_of(self, stream: _Stream) -> tuple[bytes, Deletion]:
         """Return the hash of the last removed event, and the record of its removal."""
         last = stream.visible_from - 1
+        # The latest deletion comes first. Each has its last removed version, that event's hash, and then the fields of
+        # `Deletion`: its time, the store's count of removed ids, the first version whose id is remembered, and two more
+        # that only a cut has.
         deletions = self._deletions(stream.number)
         if deletions and deletions[0][0] == last:
             return deletions[0][1], Deletion(*deletions[0][2:])
@@ -417,6 +439,7 @@ class Streams:
         if not deletions and chain is not None and self._evidence.is_whole("deletion"):
             # With `_NEVER` as its time and count, the ids of the deleted events do not expire.
             return chain, Deletion(_NEVER, _NEVER, 0)
+        # The record is lost. A stream that has no readable event left is taken to be deleted.
         if last == stream.version:
             return chain or GENESIS, Deletion(_NEVER, _NEVER, 0)
         # Take it for a cut, so that an aggregate is refused rather than computed from a part of its events.
@@ -425,4 +448,5 @@ class Streams:
         recreated_from = (
             (deletions[0][0] + 1 if deletions[0][5] is None else deletions[0][5]) if deletions else 0
         )
+        # This record remembers none of the removed events' ids.
         return chain or GENESIS, Deletion(0, 0, stream.visible_from, recreated_from, 0)

@@ -1,5 +1,13 @@
 """Describes the streams that Home Assistant writes in line protocol. Each point has all attributes of its entity."""
 
+# An *entity* is one value that Home Assistant tracks, such as a temperature, and has a stream of its own. A *point* is
+# one line of InfluxDB's line protocol, and becomes one event, such as:
+#
+#     `{"value": 19.5, "device_class_str": "temperature", "friendly_name_str": "Attic"}`
+#
+# The reading is in `value` if it is a number, and in `state` if it is text. Home Assistant appends `_str` to the name
+# of each attribute that is text.
+
 from __future__ import annotations
 
 from contextlib import suppress
@@ -26,7 +34,8 @@ async def completed(store: LocalStore, said: StreamDescription) -> StreamDescrip
     `said` is the description that the inputs have discovered. It is returned as it is for any other stream.
     """
     if not said.fields and ENTITY.search(said.stream):
-        with suppress(StreamNotFound, StreamTombstoned, DatabaseCorrupt):  # the latest values show those
+        # A missing or damaged stream needs no report here, because the read of its latest values reveals that.
+        with suppress(StreamNotFound, StreamTombstoned, DatabaseCorrupt):
             for event in await store.streams.read(said.stream, None, 1, "backward", consistency="local"):
                 return described_by(event) or said
     return said
@@ -46,8 +55,9 @@ def _described(stream_id: str, name: str, point: dict[Any, Any]) -> StreamDescri
         return " ".join(value.split())[:most] or None if isinstance(value, str) else None
 
     quantity = text("device_class", MAX_TITLE)
+    # A diagnostic field is about the sensor itself. All fields count as such, except the reading, which is set below.
     fields = {field_name((str(key),)): FieldDescription(diagnostic=True) for key in point}
-    # A state such as `on` comes with the value 1, which only repeats it.
+    # A state such as `on` comes with the value 1. That only repeats the state, and so stays a diagnostic.
     if isinstance(state := point.get("state"), str):
         on, off = ("on", "off") if state in {"on", "off"} else (None, None)
         fields["state"] = FieldDescription(

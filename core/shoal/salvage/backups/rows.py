@@ -54,10 +54,12 @@ _SHAPES: dict[str, Any] = {
 
 
 class _Event(EventRow[bytes], frozen=True, array_like=True, forbid_unknown_fields=True):
+    # msgspec cannot check the union `bytes | str`, so `Backup.events` checks this column itself.
     event_id: Any
 
 
 def _fits(row: Any, shape: Any) -> bool:
+    """Whether a row that may be damaged has the types of `shape`, and only plain values of a possible size."""
     with suppress(msgspec.ValidationError):
         msgspec.convert(row, shape, builtin_types=(bytes,))
         return all(
@@ -99,6 +101,7 @@ class Backup:
             if checked and isinstance(body, Manifest | TransferState):
                 self.index = body.index
                 self.level = body.configuration.feature_level
+                # Until a store's events are seen, its position is `after`, which the backup's events follow.
                 self.stores = {each.key: self.stores.get(each.key, each.after) for each in body.stores}
             elif checked and isinstance(body, Events):
                 self.stores[body.name, body.created_index] = body.rows[-1][0]
@@ -199,6 +202,7 @@ def recognise(backups: Sequence[Backup], stores: Sequence[DamagedStore]) -> None
 def stand_in(backups: Sequence[Backup]) -> Backup:
     """Return the backup that takes the place of a lost directory, and mark those of its history."""
     newest = max(backups, key=lambda each: (each.whole or each.has_heads, each.index, each.whole))
+    # Damage may have left a backup's history empty. `max` then picks one that is not.
     history = newest.history or max(each.history for each in backups)
     for each in backups:
         each.same_history = each.related = each.is_of(history) or not each.history
@@ -215,6 +219,8 @@ def shared_through(evidence: Evidence, backup: Backup, key: tuple[str, int]) -> 
 
 def add_names(evidence: Evidence, backup: Backup, name: str, *, heads: bool) -> None:
     """Add the names in a backup, and perhaps the heads of its streams."""
+    # Heads count only from a backup that is an earlier state of the file. Any other may show events or deletes that the
+    # file never had, so it only *claims* that a number has a name, and `Names` weighs that claim by its source.
     for table, row in backup.rows(name, "stream", "type", "tag"):
         if heads:
             evidence.add(table, FoundIn.BACKUP, row)
@@ -253,22 +259,30 @@ def add_copied(evidence: Evidence, backup: Backup, name: str, *, current: bool) 
     Unless the backup is as `current` as the file, a snapshot may have been deleted since. It is then added only if the
     file still has its key. Returns the streams whose snapshots were left out for this reason.
     """
-    # A snapshot's key is its stream and version. `partial` has the leading values of a broken row.
-    keys = {tuple(values[:2]) for _, values in evidence.others("snapshot")}
-    broken = {tuple(gap.partial[:2]) for gap in evidence.gaps["snapshot"]}
+    # A snapshot's key is its stream and version. If the file's own row is intact, the backup's is neither needed nor
+    # reported. If the row is broken, `partial` has its leading values, which prove that it was not deleted.
+    intact_keys = {tuple(values[:2]) for _, values in evidence.others("snapshot")}
+    broken_keys = {tuple(gap.partial[:2]) for gap in evidence.gaps["snapshot"]}
     left_out = set()
     for table, row in backup.rows(name, *COPIED):
         if not _may_be_missing(evidence, table, row):
             continue
-        if current or table != "snapshot" or row[0].startswith(PRIVATE_PREFIX) or tuple(row[:2]) in broken:
+        # Snapshots under `PRIVATE_PREFIX` are the store's internal data. They are added like the rows of other tables.
+        if (
+            current
+            or table != "snapshot"
+            or row[0].startswith(PRIVATE_PREFIX)
+            or tuple(row[:2]) in broken_keys
+        ):
             evidence.add(table, FoundIn.BACKUP, row)
-        elif tuple(row[:2]) not in keys:
+        elif tuple(row[:2]) not in intact_keys:
             left_out.add(row[0])
     return sorted(left_out)
 
 
 def _may_be_missing(evidence: Evidence, table: str, row: Sequence[Any]) -> bool:
     """Whether the row's key is that of a broken row in the damaged file, or lies in one of the table's gaps."""
+    # `COPIED` gives the number of leading columns that form each table's key.
     key = tuple(row[: COPIED[table]])
     if table == "deleted_id":  # its keys have mixed types, and an id that is remembered too long does no harm
         return not evidence.is_whole(table)

@@ -47,6 +47,7 @@ def companions(
 
     Those are the numbers in the stream's first event there, and with `neighbours` in those of similar streams nearby.
     """
+    # `gap` is a range of positions for which the cache has no summaries of this series yet.
     # In a damaged file, a neighbour's altered event must not make this query fail.
     if query.stream_id is None or altered_ranges():
         return []
@@ -55,11 +56,17 @@ def companions(
         return []
     reach = NEAR_POSITIONS if neighbours else 0
     nearby = _streams_between(connection, view, first[0], min(gap[-1], first[0] + reach))
-    own = next((each.events for each in nearby if each.stream_id == query.stream_id), 0)
-    similar = [each for each in nearby if own / SIMILAR_RATE <= each.events <= own * SIMILAR_RATE]
+    own_events = next((each.events for each in nearby if each.stream_id == query.stream_id), 0)
+    # Companions are read together with this stream, so one with far more events would multiply the request's work.
+    similar = [
+        each for each in nearby if own_events / SIMILAR_RATE <= each.events <= own_events * SIMILAR_RATE
+    ]
     return [
         query._replace(
-            stream_id=each.stream_id, event_type=query.event_type and each.event_type, fields=fields
+            # A companion selects events by type only if the query does, and then by the type of its own first event.
+            stream_id=each.stream_id,
+            event_type=query.event_type and each.event_type,
+            fields=fields,
         )
         for each in similar[:COMPANION_STREAMS]
         for fields in _numeric_fields(connection, each.position)
@@ -67,6 +74,8 @@ def companions(
 
 
 def _streams_between(connection: apsw.Connection, view: ScanView, low: int, high: int) -> list[_Nearby]:
+    # NOT INDEXED makes SQLite read just this range of the table, instead of an index that suits the GROUP BY. Large
+    # events are left out, because each stream's first event is later decoded to find its fields.
     sql = f"""
         SELECT json_group_array(json_array(name, events, position, type)) FROM (
             SELECT s.name, count(*) AS events, min(e.position) AS position, t.name AS type

@@ -85,11 +85,13 @@ class SubscriptionsDb:
             return
         name = change.state.name
         self.states[name] = self._unwritten[name] = change.state
+        # The rest changes the table `parked`. `forget_after` drops the parked events beyond that position.
         if change.forget_after is not None:
             self._remove("subscription = ? AND position > ?", name, change.forget_after)
-        gone = [*change.unpark, *(each.position for each in change.park)]
-        if gone:
-            self._remove(_AT, name, _encode_json(gone).decode())
+        # An event may be parked again, as after a failed replay. Its old row is removed first, so that it counts once.
+        positions_to_clear = [*change.unpark, *(each.position for each in change.park)]
+        if positions_to_clear:
+            self._remove(_AT, name, _encode_json(positions_to_clear).decode())
         if change.park:
             self._park(name, change.park)
         if change.replay:
@@ -118,6 +120,7 @@ class SubscriptionsDb:
         self._remove("subscription = ?", name)
 
     def _remove(self, where: str, name: str, *arguments: Any) -> None:
+        """Remove a subscription's parked events that match `where`, whose first parameter is `name`."""
         if name in self.parked_counts:
             connection = self._db.connection
             connection.execute(f"DELETE FROM parked WHERE {where}", (name, *arguments))  # noqa: S608 - no user input
@@ -141,6 +144,7 @@ class SubscriptionsDb:
         rows = self._db.connection.execute(sql, (name, _encode_json(positions).decode())).fetchall()
         self._db.connection.executemany(
             "UPDATE parked SET replaying = 1, digest = ? WHERE subscription = ? AND position = ?",
+            # The digest covers all of `PARKED_COLUMNS`, so it is computed anew with the last one, `replaying`, as 1.
             [(row_digest((name, position, *rest, 1)), name, position) for _, position, *rest, _ in rows],
         )
 

@@ -173,11 +173,12 @@ def plain_version(value: V) -> V | int:
 
 
 MAX_BUSY_STREAMS = 256
-"""One for each worker of the largest pool."""
+"""A consumer's pool of workers can be busy with one stream for each worker. This is the size of the largest pool."""
 
 
 def check_busy_streams(streams: object) -> None:
     """Raise InvalidRequest unless `streams` is a list of stream ids."""
+    # A pull names the streams that its consumer is still working on, so that their events are left for a later pull.
     if not isinstance(streams, list | tuple) or len(streams) > MAX_BUSY_STREAMS:
         raise InvalidRequest(
             f"busy_streams must be a list of up to {MAX_BUSY_STREAMS} stream ids", pointer="busy_streams"

@@ -1,5 +1,12 @@
 """Tells whether a subscription has a connected consumer, and since when it has made no progress."""
 
+# A subscription is *stalled* if a consumer is connected but gets nothing done, although there is work. `is_silent`
+# tests the first half. For the second half, the caller checks that `nothing_due_ms` is at least `STALLED_MS` ago, so
+# that a consumer is not blamed for a time in which it had nothing to do.
+#
+# The leader *loads* a subscription's next events into `delivery.window`. A loaded event is *due* if it is in flight, or
+# waits neither for a retry delay nor for an earlier event.
+
 from __future__ import annotations
 
 from collections.abc import Collection
@@ -9,7 +16,7 @@ from shoal.model.delivery.delivery import Delivery
 
 STALLED_MS: Final = 300_000
 RECONNECT_MS: Final = 60_000
-"""A consumer that calls within this time after the last call continues a stall, as when it keeps crashing."""
+"""A return within this time is no progress, or else a consumer that keeps crashing would never count as stalled."""
 SAMPLE_MS: Final = 1_000
 
 
@@ -17,22 +24,25 @@ class Activity:
     """What the leader has seen of one subscription's consumers."""
 
     def __init__(self, now_ms: int, keep_alives: Collection[str]) -> None:
+        # This is a live view of the consumers with an open keep-alive, a request that only shows that they are there.
         self._keep_alives = keep_alives
         self.called_ms = now_ms
         """When a call last began, or a pull or push ended."""
         self.progress_ms = now_ms
         """When a consumer last settled or extended something, or connected after an absence."""
         self.nothing_due_ms = now_ms
-        """When none of the loaded events was last due."""
+        """The last time at which no loaded event was due."""
 
     def begin_call(self, delivery: Delivery, now_ms: int) -> None:
-        """Note a call, before its consumer is registered."""
+        """Note a call. Do this before its consumer is registered, which would hide that it was absent."""
         if now_ms - self.called_ms > RECONNECT_MS and not self._is_connected(delivery, now_ms):
             self.progress_ms = now_ms
         self.called_ms = now_ms
 
     def sample(self, delivery: Delivery, now_ms: int) -> None:
-        """Call this before events are loaded, and before retry delays end."""
+        """Advance `nothing_due_ms` if no event is due, at most once in `SAMPLE_MS`."""
+        # Call this just before events can become due, which is when they are loaded or their retry delays end.
+        # Otherwise the idle time before that would count as time in which they waited.
         if now_ms - self.nothing_due_ms >= SAMPLE_MS and not (
             delivery.in_flight or any(delivery.window.due())
         ):
@@ -43,6 +53,8 @@ class Activity:
         return now_ms - self.progress_ms >= STALLED_MS and self._is_connected(delivery, now_ms)
 
     def _is_connected(self, delivery: Delivery, now_ms: int) -> bool:
-        # With a long `consumer_timeout_ms`, a job that has ended without leaving is still registered.
-        polls = delivery.consumers.count and (delivery.in_flight or now_ms - self.called_ms < STALLED_MS)
-        return bool(self._keep_alives or delivery.consumers.has_calls or polls)
+        # A consumer that polls has no open call between its pulls. But being registered is not enough: with a long
+        # `consumer_timeout_ms`, a program that has ended without leaving still is. So there must also be events in
+        # flight, or a recent call.
+        is_polling = delivery.consumers.count and (delivery.in_flight or now_ms - self.called_ms < STALLED_MS)
+        return bool(self._keep_alives or delivery.consumers.has_calls or is_polling)

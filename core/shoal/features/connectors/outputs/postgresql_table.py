@@ -54,6 +54,7 @@ FIND_ID: Final = (
 The id changes if the table or the PostgreSQL server is replaced, but not if a standby takes over.
 """
 
+# This checks the privileges for the table $1 and its columns $2. ON CONFLICT reads the key, so that needs SELECT too.
 MAY_INSERT: Final = (
     "SELECT bool_and(has_column_privilege($1::text, name, 'INSERT') "
     "AND (name NOT IN ('recorded_at', 'fingerprint') OR has_column_privilege($1::text, name, 'SELECT'))) "
@@ -62,7 +63,10 @@ MAY_INSERT: Final = (
 READ_VALUES: Final = "SELECT num_nulls({})".format(
     ", ".join(f"${number}::{kind}" for number, kind in enumerate(COLUMNS.values(), 1))
 )
-"""A query that makes PostgreSQL read the values of one row, without involving any table."""
+"""A query that makes PostgreSQL read the values of one row, without involving any table.
+
+If it fails, the event is to blame for a failed insert, and not the table. The result of `num_nulls` is not used.
+"""
 
 _ESCAPES: Final = re.compile(
     r"\\\\|(\\ud[89ab][0-9a-f]{2}\\ud[c-f][0-9a-f]{2}|\\u(?!00[0-7]|d[89a-f])[0-9a-f]{4})", re.IGNORECASE
@@ -160,6 +164,7 @@ def _json(raw: bytes | None, content_type: str) -> str | None:
     if raw is None or content_type not in (JSON, CBOR):
         return None
     text = (raw if content_type == JSON else _encode(decode_payload(raw, CBOR))).decode()
+    # The first test is quick. The second rules out an escaped backslash that is merely followed by the text `u0000`.
     if "\\u0000" in text and "\\u0000" in text.replace("\\\\", ""):
         raise ValueError(r"PostgreSQL cannot store the character NUL (\u0000) in JSON")
     # A database with the encoding SQL_ASCII stores any character as UTF-8, but cannot resolve its escape.

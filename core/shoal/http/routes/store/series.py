@@ -222,10 +222,12 @@ async def _previewed(call: Call, query: SeriesQuery, change: str) -> Sieve:
             f'write the preview like {{"valid": [-30, 60]}}: {error}', pointer="preview"
         ) from error
     stored = (await call.store.descriptions.index()).field_override(query.stream_id, query.fields.value)
+    # A sieve says which readings to leave out. An empty one leaves out none, whereas None would apply the saved one.
     return sieve_of(changed_field(stored, sent, "preview")) or Sieve()
 
 
 def _with_lost(found: SeriesPoints, lost: int) -> SeriesPoints:
+    # `lost` counts the placeholders that are still stored, and `found.lost` those that roll-ups have replaced.
     return msgspec.structs.replace(found, lost=(found.lost or 0) + lost or UNSET)
 
 
@@ -491,6 +493,7 @@ def _checked(query: SeriesRead, limits: Limits) -> SeriesQuery:
     )
     since_us = None if query.since is None else parse_timestamp(query.since, "from")
     until_us = None if query.until is None else parse_timestamp(query.until, "until")
+    # With `every`, the calendar decides the intervals. The 1 keeps `points` from limiting the streams on a page.
     points = 1 if query.every else min(query.points or DEFAULT_POINTS, MAX_POINTS)
     return SeriesQuery(
         query.type,
