@@ -40,7 +40,9 @@ class Following:
         prev_index = append.prev_index
         prev_term = append.prev_term
         entries = append.entries
-        if entries and prev_index < log.commit:  # If the last of the committed entries matches, all do.
+        # Check for a fork before changing anything. If the message repeats entries that are committed here, compare the
+        # last of those: when it matches, all earlier ones do. Otherwise compare the entry before the message.
+        if entries and prev_index < log.commit:
             last = entries[min(log.commit - prev_index, len(entries)) - 1]
             self.require_same_history(last.index, last.term)
         else:
@@ -50,8 +52,9 @@ class Following:
         self.replicated = append.replicated
         self.announced_commit = append.commit
         verified = prev_index + len(entries)
+        # This many of the message's entries lie before the start of this log, which has compacted them. Skip them.
         unknown = log.first_index - 1 - prev_index
-        if unknown > 0:  # skip the leading entries that this log has already compacted
+        if unknown > 0:
             prev_index = log.first_index - 1
             prev_term = log.term_at(log.first_index - 1) or 0
             entries = entries[unknown:]
@@ -85,6 +88,7 @@ class Following:
         # caught too.
         if state.leader not in (None, sender):
             raise ProtocolViolation(f"{sender} and {state.leader} both lead in term {state.term}")
+        # The leader sets the election timeout. Each response tells it which one this node's disk and network need.
         state.timeout_ms = timeout_ms
         state.follow(state.term, sender)
         state.leader_contact_ms = state.now_ms
@@ -102,6 +106,7 @@ class Following:
         self.require_same_history(behind.first_index - 1, behind.previous_term)
         self._accept_leader(sender, behind.timeout_ms)
         self._read_round = behind.read_round
+        # `Behind` has no commit index. A leader drops only committed entries, so its log's start serves as an estimate.
         self.announced_commit = max(self.announced_commit, behind.first_index)
         log = self._state.log
         start = behind.first_index - 1
@@ -132,8 +137,16 @@ class Following:
     def _respond(self, leader: str, matched: int, rejected: int = 0, hint: int = 0) -> None:
         state = self._state
         hint_term = state.log.term_at(hint) or 0 if rejected else 0
-        own = state.own.incarnation
+        # This lets the leader ignore a node whose data was erased, and which has therefore forgotten its term.
+        incarnation = state.own.incarnation
         response = Appended(
-            state.term, matched, self._read_round, state.preferred_timeout_ms, rejected, hint, hint_term, own
+            state.term,
+            matched,
+            self._read_round,
+            state.preferred_timeout_ms,
+            rejected,
+            hint,
+            hint_term,
+            incarnation,
         )
         state.send(leader, response)

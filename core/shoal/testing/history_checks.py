@@ -140,6 +140,8 @@ def check_reads(history: History) -> list[str]:
     found = []
     for operation in history.operations:
         if operation.applied and operation.kind in {"read", "read_all"}:
+            # Walk through the returned and the finally stored events side by side. An event `may_be_deleted` if a
+            # delete of its stream may have followed its append, and either side is then allowed to lack it.
             wanted = _range(history, operation)
             for event in operation.events:
                 if event.event_id not in history.by_id and history.may_be_deleted(event):
@@ -152,6 +154,7 @@ def check_reads(history: History) -> list[str]:
                     found.append(f"{operation} returned {_describe_event(event)} where the store has {there}")
                     break
             else:
+                # A page may end early because of its limits, so only an empty result is certainly too short.
                 rest = next(wanted, None)
                 if not operation.events and rest is not None and not history.may_be_deleted(rest):
                     found.append(f"{operation} returned nothing where the store has {_describe_event(rest)}")
@@ -253,6 +256,7 @@ def _events(history: History) -> list[_Point]:
 def _observations(history: History) -> Iterator[_Point]:
     for operation in history.operations:
         done_us = operation.completed_us
+        # The final events of a deleted stream no longer show when it had which version.
         if done_us is None or operation.stream_id in history.deletes:
             continue
         read = operation.applied and operation.consistency == "linearizable"
@@ -307,6 +311,7 @@ def _gaps(history: History) -> Iterator[str]:
     """Yield a violation for each missing position that the deletion of a stream cannot explain."""
     if not history.final:
         return
+    # `final` rightly lacks the events that the store wrote itself (`system`), and those that may have been deleted.
     gone = history.system | {
         event.position
         for operation in history.appends

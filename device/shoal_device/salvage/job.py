@@ -88,6 +88,8 @@ def _replace_store(paths: BoardPaths, order: AnyOrder, progress: Progress) -> No
         if isinstance(request, StartRestore)
         else _salvaged(paths, request, progress)
     )
+    # Write the result first, because a start after the exchange could not produce it again. The agent reports the job
+    # as running for as long as the order exists.
     result = SalvageStatus("done", order.request.id, report=msgspec.to_builtins(report))
     write_durably(order.result_file(paths), msgspec.json.encode(result))
     exchange(paths.salvaged_store, paths.store)
@@ -104,13 +106,16 @@ def _restored(paths: BoardPaths, request: StartRestore, progress: Progress) -> R
         progress("restoring", read_bytes, total_bytes)
 
     progress("unpacking the backup", 0, 0)
+    # The backup's files were uploaded one after another as a single file, which is named by its hash.
     files = _split(backup_uploads(paths).file(request.sha256 or ""), request.sizes)
     # A sealed file holds the node's secrets, encrypted with the backup key.
     secrets = [*filter(is_sealed, files)]
     sealed = Sealed(request.backup_key, secrets) if request.backup_key else None
     backups = [each for each in files if each not in secrets]
+    # The constructor restores the events into the new directory. `complete` then adds the tokens and passwords.
     replacement = Replacement(backups, config, replaceable_node(config), paths.salvaged_store, advance)
     progress("adding the secrets", 0, 0)
+    # These files belong to the node rather than to its events, and so must survive the exchange.
     copy_kept_files(paths.store, paths.salvaged_store)
     settings = saved_provisioning(paths)
     own_input = broker_input_name(settings) if settings and settings.mqtt_password else ""
@@ -150,7 +155,8 @@ def _salvaged(paths: BoardPaths, request: StartSalvage, progress: Progress) -> R
         _await_disk(paths, progress)
         damaged = msgspec.structs.replace(damaged, backup_dir=paths.disk_backups)
     report = salvage(damaged, target, backups, Dependencies(installation="card"), progress)
-    # Only an admin can make tokens, so without this one nobody could reach the board over the network.
+    # A salvage may drop all tokens, so put back the admin token that the request names. Only an admin can make tokens,
+    # so without it nobody could reach the board over the network.
     tokens = TokenFile(paths.salvaged_store)
     if token not in tokens.tokens():
         tokens.keep(token)

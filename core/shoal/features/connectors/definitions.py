@@ -121,6 +121,7 @@ def server_of(url: str, kind: Kind) -> Server:
         raise InvalidRequest(
             f"write @ after the host as %40 (in the path or the query); {ESCAPE}", pointer="/url"
         )
+    # `p` is the parameter for the password in InfluxDB's version 1 API.
     if any(key == "p" or "pass" in key or "token" in key for key in parse_qs(parts.query.lower())):
         raise InvalidRequest(
             "put the secret before the host, where it is masked when the URL is shown: "
@@ -153,7 +154,8 @@ def check_options(fields: Mapping[str, object], confirmed: int) -> None:
 def encode(definition: Definition) -> bytes:
     """Return a definition as JSON, which earlier releases can read unless it turns on one of `LATER_OPTIONS`."""
     fields = msgspec.structs.asdict(definition).items()
-    # Without empty `topics`, an earlier node names the option that it lacks.
+    # An input with `discover` may have no topics. An earlier node would complain of the empty list, so that is left out
+    # too. The node's error then names `discover`, which is the real obstacle.
     optional = {*LATER_OPTIONS, "topics"}
     return msgspec.json.encode({name: value for name, value in fields if value or name not in optional})
 

@@ -7,6 +7,10 @@ crash safe:
 - A journal segment is deleted only after a `wal_checkpoint` has synced the effects of its entries.
 """
 
+# A delete or a cut at first only hides its rows. The *vacuum* then frees their space in small *steps*, so that appends
+# are not held up. It *reclaims* the rows, which removes them from the tables, and then *releases* the free pages, which
+# shrinks the file. Hidden rows may *wait* for those of other streams, so that a shared page is written only once.
+
 from __future__ import annotations
 
 import logging
@@ -55,6 +59,7 @@ SCARCE_BYTES = 48 * 1024 * 1024
 
 Removing rows first fills the WAL, which would otherwise use up the reserve before any space is returned.
 """
+# Truncating a WAL below this size gains too little, even on a nearly full disk.
 SMALL_WAL_BYTES = 128 * 1024
 STEP_ITEM_BYTES = 16 * 1024
 """The disk space that is allowed for the WAL of removing one row or releasing one page."""
@@ -285,6 +290,7 @@ class Engine:
             raise StorageError(
                 f"entry {record.index} of the journal: {error}. Install the release that wrote this entry"
             ) from error
+        # An older release may have logged a payload that is too large for SQLite. It goes into a file of its own.
         if len(record.payload) > ROW_BYTES:
             aside = self.directory.parent / "oversized"
             proposal, notes = without_oversized(proposal, self._files, aside, record.index)
@@ -419,7 +425,7 @@ class Engine:
             store.reclaimer.stop_waiting()
         if store.commit_soon:
             store.commit_soon = False
-            # This makes `commit_due` true.
+            # Readers see some changes, such as corrected times, only after a commit. This makes `commit_due` true.
             self.rows_pending += self.settings.commit_rows
 
     def _applied(self, index: int, term: int) -> None:
@@ -440,6 +446,7 @@ class Engine:
                 self.catalog.connection.execute("INSERT INTO store VALUES (?, ?)", (name, index))
                 self.stores[name] = self._open_store(name)
         elif name in self.created:
+            # The only other command drops a store.
             self.catalog.connection.execute("DELETE FROM store WHERE name=?", (name,))
             with self._damage_lock:
                 store = self.stores.pop(name)
@@ -493,7 +500,8 @@ class Engine:
             return True
         if size < SMALL_WAL_BYTES or (free := self._free_bytes(database)) >= SCARCE_BYTES:
             return False
-        # A checkpoint that cannot finish would only take the last free blocks.
+        # Truncating needs a checkpoint, which grows the file by the pages that so far exist only in the WAL. If those
+        # do not fit, the checkpoint would fail, after taking the last free blocks.
         return database.size_bytes - self._files.size(database.path) < free
 
     def _free_bytes(self, database: Database) -> int:
@@ -514,9 +522,8 @@ class Engine:
                 self._in_use = name
                 store.reclaim(self._step_size(store.db, RECLAIM_ROWS))
                 if self._free_bytes(store.db) < SCARCE_BYTES:
-                    self.rows_pending += (
-                        RECLAIM_ROWS  # so that the writer commits before the WAL grows further
-                    )
+                    # This brings the next commit forward, before the WAL grows further.
+                    self.rows_pending += RECLAIM_ROWS
 
     def _index_older(self) -> None:
         """Add a batch of not yet indexed events to one store's causation index, if its disk has enough space."""

@@ -35,6 +35,7 @@ class SqlView:
 
     def first_match(self, query: Query, after: int) -> int | None:
         hit = queries.first_match(self._store.connection, query, after + 1, MAX_VERSION)
+        # A hit without a stream only says that a removed event may have matched, which `removed_match` reports.
         return None if hit is None or hit.stream_id is None else hit.position
 
     def is_lost(self, position: int) -> bool:
@@ -58,10 +59,12 @@ def _head(connection: apsw.Connection, stream_id: str) -> Head | None:
 
 
 def _revision(connection: apsw.Connection, document_id: str) -> int:
+    # A document is stored as a snapshot whose version is its revision. The keys here are those versions.
     return max(queries.snapshot_sizes(connection, document_id), default=0)
 
 
 def _of_need(_found: ReadSet | None, need: Need) -> Extent:
+    # These reads return no payloads, so the extent has no range. A single stream is given so that an error can name it.
     streams = {*need.heads, *need.ids}
     return Extent(streams.pop() if len(streams) == 1 else None)
 
@@ -72,6 +75,7 @@ def fetch_one(connection: apsw.Connection, need: Need) -> ReadSet:
     found = ReadSet()
     for stream_id in need.heads:
         found.heads[stream_id] = _head(connection, stream_id)
+    # Most ids are new, so one query first rules out the streams that cannot have any of theirs.
     for stream_id in queries.streams_that_may_have(connection, need.ids):
         for event_id, stored in queries.stored_ids(connection, stream_id, need.ids[stream_id]).items():
             found.ids[stream_id, event_id] = stored

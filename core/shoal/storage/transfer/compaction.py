@@ -4,6 +4,10 @@ When a file is largely free space, all databases are copied to new files that ca
 The copy catches up by replaying the journal (the Raft log), and then replaces the old files atomically (see `install`).
 """
 
+# The copy is built in the directory of the next generation of databases. A Raft snapshot from the leader is received
+# and *installed* through that same directory. So the two exclude each other, and this class, which has the lock, also
+# clears away an unfinished snapshot.
+
 from __future__ import annotations
 
 import asyncio
@@ -76,6 +80,7 @@ class Compaction(Job):
         if self._task is not None or self._retry_timer is not None or self._stopping or self._engine.damage:
             return
         stores = tuple(self._engine.stores.values())
+        # Wait until the writer has finished its background work, such as removing deleted rows.
         if any(_is_worth_copying(store.db) for store in stores) and not needs_more_commits(self._engine):
             self._task = self._loop.create_task(self._run())
 

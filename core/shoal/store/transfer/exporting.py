@@ -100,6 +100,8 @@ class Export:
             self.roll_ups_left_out += sum(each.has_roll_ups for each in streams)
             await self._listed_at_start.add(streams)
             progress(len(streams))
+        # Looking for a removed beginning costs a request for each stream that does not start at version 0. That is rare
+        # in a complete export. With a filter or `after` it is normal, so ask first whether anything was removed.
         self._may_lack_beginnings = (self._whole_streams and not self.position) or await self._has_removals()
         times = {"since": selection.since, "until": selection.until}
         origin = {
@@ -126,6 +128,7 @@ class Export:
         page = await self._store.streams.list_page(
             "", self._selection.stream_pattern, after or None, PAGE, consistency=self._consistency
         )
+        # These are the stream patterns to which the caller's access token is limited.
         granted = [*map(compile_wildcard, scope_of(self._selection) or ("*",))]
         return [
             each for each in page.streams if any(matches(each.stream_id) for matches in granted)
@@ -144,6 +147,7 @@ class Export:
         await self._compare_listings()
 
     async def _next_page(self) -> AsyncGenerator[list[Event | Beginning], None]:
+        # Check the events' hashes, so that an event which damage has altered is not exported as sound.
         with copying():
             page = await self._store.streams.read_events(
                 self._selection, self.position, PAGE, consistency=self._consistency, history=self._history
@@ -240,7 +244,8 @@ class Export:
         if version == before.version and first_missing is None:
             return
         page = await self._first_page(before.stream_id)
-        # Versions continue after a delete, so a stream that was begun again lacks its earlier ones.
+        # Versions continue after a delete, so a stream that was begun again lacks its earlier ones. `begins_at` tells
+        # that apart from retention and scavenging, because only they set it.
         if page is None or (page.begins_at is None and any(e.version > before.version for e in page.events)):
             self.deleted.add(before.stream_id)
         # If the missing event is still there, it was left out only because it lies after `head`.

@@ -14,6 +14,14 @@ For example, the output has reached 900, and a restored target has a receipt for
 subscription back to 700, and warns if events after 700 have been removed here.
 """
 
+# Limits are needed because a receipt can become untrue. If the output has parked event 800, a receipt for 900 passes
+# over it. Once 800 is unparked, a target that is restored to that receipt lacks it, so the receipt's limit becomes 799.
+# Trusting a receipt too little only sends events again, whereas trusting it too much would leave a gap.
+#
+# Each round takes a new name, so a target also has receipts under *former names*. In the ledger, `sender` is the
+# current name, `entries` lists the known receipts with their limits, and `runs` maps each fencing token to the last
+# position that its run can have sent, or to None while the run lasts.
+
 from __future__ import annotations
 
 import logging
@@ -54,17 +62,19 @@ class Place:
         # These fields of `Saved` carry the logic here:
         # - `after` is the position at which the subscription began, and `restart` asks for a new subscription.
         # - `since` is where the output was when it was last told to start "now". `rewound` goes back no further.
-        # - `target_id` identifies the target, and changes whenever that may have lost events. It is None if no target
-        #   is recorded, and "" after a change of address if a target without a receipt is to get all events again.
+        # - `target_id` identifies the target, and changes whenever that may have lost events. None and "" both mean
+        #   that the target is not known yet. They differ if it turns out to have no receipt: with None, the output
+        #   continues where it is. With "", which a change of address sets, it sends all events again.
         initial = Saved(head if definition.start == "now" else 0, head, restart=True)
         self.saved = msgspec.json.decode(context.saved, type=Saved | None) or initial
         self.warnings = TargetWarnings(self.saved.warnings, context.activity, context.clock)
         self._given: Mapping[str, Progress] = {}
         """The receipts that the target has last confirmed. If it later has older ones, its disk went back."""
         self.owed: dict[str, Entry] = {}
-        """The receipts of former names, which are raised to their limits once the target is refilled."""
+        """The receipts of former names that the output's task must write again when it has caught up. See `follow`."""
         # `inherited` is the store's head when this node began to lead. No former leader can have sent a later event.
-        sent = max(self._progress.inherited, self.reached)  # not the head, to which clients may have added
+        # The present head would be too high, because clients may have appended since.
+        sent = max(self._progress.inherited, self.reached)
         self._ended = {token: sent for token, end in self.saved.ledger.runs.items() if end is None}
         """The fencing token of the run before this one, with the last position that it can have sent."""
 
@@ -90,11 +100,13 @@ class Place:
         store = self._context.store
         ledger = self.saved.ledger
         if definition.is_to_shoal:
+            # The target may send these events back through an output of its own. The prefix lets this store know them.
             await store.copies.expect_echoes(definition.prefix or "")
             ledger = replace(
                 ledger, runs={token: self._ended.get(token, end) for token, end in ledger.runs.items()}
             )
-            # After this store's restore, positions beyond the output's own may stand for other events than before.
+            # Another history means that the output is new or this store was restored. Positions beyond `reached` may
+            # then stand for other events than were sent, so limit the receipts, and take an unrelated name.
             if ledger.history != store.history:
                 ledger = replace(ledger, sender=secrets.token_hex(8), history=store.history)
                 ledger = ledger.next_round(self.reached)
@@ -112,7 +124,8 @@ class Place:
         Return whether that was so.
         """
         ledger = self.saved.ledger.compared_with(receipts)
-        # A receipt that covered events which this store has lost has gone back, so neither side may have them now.
+        # `ahead` has the receipts that cover events which this store has lost in its own restore. If one of them has
+        # gone back, the target has lost those events too.
         if any(ledger.ahead.get(name, 0) < position for name, position in self.saved.ledger.ahead.items()):
             self.warnings.add(_LOST_AT_BOTH_ENDS)
         await self._save(replace(self.saved, ledger=ledger))
@@ -127,8 +140,9 @@ class Place:
             return False
         # The parked events after that position will be sent again, so the earlier receipts must not cover them.
         await self.next_round(await self._progress.first_parked(self._name, held_through or 0))
-        # A target with a new id is owed the receipts that once reached further than it does now. The output writes them
-        # again when it has caught up, because this store's backups know only those names.
+        # A target with a new id may have lost receipts of former names. This store's backups know only those names, so
+        # after a restore from one, the output would not see that the target has the events again. The target is
+        # therefore *owed* each receipt whose limit lies beyond what it holds now.
         entries = self.saved.ledger.entries if target_id != self.saved.target_id else ()
         self.owed = {each.receipt_id: each for each in entries if (each.limit or 0) > (held_through or 0)}
         what = (
@@ -148,7 +162,8 @@ class Place:
         return True
 
     async def fence_off(self, keeper: KeepsReceipts) -> None:
-        """Become the only run that writes under the output's name. Raises Outage if a copy was faster."""
+        """Become the only run that writes under the output's name. Raises Outage."""
+        # A node on a copy of this disk has the same name. If it has stored its token first, the target refuses ours.
         ledger = self.saved.ledger.with_fence(keeper.first_receipts, self.reached, secrets.token_hex(8))
         await self._save(replace(self.saved, ledger=ledger))
         await keeper.confirm(*ledger.fence.as_receipt())
@@ -175,9 +190,12 @@ class Place:
                 f"{_MAY_LACK}{f' after position {after}' if after else ''}, in {streams}. The rest is sent, but no "
                 "snapshots or roll-ups, so totals there may be wrong. An archive or a backup may have the events"
             )
-            self.owed = {}  # The former receipts stay before the gap, which this store's backup may fill.
+            # The owed receipts would claim the removed events, which a restore of this store could otherwise still
+            # send.
+            self.owed = {}
 
     async def _save(self, saved: Saved) -> None:
+        # `days` maps each warning to the day on which it last applied.
         if (saved := replace(saved, warnings=self.warnings.days)) != self.saved:
             await self._context.save(msgspec.json.encode(saved))
             self.saved = saved
