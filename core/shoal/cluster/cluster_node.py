@@ -11,6 +11,10 @@ An empty node either forms a new cluster with other nodes, or waits to be added 
 - `_tick` runs the periodic work of all parts once a second.
 """
 
+# Three parts can object to a peer. `_forked` does if the peer's history has forked from this node's.
+# `members.admission` judges it by the list of members. `stale_members` objects to a member that runs from an old copy
+# of its card, or on other hardware.
+
 from __future__ import annotations
 
 import asyncio
@@ -281,6 +285,8 @@ class ClusterNode(Others):
 
     def _is_copy(self, hello: Hello) -> bool:
         """Take a node with this node's name for a copy, unless one of the two has replaced the other as a member."""
+        # A cloned card has the same incarnation. If both nodes have been members, but with different data directories,
+        # one is the other's predecessor. While either is empty, that cannot be told from a copy.
         has_own_data = not hello.empty and hello.incarnation != self._driver.own.incarnation
         return not (has_own_data and self.members.configuration.members)
 
@@ -304,9 +310,11 @@ class ClusterNode(Others):
         admission.observe(self.node.dependencies.clock.monotonic_ms())
         admission.hear(seen)
         if admission.refusal(seen) is not None and admission.claims_to_be_ahead(seen):
-            # A member that this node believes may confirm the claim, but only a new connection brings a new hello.
+            # The refused peer says that this node's list of members is outdated. This node believes that if a known
+            # member's hello confirms it. Only a new connection brings a new hello, so the connected members are probed.
             connected = (self.transport.address_of(member.node_id) for member in self.members.newest.members)
             self.transport.probe([address for address in connected if address is not None])
+        # Each `on_hello` records the peer, and returns False if it rejects the peer.
         if self.stale_members.on_hello(seen) and self.members.on_hello(seen):
             if self.members.newest.find(seen.hello.node_id) is not None:
                 self.on_member(seen.hello.node_id, seen.addresses_to_try)
@@ -314,6 +322,7 @@ class ClusterNode(Others):
             self.transport.dial(self.members.addresses_to_dial())
 
     def _on_lost(self, node_id: str) -> None:
+        """Handle the end of a peer's process."""
         self._driver.lost(node_id)
         if not self.members.configuration.members:
             self.members.discovered.pop(node_id, None)
@@ -354,7 +363,7 @@ class ClusterNode(Others):
         return self._tokens
 
     def may_lack_token(self, token_id: str) -> bool:
-        """Return whether this node is receiving a history that may have this token, which `tokens.json` lacks."""
+        """Return whether an unknown access token may be valid, and has merely not reached this node yet."""
         is_behind = self._tokens.awaits(token_id)
         return self._driver.leader is not None and (is_behind or not self.monitor.has_caught_up())
 
@@ -429,10 +438,13 @@ class ClusterNode(Others):
         """
         log = self._driver.core.log
         if log.commit < log.last_index and self._forked.is_outside:
-            self.node.sequencer.expire(math.inf)  # Nothing may be acknowledged for this.
+            # These entries may also have missed a quorum, so no client may be told that they succeeded. All waiting
+            # commands therefore time out first.
+            self.node.sequencer.expire(math.inf)
             self._driver.commit_tail()
 
     def _measure(self) -> None:
+        """Give Raft the round-trip time to the slowest member, from which it derives its election timeout."""
         trips = [self.transport.rtt_ms(m.node_id) for m in self.members.configuration.members]
         self._driver.response_time.trip_ms = max(
             (trip_ms for trip_ms in trips if trip_ms is not None), default=0.0
@@ -492,12 +504,14 @@ class ClusterNode(Others):
         moved.set()
 
     def _on_broken(self, node_id: str) -> None:
+        """Handle a broken connection to a peer, which may still be running."""
         self._driver.unreachable(node_id)
         self._tokens.lost(node_id)
         self.node.sequencer.connection_broke()
         self._on_moved()
 
     def _on_change(self) -> None:
+        """Connect to the current members, and disconnect the peers that `_refusal` no longer accepts."""
         self.members.admission.observe(self.node.dependencies.clock.monotonic_ms())
         self.transport.dial(self.members.addresses_to_dial())
         self.transport.recheck()

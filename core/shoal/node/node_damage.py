@@ -4,6 +4,12 @@ A node whose log can rebuild the databases stops, and its next start does that. 
 the damage could mislead it. A member meanwhile asks the others for a copy, and stops if it cannot apply an entry.
 """
 
+# Damage is *misleading* if a lookup could give a wrong result without an error, as with an index that disagrees with
+# its table. The node might then store an event twice.
+#
+# A node that keeps working frees no disk space in a damaged store. Removing rows would follow pointers that may be
+# wrong, and destroy what can be salvaged.
+
 from __future__ import annotations
 
 import logging
@@ -88,8 +94,11 @@ class NodeDamage:
 
     def report(self, damage: Damage) -> None:
         """Remember damage, and stop the node if a restart repairs it or if it cannot safely continue."""
+        # `note_damage` returns whether the damage is new.
         if self._engine.note_damage(damage):
             self.save()
+            # A read or a verification has found this damage, so a member can still apply entries while it waits for its
+            # copy. After a failed write it cannot, which is why `respond_to` makes no such exception.
             if self.awaits_copy() and all(each.kind != "misleading" for each in self.known):
                 _log.error("%s (%s). %s", describe([damage])[0], damage.what, self.advice)
             else:
@@ -101,6 +110,7 @@ class NodeDamage:
         if self.repairs_itself() or any(each.kind == "misleading" for each in self.known):
             self._failed(DatabaseCorrupt(message))
         else:
+            # This is the first known damage.
             if len(self.known) == 1:
                 # A worn disk seldom loses a single page, so the next start checks even a large file.
                 self._writer.submit(partial(mark_damaged, self._engine.directory), _log_failure)

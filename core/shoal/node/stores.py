@@ -1,5 +1,9 @@
 """Opens and closes the stores of a node as log entries create and drop them."""
 
+# A store comes into being in two steps. Once its entry is decided, it is in `decider.stores`. Once the writer thread
+# has created its file, it is *served*: it is in `_open`, and callers can use it. The decider buffers entries, so each
+# wait for the writer begins with `decider.flush`, which hands them over.
+
 from __future__ import annotations
 
 import asyncio
@@ -85,6 +89,7 @@ class Stores:
         self._contexts: dict[str, StoreContext] = {}
         self._making: Counter[str] = Counter()
         self._tasks: set[asyncio.Task[None]] = set()
+        # This wakes `_until_served` whenever a store may have been opened or dropped.
         self._served = asyncio.Event()
         self._closed = False
         sequencer.catalog_changed = self._on_catalog
@@ -164,6 +169,7 @@ class Stores:
 
     async def drop(self, name: str) -> None:
         """Drop a store and its events permanently. Concurrent calls are safe. Raises NotFound."""
+        # This call is only a check that the store exists.
         self.store(name)
         await self._sequencer.submit(DropStore(name), 0, timeout_ms=self._config.timeout_ms)
         if self._tasks:
@@ -189,6 +195,7 @@ class Stores:
             readers = self._readers.pop(name)
             context.close(dropped=True)
             self._summaries.pop(name).close()
+            # All stores share one cache file, which has values from the dropped store. So the whole file goes.
             self.discard_summaries()
             self._run(self._end(self._open.pop(name), readers))
 
@@ -217,6 +224,7 @@ class Stores:
     async def _end(self, store: LocalStore, readers: StoreReaders) -> None:
         await store.retention.close()
         await store.subscriptions.close()
+        # Let the reads that are already queued run before their connections are closed.
         await run_job(self._reader_worker, _nothing)
         readers.close()
         await self._remove_files()

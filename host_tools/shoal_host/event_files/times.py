@@ -74,6 +74,7 @@ def checked_format(form: str) -> str:
         return form
     if "%" not in form:
         raise ValueError(f"is neither a format such as '%d.%m.%Y %H:%M' nor one of {', '.join(UNIX_UNITS)}")
+    # This also turns `%-d` into `%d`. strptime refuses the former, but needs no leading zero anyway.
     form = re.sub(r"%-?(.)", lambda found: _SHORTHANDS.get(f"%{found[1]}", f"%{found[1]}"), form)
     # Remove the zone from the format, because strptime ignores zone names. Each cell's zone is parsed separately.
     with_zone, form = form, _ZONE_IN_FORMAT.sub(lambda found: found[1] or "", form)
@@ -103,6 +104,7 @@ def checked_format(form: str) -> str:
 
 def zones_in(heading: str) -> list[re.Match[str]]:
     """Return the time zones mentioned in a column's name or unit, with the ambiguous abbreviations last."""
+    # Offsets are written with various dashes and spaces, as in `UTC - 5` or `UTC+ 1`. Attach a plain sign to the digit.
     heading = re.sub(r" ?[-\u2212\u2010-\u2014] ?(?=\d)", " -", heading)
     heading = re.sub(r"\+ ", "+", heading)
     # Separate the words of names such as timeUTC and dateutc.
@@ -276,9 +278,11 @@ def _zone_of_region(name: str, when: datetime, zone: tzinfo | None) -> tzinfo:
     try:
         region = ZoneInfo(name)
     except (ValueError, OSError, ZoneInfoNotFoundError):
+        # The region is unknown. Without `zone`, the empty list makes `_choose_offset` raise the error that says so.
         return zone or _choose_offset(name, [], when, None)
     if zone is None or _offsets(when, zone) == _offsets(when, region):
         return region
+    # The two zones differ. This raises the error for that, unless they share an offset during a clock change.
     return _choose_offset(name, [_offsets(when, region)[0]], when, zone)
 
 

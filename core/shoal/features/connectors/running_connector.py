@@ -1,5 +1,8 @@
 """Runs one input or output on the leader, and restarts it after an error."""
 
+# A *bridge* is a Zigbee2MQTT process that relays its sensors to the broker, and is named by its *base* topic. It can be
+# offline while the input is connected, so its outages count against its sensors' uptime, and have their own findings.
+
 from __future__ import annotations
 
 import asyncio
@@ -186,6 +189,7 @@ class RunningConnector:
             # A failing input cannot tell whether its bridges (the keys of `waits`) are online. `hides` keeps alarms
             # from ending their incidents about those bridges meanwhile.
             if self.activity.state == "failing" and bridges.waits:
+                # For a failing connector, the first finding is the one that reports the failure.
                 found[0].data["hides"] = [bridges.finding(base).cause for base in bridges.waits]
             found += map(bridges.finding, bridges.offline())
         return found

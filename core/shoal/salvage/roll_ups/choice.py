@@ -62,9 +62,8 @@ class RollUpChooser:
         fates: dict[_Fate, list[str]] = {}
         nameless = False
         tables = ["roll_up", "rolled_up"]
-        if not all(
-            map(evidence.is_whole, tables)
-        ):  # The index has no digests, so it is asked only if needed.
+        # The index has no digests, so it is asked only if needed.
+        if not all(map(evidence.is_whole, tables)):
             tables.append("roll_up_key")
         known = " UNION ".join(f"SELECT stream, life FROM {table}" for table in tables)
         lives = evidence.execute(f"SELECT stream, max(life) FROM ({known}) GROUP BY stream").fetchall()
@@ -113,7 +112,10 @@ class RollUpChooser:
                 overlaps = True
             else:
                 self._evidence.execute(
-                    "INSERT INTO kept_roll_up VALUES (?,?,?)", (name, head.recreated_from, copy)
+                    # The new store looks for rows under its head's life. That may be lower than `life` if the record of
+                    # the last removal is lost.
+                    "INSERT INTO kept_roll_up VALUES (?,?,?)",
+                    (name, head.recreated_from, copy),
                 )
             count = count + 1
             from_tree = from_tree and source == FoundIn.TREE
@@ -142,7 +144,9 @@ class RollUpChooser:
             return False
         if self._knows_life(number, head):
             return life == head.recreated_from
-        # The commits after a delete remove the stream's rows and their record, and the journal has the latest deletes.
+        # The record of the last removal is lost, so a delete must be ruled out indirectly. The commits after a delete
+        # remove the life's roll-ups and their record, so an old delete would have left neither in the file. A recent
+        # one would be in the journal, provided that the journal reaches back far enough.
         recorded = self._one(
             f"SELECT 1 FROM rolled_up WHERE {_OF_LIFE} AND source = ?", number, life, FoundIn.TREE
         )
@@ -156,6 +160,7 @@ class RollUpChooser:
         """Yield the best copy of each row with its source and row id. The journal's last one beats a backup's."""
         sql = f"SELECT start_us, interval_us, source, rowid FROM roll_up WHERE {_OF_LIFE} ORDER BY 1, 2"
         for _, copies in groupby(self._evidence.execute(sql, (number, life)), key=lambda copy: copy[:2]):
+            # Backups come last, and the other sources in the order of `FoundIn`. Within one, the copy added last wins.
             *_, source, rowid = min(copies, key=lambda copy: (copy[2] == FoundIn.BACKUP, copy[2], -copy[3]))
             fields = "SELECT start_us, interval_us, end_us, data FROM roll_up WHERE rowid = ?"
             yield source, rowid, RollUpRow(*self._evidence.execute(fields, (rowid,)).get)

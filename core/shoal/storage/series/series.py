@@ -1,5 +1,8 @@
 """Computes a time series from its events, whose values `Timeline` aggregates."""
 
+# A series has three sources: the events in SQLite, the roll-ups of removed events, and `view.tail`. The tail has the
+# recent events that are only in memory. The caller has already narrowed it to those that the query selects.
+
 from __future__ import annotations
 
 import json
@@ -64,11 +67,13 @@ class _Events(NamedTuple):
 @reads(of_series)
 def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> Series:
     """Compute the time series of a field. If the events exceed the row or byte limit, use a sample."""
+    # Events that were removed since the view was taken may be in roll-ups by now, and must not count twice.
     view = without_removed(connection, view)
     # The indexes give the positions that may belong to the series, and `condition` selects those that do.
     positions, sampled = candidates(connection, view, query)
     condition, arguments = matching(connection, view, query)
     arguments["positions"] = json.dumps(positions)
+    # `LISTED` is the SQL for the events whose positions are in that JSON array.
     events = _Events(f"{LISTED} {condition}", arguments, happened_at(connection))
     roll_ups = RollUpReader(connection, view, query)
     timeline = roll_ups.timeline(_span(connection, events, view, query, roll_ups))
@@ -80,8 +85,10 @@ def series(connection: apsw.Connection, view: ScanView, query: SeriesQuery) -> S
         return read_values(connection, read_rows(connection, condition, arguments, batch), [query.fields])[0]
 
     # A timeline merges roll-ups, cached summaries (none here) and single values, from memory and from SQLite.
+    # `completed` adds what the roll-ups say about lost and ignored readings, and where they end.
     values = chain([tail_values(view, query.fields)], map(values_of, _batches(connection, sorted(positions))))
     found = roll_ups.completed(timeline.series(roll_ups.parts(timeline), (), values, sampled=sampled))
+    # Coarse roll-ups or ignored readings already explain why a series has no points.
     if found.points or found.roll_up_us or found.ignored:
         return found
     return _explained(connection, events, view, found, roll_ups)
@@ -183,13 +190,14 @@ def read_values(connection: apsw.Connection, rows: Rows, wanted: Sequence[Fields
     # Each of `wanted` has three paths, and so gets three columns: the value, the minimum and the maximum.
     paths = [path for fields in wanted for path in fields[:3]]
     columns: list[list[Any]] = [[] for _ in paths]
-    others = data_at(connection, [*compress(positions, map(not_, texts))])
-    sizes = [*accumulate(costs)]
+    # This yields (position, data) for each event whose text is empty, in the order in which the loop meets them.
+    read_singly = data_at(connection, [*compress(positions, map(not_, texts))])
+    cumulative_bytes = [*accumulate(costs)]
     start = 0
     while start < len(texts):
-        batch = texts[start : bisect_right(sizes, sizes[start] + _DECODED_BYTES)]
+        batch = texts[start : bisect_right(cumulative_bytes, cumulative_bytes[start] + _DECODED_BYTES)]
         start += len(batch)
-        data = [msgspec.json.decode(text) if text else next(others)[1] for text in batch]
+        data = [msgspec.json.decode(text) if text else next(read_singly)[1] for text in batch]
         for column, path in zip(columns, paths, strict=True):
             if path is not None:
                 column.extend(_values_at(data, path))
@@ -201,6 +209,7 @@ def read_values(connection: apsw.Connection, rows: Rows, wanted: Sequence[Fields
 
 def _values_at(data: list[Any], path: FieldPath) -> list[Any]:
     """Return the field's value in each item of `data`. Objects and arrays are `ABSENT`, so none stays in memory."""
+    # This is a fast path for a top-level field, which needs no loop in Python.
     if len(path) == 1:
         with suppress(TypeError):  # some data is not an object
             found = [*map(dict.get, data, repeat(path[0]), repeat(ABSENT))]

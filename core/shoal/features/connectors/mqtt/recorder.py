@@ -11,6 +11,9 @@ The other messages are appended in one atomic write with `_LastBatch`, so what i
 with the stored events.
 """
 
+# `SavedSession` and `_LastBatch` are *documents*: replicated state that the store hides from clients. Loading one gives
+# a `Revision`. A save names the revision that it builds on (`base`), and is refused if another save came between.
+
 from __future__ import annotations
 
 import asyncio
@@ -187,6 +190,8 @@ class Recorder:
                 session, subscribed=[], fetched=False, began_ms=now_ms, shows_retain=shows_retain
             )
         await self._save_session(base, session)
+        # A new session repeats nothing from the old one. The stored list must go too, or a later connection that
+        # resumes this session could take new messages for repeats.
         if batch.value.recent and not resumed:
             await self._store.documents.save(batch, msgspec.json.encode(replace(batch.value, recent={})))
         await self.problems.save()
@@ -218,13 +223,17 @@ class Recorder:
         batch_id, *event_ids = self._ids.take(len(messages) + 1)
         self._redeliveries.begin_batch(messages)
         mapped = self._map(messages, event_ids)
+        # Remember at least the messages that the broker may still repeat. One without a packet id is never repeated.
         self._redeliveries.end_batch(unconfirmed_acks + sum(bool(each.packet_id) for each in messages))
         events: list[tuple[Message, Mapped]] = []
         batch = None
         for attempt in count(1):
             try:
+                # The failed attempt may have been stored after all. Catch up with the log, so that `_append` sees that.
                 if attempt > 1:
                     await self._store.read_barrier(None)
+                # `without_known` drops the retained messages that are stored already. The batch is built only once,
+                # because a second pass could take the messages of the first attempt for known ones.
                 if batch is None:
                     changes = (await self._last_batch()).value.topics
                     events, changes = await without_known(
@@ -267,6 +276,7 @@ class Recorder:
                     self.problems.skipped += 1
                 else:
                     self._warn(message, mapped)
+                    # With `--gather`, a message waits before it is stored, so the store's own time would be too late.
                     if mapped.event.occurred_us is None and message.arrived_us is not None:
                         mapped = mapped._replace(event=replace(mapped.event, occurred_us=message.arrived_us))
             pairs.append((message, mapped))
@@ -290,7 +300,10 @@ class Recorder:
 
         Events that cannot be stored are removed from `events`.
         """
+        # A successful save stores the batch's id, which ends the loop. If a stream was deleted permanently, the save is
+        # tried again without that stream's events.
         while (base := await self._last_batch()).value.id != batch.id:
+            # There is no event, and no topic's last message has changed, so a write would record nothing of use.
             if not events and batch.topics.last == base.value.topics.last:
                 return
             writes: list[TimedWrite] = []

@@ -12,6 +12,11 @@ A *keeper* is a target that is another shoal store. While `keeper.ledger` is set
 which says how far the output has come. If that store is restored, the output continues from its receipt.
 """
 
+# The *ledger* is the output's own record of its receipts, and of how far each can be trusted. A *round* lasts while the
+# output only moves forward. Each round saves its receipts under a new random *name* (`ledger.sender`), and when it
+# ends, they get a *limit*, the position beyond which they prove nothing. A *replay* is a batch of parked events that
+# are sent again.
+
 from __future__ import annotations
 
 import asyncio
@@ -185,6 +190,7 @@ class Output:
                 is_confirmed = await _woken_within(feed, CONFIRM_S if keeper else None)
                 continue
             if keeper:
+                # A replay does not advance the output, so it gets no receipt.
                 keeper.ledger = None if feed.is_replay(rows) else place.saved.ledger
             try:
                 refused, doubt = await self._deliver(target, rows)
@@ -199,16 +205,19 @@ class Output:
             self._failures = 0
             await place.note(keeper.last_receipt if keeper else {})
             if feed.is_replay(rows) and (accepted := {row[POSITION] for row in rows} - refused.keys()):
-                # Earlier receipts have passed over these parked events, so the ledger trusts them only up to there.
+                # Earlier receipts reach beyond these events, which the target did not have then. If it is restored to
+                # such a receipt, they must be sent again. So those receipts get a limit just before the first of them.
                 await place.next_round(min(accepted))
                 is_confirmed = False
-            # Replayed events are parked already. Others are parked only if the target has shown that it works.
+            # Refused events are parked despite a doubt only if the target has shown that it works, by accepting part of
+            # this batch or a later event. Replayed events need no such proof, because they are parked already.
             target_works = len(refused) < len(rows) or rows[0][POSITION] < max(self._sent_ahead, default=0)
             if doubt is not None and not target_works and not feed.is_replay(rows):
                 await feed.saved()
                 activity.failed(f"{doubt}. If the target accepts a later event, the refused ones are parked")
                 if keeper:
                     keeper.ledger = None  # a receipt for a later event would cover the waiting ones
+                # Afterwards, `run` opens the feed again, so that this batch is sent once more.
                 await self._look_ahead(feed, target, rows[0])
                 return
             await feed.finish(rows, refused)
@@ -223,7 +232,9 @@ class Output:
         ledger = self._place.saved.ledger
         async with asyncio.timeout(SEND_S):
             keeper.last_receipt = await keeper.confirm(ledger.sender, Progress(ledger.round, place.reached))
-            while place.owed:  # The target is refilled, and this store's backups know only the former names.
+            # A restored target has now got all events again, but its receipts under former names are still behind. They
+            # are raised too, because this store would ask only for those if it were restored from a backup.
+            while place.owed:
                 # A receipt's id is the id of an access token, a dot, and the output's name.
                 name, former = place.owed.popitem()
                 await keeper.confirm(name.partition(".")[2], Progress(former.round, former.limit or 0))
@@ -273,6 +284,7 @@ class Output:
 
         The count comes from the `LOSSES` stream. Each call reads only the records added since the previous call.
         """
+        # This is the store's position when the output was created. Earlier records are of a former output of its name.
         created = self._place.saved.created
         async with self._counting:
             with suppress(StreamNotFound):  # nothing was ever lost

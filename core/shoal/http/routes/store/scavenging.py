@@ -131,7 +131,10 @@ async def _read_or_forward(call: Call) -> tuple[SentRemoval, web.StreamResponse 
     raw = await call.body()
     content_type = call.request.headers.get("Content-Type")
     sent = await call.context.bodies.parse(decode, raw, content_type, SentRemoval, call.context.limits)
+    # This refuses a time that seems to be in seconds or milliseconds instead of microseconds.
     await call.check_bounds({"before": sent.before})
+    # A forced removal records which events subscriptions lose. Those that a consumer has leased are not lost, and only
+    # the leader knows the leases. On the leader itself, `remove_at_leader` returns None.
     return sent, await call.remove_at_leader(raw) if sent.force and sent.archive is None else None
 
 

@@ -128,6 +128,7 @@ def parse(source: str, payload: bytes) -> Parsed | None:
         try:
             for topic, name, field in _values(platform, entity, device_name):
                 fields = by_topic.setdefault(topic, {})
+                # The name is None if the template reads no single field. The topic is then still described.
                 if name is not None:
                     # If several entities read one field, a plain one wins over one from `_calculated`, whose unit is
                     # "". After that, one that is no diagnostic wins.
@@ -153,6 +154,7 @@ def _expanded(value: Any) -> dict[str, Any]:
 def _identifier(device: dict[str, Any]) -> str | None:
     names = [each for each in as_list(device.get("identifiers")) if type(each) in (str, int)]
     pairs = [each for each in as_list(device.get("connections")) if type(each) is list and len(each) == 2]
+    # A device may have several identifiers. Taking the least makes the choice independent of their order.
     return min(filter(None, (as_text(str(each), 200) for each in names or pairs)), default=None)
 
 
@@ -173,11 +175,13 @@ def _values(
     platform: str, entity: dict[str, Any], device_name: str | None
 ) -> Iterator[tuple[str, str | None, FieldDescription]]:
     """Yield the topic, the field's name and its description for each value of an entity. Raises ValueError."""
+    # Such an entity's field becomes a *diagnostic*, which is about the device itself rather than what it measures.
     is_secondary = (
         entity.get("entity_category") in ("diagnostic", "config")
         or entity.get("enabled_by_default") in (False, "false")
         or platform in _SETTINGS
     )
+    # For a thermostat, `value_template` applies to each of its topics that has no template of its own.
     default_template = entity.get("value_template") if _EXTRAS.get(platform) is _THERMOSTAT else None
     values = [
         (
@@ -200,6 +204,7 @@ def _values(
             raise ValueError(f"its {key} is not text")
         check_topic(topic, wildcards=True)
         name, is_plain = reading_of(template)
+        # Commands, logs and reports of being online are no readings, so discovery does not subscribe to their topics.
         if not is_noise(topic) and not _is_availability(topic, name, field, entity):
             shown = field if is_plain else _calculated(field)
             # Zigbee2MQTT calls `action` a diagnostic, but it is what a button is for.
@@ -271,10 +276,13 @@ def _extra(extra: _Extra, entity: dict[str, Any]) -> FieldDescription:
 
 
 def _calculated(field: FieldDescription) -> FieldDescription:
-    """Keep what also holds for the stored field, if a template makes another value from it."""
+    """Adapt the description of a value that a template calculates, since only the raw field is stored."""
+    # The unit is that of the result, so it becomes "", which forbids showing one. None would leave that open.
     if field.quantity == "battery":
         # A flag or a voltage would look like a nearly empty battery.
         return FieldDescription(field.label, "", diagnostic=True)
+    # Only switches and binary sensors have `on`. A binary sensor's template may invert the field or compare it with a
+    # limit, so a quantity such as "door" could misrepresent the raw value.
     keeps_quantity = field.on is None or field.quantity == "switch"
     return FieldDescription(
         field.label, "", field.quantity if keeps_quantity else None, counter=field.counter
@@ -288,6 +296,7 @@ def _is_availability(topic: str, name: str | None, field: FieldDescription, enti
         or (field.quantity == "connectivity" and topic.endswith(("/status", "/online", "/connected")))
     ):
         return True
+    # An entity also names the topics that say whether it is available. Only ten are examined, which limits the work.
     listed = [_expanded(each) for each in as_list(entity.get("availability"))[:10]]
     single = {
         "topic": entity.get("availability_topic"),
