@@ -8,6 +8,9 @@ merge in a `TokenRecord`. If an id is in the record but no longer in the file, t
 `_synchronise` merges the three, tells the other members how far the file has come, and proposes the local changes.
 """
 
+# `node.shared_tokens` comes from the catalogue, which the writer thread updates some time after a command is decided.
+# So wherever the latest tokens are needed, `node.hold()` first waits until SQLite has all applied entries.
+
 from __future__ import annotations
 
 import asyncio
@@ -131,7 +134,6 @@ class TokenSync:
             ) from error
         await self._submit_in(term, decide(await asyncio.to_thread(self._file.tokens)))
         try:
-            # `hold` commits all applied entries to SQLite.
             await self._node.hold()
             return await self._until_written()
         except (TimeoutError, ShoalError) as error:
@@ -154,7 +156,8 @@ class TokenSync:
         result = node.sequencer.submit(command, len(msgspec.msgpack.encode(command)))
 
         def withdraw() -> None:
-            # The sequencer does not pass a finished command on to the next leader.
+            # The command was made from the tokens of this term, and may be wrong for those of the next leader. Failing
+            # its future keeps the sequencer from forwarding it there.
             if not node.leads or node.leadership.term != term:
                 fail(result, OutcomeUnknown("the leader changed before the change was confirmed"))
 
@@ -293,7 +296,8 @@ class TokenSync:
         own = self._node.consensus.own.node_id
         # `made` and `revoked` are the changes in this node's file that have not reached the cluster yet.
         made = found.made
-        # A service makes its agent's token before the node has a name, so only this node knows whose it is.
+        # When shoal is installed as a service, its agent gets a token before the node has a name. `tied_to` names that
+        # token after this board, so that it is revoked when the board is removed. Other tokens stay as they are.
         if self._committed().members:
             made = [tied_to(own, token) for token in made]
         # The cluster's tokens have a size limit. Those that fit are proposed before the rest is reported.

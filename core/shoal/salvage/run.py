@@ -13,6 +13,10 @@ The result is always a single node. It keeps its identity only if it was a singl
 only if, in addition, every position is known to mean the same event as before.
 """
 
+# A *history* here is a history id. A backup has `same_history` if its id is that of the damaged directory, so that
+# their log indexes and positions mean the same. The *origins* of a catalogue or backup are the histories from which it
+# descends by restores and salvages, each with the last log entry that it has of that history.
+
 from __future__ import annotations
 
 import os
@@ -103,6 +107,7 @@ def mark_incomplete(damaged: Config, target: Config, files: Files) -> None:
         layout = DataLayout(final.with_name(f".{final.name}.incomplete"))
     with _explaining(target.data_dir):
         make_directory_like(layout.data_dir, damaged.data_dir)
+        # `claiming` checks that the directory is empty and locks it. `begin_restoring` writes the mark.
         with claiming(layout):
             begin_restoring(files, layout)
         if is_new:
@@ -148,6 +153,7 @@ def salvage(
         except BaseException:
             _clear(layout, dependencies.files)  # the target may be on the same disk, which must not stay full
             raise
+        # This replaces the mark by the name of the new databases' directory, and so lets a node start.
         write_current(dependencies.files, layout.root, FIRST_GENERATION)
         report.notes += given.notes
         if directory.role == "member":
@@ -167,6 +173,8 @@ def _survey(
     given = open_backups(directory, history, paths, own_dir, progress)
     backups = given.backups
     rounds = given.rounds
+    # No store was found, and the directory cannot prove that it had none. The best backup then stands in for it.
+    # Without one, rounds alone may rebuild the stores, from an empty state before the first entry.
     if not stores and (identity is None or not directory.knows_stores):
         if backups:
             newest = stand_in(backups)
@@ -176,18 +184,23 @@ def _survey(
         else:
             raise StorageError(f"no store can be read in {directory.path}: pass a full backup with --backup")
     elif history is None:
+        # The directory's history id is lost, so look for a backup that ends exactly where a store's file does.
         recognise(backups, stores)
     same_history = [each for each in backups if each.same_history]
+    # Rounds are needed from the oldest state that the replay may start at: that of the catalogue, or that of the latest
+    # backup. The backups count only if a store was found, because otherwise one already stands in for the catalogue.
     after = min(
         directory.catalog_index, max((each.index for each in same_history if stores), default=MAX_VERSION)
     )
     for name, files in rounds.items():
+        # `is_of` tolerates a damaged character in the backup's history id.
         if name == history or any(each.is_of(name) for each in same_history):
             progress("reading the rounds", 0, 1)
             directory.journal.add_rounds(files, after)
     if directory.is_replaced or directory.journal.last_from_rounds:
         stores = directory.stores()
         given.notes.append("Backups hold no tokens, passwords or keys: set those again that are missing.")
+    # Take the history id from an undamaged (`whole`) backup if there is one.
     return stores, given, max(same_history, key=lambda each: each.whole).history if same_history else history
 
 
@@ -203,11 +216,14 @@ def _fill(
     layout = layout_of(target)
     former_level = _level_of(directory, stores)
     backups = given.backups
+    # The *earlier folders* have backups from before a former salvage, restore or fork. They only replace placeholders.
     with closing(EarlierFolders(given.earlier, layout, dependencies, progress)) as earlier_folders:
         writer = StoreSalvage(
             directory, backups, earlier_folders, layout, former_level, dependencies, progress
         )
         losses = [writer.salvage(store) for store in stores]
+    # Refuse a backup of another store. That shows only now, because sharing an event also proves a backup to be
+    # related.
     for backup in backups:
         backup.require_related()
     # Only a node that was its cluster's sole member keeps its identity.
@@ -252,6 +268,7 @@ def _fill(
         RECHAINED in (each or {}) for each in (directory.catalog, *(s.meta for s in stores))
     ):
         meta[RECHAINED] = index
+    # `SALVAGED` tells later backups that the roll-ups were rewritten at this entry, and must all be copied again.
     if report.level >= ROLL_UPS:
         meta[SALVAGED] = index
     for store, store_report in zip(stores, report.stores, strict=True):
@@ -263,6 +280,7 @@ def _fill(
         "configuration": msgspec.msgpack.encode(configuration),
         "configuration_index": index,
     }
+    # Record the origins, so that the earlier backups are still recognised as this node's own.
     if history:
         backup_origins = {
             k: v for each in backups if each.same_history for k, v in each.file.head.origins.items()
@@ -284,6 +302,7 @@ def _level_of(directory: DamagedDirectory, stores: Sequence[DamagedStore]) -> in
     if directory.is_replaced or (directory.configuration.members and not directory.journal.problems):
         return stated
     schemas = [store.schema or 0 for store in stores]
+    # Without members, the configuration may have been lost. If a store's schema is unreadable too, assume the newest.
     if not directory.configuration.members and not all(schemas):
         schemas.append(len(STORE_MIGRATIONS))
     # Each schema implies the lowest feature level that has it.

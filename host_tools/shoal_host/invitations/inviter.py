@@ -98,6 +98,7 @@ def invite(request: Request, target: Target, show: Callable[[str], None]) -> Non
 
     If `target` has no URL or no token, those of the board are used.
     """
+    # Fail before anything is changed if this machine lacks the authority's key.
     authority_of(request.ca_dir)
     own_id = request.board and owner_of(request.board.data_dir).node_id
     with _access(request, target) as (admin, tls), tempfile.TemporaryDirectory(prefix="shoal-") as place:
@@ -218,12 +219,13 @@ class _Inviter:
         authority = await asyncio.to_thread(authority_of, request.ca_dir, view["cluster_id"])
         await require_own_authority(view, authority, request.ca_dir)
         await _with_new_token(self._require_admissible)
-        tokens = await lock_out.tokens_before(self._client) if request.old else []
+        access_tokens = await lock_out.tokens_before(self._client) if request.old else []
         await self._prepare_welcome()
         try:
             await self._review_stores()
         except ShoalError as error:  # this must not prevent the replacement of a failing board
             note(one_line(f"check inputs, outputs and alarms for loopback addresses yourself: {error}"))
+        # The join token gets the longest lifetime, because `_admit` enforces the invitation's own, and may extend it.
         secret, _ = await asyncio.to_thread(
             self.tokens.add, request.name, lifetime_s=LIFETIME_S_MAX, created_us=time.time_ns() // 1000
         )
@@ -234,7 +236,7 @@ class _Inviter:
             deadline = time.monotonic() + request.lifetime_s
             await self._admit(deadline)
             if request.old:
-                await lock_out.report(self._client, request.old, tokens)
+                await lock_out.report(self._client, request.old, access_tokens)
             if not await self._is_confirmed(10 * POLL_S):
                 note("`join` has not learnt of this: run it again, or end this command with Ctrl-C")
                 await self._is_confirmed(deadline - time.monotonic())
@@ -242,14 +244,16 @@ class _Inviter:
 
     async def _prepare_welcome(self) -> None:
         ca_dir = self._request.ca_dir
-        settings, secret = await asyncio.to_thread(common_settings, self._request.board, ca_dir)
+        settings, discovery_secret = await asyncio.to_thread(common_settings, self._request.board, ca_dir)
         settings["seeds"] = [address for member in self._view["members"] for address in member["addresses"]]
+        # `DEFAULT_LISTEN` opens the new node to the network, which is safe only if the cluster has access tokens.
         if self._admin.token:
             settings["listen"] = DEFAULT_LISTEN
         if self._admin.urls[0].startswith("https:"):
             settings["http.tls"] = "cluster"
+            # Write the certificates that clients need into one file, and tell the owner where it is.
             await name_clients_file(self._view, ca_dir, await asyncio.to_thread(self._trusted))
-        self._welcome = Welcome(settings, secret)
+        self._welcome = Welcome(settings, discovery_secret)
 
     def _trusted(self) -> str:
         """Return the certificates that clients must trust. This call blocks.
@@ -340,6 +344,7 @@ class _Inviter:
         view = self._view = await self._look()
         action, text = next_step(view, name, self._key_hash, old, added=self._added)
         self._report(text + self._advice if action == "finish" else text, votes=action == "finish")
+        # If the response to a change is lost, `change` polls the cluster's view until the given test passes.
         if action == "add":
             self._added = True
             await client.change("join", {"node_id": name}, lambda now: bool(member_of(now, name)))

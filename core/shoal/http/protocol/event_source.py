@@ -1,4 +1,7 @@
-"""Keeps a browser's `EventSource` connecting. Any status but 200 closes it for good, whereas an end does not."""
+"""Makes a browser's `EventSource` reconnect after a temporary error."""
+
+# An `EventSource` gives up for good on any status but 200, whereas it reconnects if a response with 200 ends. So a
+# temporary error is sent with the status 200, as a single server-sent event that describes it.
 
 from __future__ import annotations
 
@@ -29,7 +32,7 @@ def end_block(problem: bytes) -> bytes:
 
 
 def adapted(request: web.BaseRequest, response: web.StreamResponse) -> web.StreamResponse:
-    """Return `response`, unless it would close an `EventSource` because of an error that passes."""
+    """Return `response`, unless it would close an `EventSource` because of a temporary error."""
     if not (
         may_have_sent(request.headers)
         and isinstance(response, web.Response)
@@ -40,7 +43,8 @@ def adapted(request: web.BaseRequest, response: web.StreamResponse) -> web.Strea
     problem = msgspec.json.decode(response.body, type=Problem)
     last_id = request.headers.get("Last-Event-ID", "")
     resumes = last_id.isascii() and last_id.isdigit()
-    # A connection that a power cut has broken keeps its consumer's name until the leader notices.
+    # AlreadyExists means that a subscription's consumer of this name is still connected. For a client that resumes,
+    # that is probably its own broken connection, which the leader has not noticed yet. So that error is temporary too.
     if not (problem.retryable or (resumes and problem.code == AlreadyExists.code)):
         return response
     # By the standard, a block without an id would make the reader forget where it was.

@@ -1,5 +1,8 @@
 """Queries for a stream's snapshots."""
 
+# `@reads` declares what a query depends on, so that a damaged store refuses only the affected reads. Its function gets
+# the query's result (None after a failure), and then the query's arguments without the connection.
+
 from __future__ import annotations
 
 from typing import Any
@@ -29,11 +32,11 @@ def snapshots(
     - If `latest` is set, only the latest snapshot is returned, and `version` is an optional upper bound.
     - Otherwise, `version` selects exactly one version, or all versions if it is None.
     """
-    found = head(connection, stream_id)
-    if found is not None and not found.live:
+    stream_head = head(connection, stream_id)
+    if stream_head is not None and not stream_head.live:
         return []
     sql = f"SELECT {_SNAPSHOT} FROM snapshot n WHERE stream = ? AND version >= ?"  # noqa: S608 - constants
-    arguments: list[Any] = [stream_id, 0 if found is None else found.recreated_from]
+    arguments: list[Any] = [stream_id, 0 if stream_head is None else stream_head.recreated_from]
     if version is not None:
         sql += " AND version <= ?" if latest else " AND version = ?"
         arguments.append(version)
@@ -47,13 +50,13 @@ def snapshot_sizes(connection: apsw.Connection, stream_id: str) -> dict[int, int
 
     The payloads are not read.
     """
-    found = head(connection, stream_id)
-    if found is not None and not found.live:
+    stream_head = head(connection, stream_id)
+    if stream_head is not None and not stream_head.live:
         return {}
     rows = connection.execute(
         "SELECT version, length(data) + ifnull(length(metadata), 0) FROM snapshot "
         "WHERE stream = ? AND version >= ? ORDER BY version",
-        (stream_id, 0 if found is None else found.recreated_from),
+        (stream_id, 0 if stream_head is None else stream_head.recreated_from),
     )
     return dict(rows)
 
@@ -65,13 +68,13 @@ def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) ->
     A snapshot is unusable if it was saved before the event with its version was appended. Timestamps show this
     reliably, because an event's timestamp is always later than those of all earlier snapshots.
     """
-    found = head(connection, stream_id)
-    if found is None or not found.live:
+    stream_head = head(connection, stream_id)
+    if stream_head is None or not stream_head.live:
         return None
     row = connection.execute(
         f"SELECT {_SNAPSHOT} FROM snapshot n WHERE n.stream = ? AND n.version BETWEEN ? AND ? "  # noqa: S608 - constants
         "AND NOT EXISTS (SELECT 1 FROM event e WHERE e.stream = (SELECT id FROM stream WHERE name = ?) "
         "AND e.version = n.version AND e.epoch_us > n.epoch_us) ORDER BY n.version DESC LIMIT 1",
-        (stream_id, found.recreated_from, min(last, found.version), stream_id),
+        (stream_id, stream_head.recreated_from, min(last, stream_head.version), stream_id),
     ).fetchone()
     return None if row is None else Snapshot(*row)

@@ -75,7 +75,7 @@ class Exporter:
         self._sent: dict[tuple[str, int], int] = {}
         """The position of the last event that the receiver has, by the store's name and the index of its creation."""
         self._marks: dict[tuple[str, int], bytes] = {}
-        """The mark of that event (see `mark_of`), by which a later transfer recognises it."""
+        """The *mark* of that event, a digest of its row, by which a later transfer recognises it."""
         self._writer = ChunkWriter()
         self._manifest: Manifest | None = None
         self._state: TransferState | None = None
@@ -106,7 +106,8 @@ class Exporter:
         stores = [self._plan(name, created_index, there) for name, created_index in listed]
         self._sent = {store.key: store.after for store in stores}
         self._marks = {store.key: there[store.key].mark for store in stores if store.after}
-        # The first increment after a salvage has all roll-ups.
+        # The ids of roll-ups grow with the log entry that wrote them, so an increment needs only those from one id on.
+        # A salvage rewrites the roll-ups at the entry `SALVAGED`, so a receiver with an older base needs them all.
         if base_index and base_index >= int(meta.get(SALVAGED, 0)):
             self._first_roll_ups = dict.fromkeys(self._marks, roll_ups_db.first_id(base_index + 1))
         identity = self._engine.identity
@@ -133,6 +134,8 @@ class Exporter:
             connection = self._connection(self._file(store))
             with self._noting_damage(store.name, connection, None):
                 events = int(connection.execute("SELECT total(events) FROM type").get)
+                # This estimate is only for `share`. Removed events leave gaps, so the positions alone may count too
+                # many.
                 self._events_left += min(events, int(read_meta(connection).get("position", 0)) - store.after)
             self._events += events
         sent = CAUGHT_UP_EVENTS + 1
@@ -240,6 +243,7 @@ class Exporter:
         """Yield each chunk with its event count, until no committed events remain."""
         connection = self._connection(self._file(store))
         sql = "SELECT * FROM event WHERE position > ? ORDER BY position"
+        # `unproven` keeps each stream's latest hash here, to follow the hash chains from one chunk to the next.
         chains: dict[int, bytes] = {}
         while True:
             after = self._sent.get(store.key, 0)
@@ -262,6 +266,7 @@ class Exporter:
                             (altered[0], altered[0]),
                         )
                     )
+                # The receiver gets copies of these indexes, so it would inherit a gap. A row begins with its position.
                 if not are_indexed(connection, read[0][0], read[-1][0]):
                     self._stop_at(
                         Damage(store.name, "misleading", "the index of tags or times lacks an event")
@@ -299,17 +304,23 @@ class Exporter:
         self, path: Path, store: str, ends: list[TableEnd], first_roll_up: int = 0
     ) -> Iterator[bytes]:
         connection = self._connection(path)
+        # These are keys of the table `meta`: this node's identity, and for a backup also the members and the tokens.
         left_out = (*IDENTITY_KEYS, *MEMBERS_KEYS) if self._anonymous else IDENTITY_KEYS
         for table in other_tables(connection):
             digest = sha256()
             found = rows_of(connection, table, left_out)
             if table == ROWS:
+                # This is the table of roll-ups. An increment sends only the new rows. Before them, under the name
+                # `KEPT`, it lists the older rows that still exist, as *runs* of evenly spaced keys. A restore drops all
+                # others, so that removed roll-ups do not come back.
                 roll_ups = OutgoingRollUps(connection, first_roll_up)
                 runs = roll_ups.runs()
                 found = roll_ups.rows()
                 while rows := _packed(runs)[1]:
                     yield self._writer.write(Rows(store, KEPT, rows))
             elif table == "rolled_up":
+                # This table has the count and checksum of each stream's roll-ups. Those of deleted streams are left
+                # out.
                 found = living_lives(connection)
             elif self._anonymous and table == "snapshot":
                 found = map(_without_secrets, found)
@@ -410,6 +421,7 @@ def _packed(found: Iterable[tuple[Any, ...]]) -> tuple[list[tuple[Any, ...]], li
         encoded = encode_row(row)
         rows.append(msgspec.Raw(encoded))
         size += len(encoded)
+        # The margin is for the chunk's header and other fields. The last row may still take it beyond `CHUNK_BYTES`.
         if size >= CHUNK_BYTES - 512:
             break
     return read, rows

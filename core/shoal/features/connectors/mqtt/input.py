@@ -13,6 +13,15 @@ them. `_read` puts messages in throughout these steps:
 The session's state is saved in the store, so that the next leader resumes the same session.
 """
 
+# The *recorder* stores messages as events, and saves the session's state. With `gather_ms`, the inbox *gathers*
+# messages for that long, so that fewer writes reach the card.
+#
+# With *discovery*, the input finds its topics itself. A device announces its sensors in a *description*, and publishes
+# their readings, or *states*, on the topics that the description names. The `STANDING` filters are those that discovery
+# always subscribes to. `Discoverer.is_due` says that `_follow` has subscriptions to update or states to fetch.
+#
+# A *bridge* is an instance of Zigbee2MQTT. It is watched because no sensor behind an offline bridge can report.
+
 from __future__ import annotations
 
 import asyncio
@@ -78,6 +87,7 @@ class MqttInput:
             raise InvalidRequest("write mqtt://HOST:PORT, and give the topics separately", pointer="/url")
         self._context = context
         self._mapping = Mapping(context.name, definition, context.store.limits)
+        # An input that gathers is meant to spare the card, so the recorder then also saves its state in a smaller form.
         self._recorder = Recorder(self._mapping, context, sparing=definition.gather_ms > 0)
         self._filters = self._own_filters = without_covered(definition.topics)
         """`_own_filters` are those of the definition, whereas `_filters` also has those that discovery wants."""
@@ -102,6 +112,7 @@ class MqttInput:
     async def run(self) -> None:
         """Store messages until cancelled, and reconnect whenever the connection fails."""
         if self._discoverer is None:
+            # An earlier definition of this input may have used discovery. Drop what that has found.
             await forget(self._context)
             await self._stay_connected()
         else:
@@ -204,9 +215,11 @@ class MqttInput:
     async def _store_before_stopping(
         self, reading: asyncio.Task[None], storing: asyncio.Task[None], inbox: Inbox
     ) -> None:
+        # A stop must not wait for a store that is unavailable.
         self._recorder.retries = False
         if not self._context.store.leads:
-            inbox.drop_repeatable()  # The next leader gets them too, and could not tell that they are stored.
+            # Drop the messages of QoS 1. The broker repeats them to the next leader, which would store them again.
+            inbox.drop_repeatable()
         await cancel_and_wait(reading)
         inbox.close()
         await asyncio.wait([storing], timeout=STORE_WAITING_S)
@@ -242,6 +255,7 @@ class MqttInput:
                 messages = await discoverer.read(messages)
                 if discoverer.filters is not previous_filters:
                     receiver.add(discoverer.filters)  # at once, because a state often follows its description
+            # `in_response` says that they came straight after acknowledgements (see `link.mark` in `_store`).
             await inbox.put(messages, in_response=link.in_response)
 
         receiver = Receiver(
@@ -294,6 +308,8 @@ class MqttInput:
         await self._recorder.subscribed(self._filters, self._denied)
         await receiver.catch_up()
         if discoverer is not None:
+            # A broker may send a copy of a message for each matching filter, and the recorder drops such copies. Now
+            # that the queue is empty, it must expect them only for the remaining filters, which are the argument.
             self._recorder.unsubscribed(self._filters)
             discoverer.begin_fetch()
         # The session has got every message of QoS 1 if its last fetch was completed, no filter is new, and the broker's
@@ -335,8 +351,10 @@ class MqttInput:
             await receiver.catch_up()
             await self._fetch_retained(receiver, wanted, missed_nothing=False, newer=discoverer.live)
             discoverer.fetched(receiver.retained)
-            discoverer.is_due = True  # The fetch may have left subscriptions behind.
+            # Without a second connection, the fetch has subscribed to `wanted`. The next pass drops what is not needed.
+            discoverer.is_due = True
         elif not discoverer.is_due:
+            # Nothing is left to fetch, so save the descriptions, and let the status show the discovery as complete.
             await discoverer.settle()
 
     def _is_failure(self, denied: dict[str, str]) -> bool:
@@ -372,6 +390,7 @@ class MqttInput:
             if not self._is_failure(self._denied) and self._short_connections < _TAKEOVER_CONNECTIONS:
                 self._succeeded()
 
+        # If messages may have been missed, save that first, so that it is still known if this fetch is interrupted.
         await self._recorder.change_session(fetched=missed_nothing)
         # The fetch counts as interrupted until `done` resets the count.
         self._interrupted_fetches += separately
@@ -385,13 +404,16 @@ class MqttInput:
         The inbox is drained even after the connection has failed, because the broker never resends QoS 0 messages.
         """
         while batch := await inbox.take():
+            # The broker may not have read the latest acknowledgements, so the recorder must still recognise repeats of
+            # that many earlier messages.
             stored = await self._recorder.record(batch, link.unconfirmed_acks)
             if self._discoverer is not None:
+                # This saves the descriptions if the broker would never send one of them again.
                 await self._discoverer.before_acknowledging(batch)
             link.acknowledge(batch)
             if self._gather_ms:
                 # This ping shows which messages the acknowledgements release, so the inbox can estimate the broker's
-                # window.
+                # limit on unacknowledged messages. Gathering more than that would only fill the broker's queue.
                 link.mark()
             link.flush()
             inbox.done()

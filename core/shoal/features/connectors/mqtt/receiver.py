@@ -6,11 +6,20 @@ They are therefore fetched on a second, temporary connection, at QoS 0.
 The input calls `subscribe`, then `catch_up` to empty the session's queue, then `fetch_retained`, and from then on
 `receive`. A fetch keeps receiving on the input's own connection. It drops a retained message whose topic has had a new
 one there, so that an old value never follows a newer one.
-
-A fetch falls back to a *replay*, which subscribes again on the input's own connection, in two cases. Either there is no
-second connection, or the retained messages are few. A replay is then harmless, and unlike a fetch it shows their QoS.
-That helps if the session has missed nothing: it has got every message of QoS 1 before, so a replayed one is old.
 """
+
+# A *replay* gets the retained messages on the input's own connection instead, by subscribing again. It is the only way
+# if the broker allows no second connection.
+#
+# A replay may also be preferred if the retained messages are too few to crowd the queue, because it shows the QoS with
+# which each was published. A session that has missed nothing has already received every message of QoS 1. So a replayed
+# message of QoS 1 is known to be old, and need not be stored again.
+#
+# Usually a broker sets the RETAIN flag only on replayed messages, so the flag identifies them. With `shows_retain`
+# (MQTT 5's "retain as published"), new messages may have it too, and only the time of arrival suggests a replay.
+#
+# The messages pass through the *inbox*, which may *gather* them for a while to save writes, to the *recorder*, which
+# stores them as events. Only then are they acknowledged.
 
 from __future__ import annotations
 
@@ -136,9 +145,9 @@ class Receiver:
         # This counts all messages on the input's own connection.
         self._received = 0
         self.crowded = False
-        # The topics that have had a new message, which is at least as new as the retained one. Until `catch_up` has
-        # ended, a message of a resumed session may be an old one from the queue. None means that topics are not
-        # being collected, as then and between fetches.
+        # These topics have had a new message, so their retained one can be dropped. None means that no topics are
+        # collected. A resumed session collects them only during a fetch, because its first messages come from the
+        # broker's queue and may be older than the retained ones. A new session has no such queue, and starts at once.
         self._newer: set[bytes] | None = None if link.client.session_present else set()
 
     @property
@@ -215,6 +224,8 @@ class Receiver:
         """
         previous_count = 0
         while True:
+            # `drained` has all waiting messages stored and acknowledged now. `settled` waits only for those that are
+            # due.
             await (self._inbox.settled() if gathering else self._inbox.drained())
             received_before = self._received
             self._link.ping()
@@ -290,8 +301,9 @@ class Receiver:
         if first and len(fetched) <= FEW_RETAINED and not self._shows_retain:
             # The session's own connection shows the QoS of each message, which can prove that the message is old.
             return filters
-        # A broker may lose subscriptions in a crash. With MQTT 3.1.1, subscribing again replays the retained messages,
-        # so it is done only for the filters that match none.
+        # A broker may lose subscriptions in a crash, so they should be renewed. With MQTT 5, the input has done that
+        # already. With MQTT 3.1.1, renewing one replays its retained messages, which would crowd the queue after all.
+        # So only the filters that match no retained message are returned for renewal, and `unmatched` tracks those.
         unmatched = {*filters} if first and not self._link.is_version_5 else set()
         # The second pass catches the messages of a broker that looks them up in the background.
         for after_s in (0, LINGER_S):
