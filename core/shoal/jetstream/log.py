@@ -38,6 +38,7 @@ SILENCE_MS: Final = 1_000
 """How long a node waits after the leader's last heartbeat or entry before it claims the next term."""
 SPREAD_MS: Final = 300
 """The maximum random delay added to `SILENCE_MS`, so that two nodes seldom claim leadership together."""
+# The lease is safe because it is shorter than `SILENCE_MS`, which another node waits after it has read the message.
 LEASE_MS: Final = 600
 """The leader's lease. A successful publish guarantees that no other node leads for this long after its start."""
 CUT_OFF_MS: Final = 3_000
@@ -47,9 +48,12 @@ STALLED_MS: Final = 10_000
 
 The limit is longer than an election among the NATS servers, which also blocks appends.
 """
+# A read fails if leadership is not confirmed within this time.
 READ_MS: Final = 2_000
+# A message is resent after `RESEND_MS` without a response, or `RETRY_MS` after a refusal.
 RESEND_MS: Final = 500
 RETRY_MS: Final = 100
+# The timeout of a fetch doubles from the first value to the second while there is no response.
 FETCH_MS: Final = 250
 FETCH_MAX_MS: Final = 2_000
 _SLOWEST_BYTES_PER_MS: Final = 500
@@ -116,6 +120,7 @@ Action = Publish | Fetch | Heartbeat | Committed | Outcome | ReadIndex
 
 class _Read(msgspec.Struct, frozen=True):
     done: Callable[[int], None]
+    # This says that the read needs a stored message as its confirmation, so that a lease is not enough.
     confirmed: bool
     deadline_ms: int
 
@@ -171,6 +176,7 @@ class JetStreamLog:
         self.node_id = node_id
         self.replay = replay
         self.actions: deque[Action] = deque()
+        # The driver keeps this within the current size limit of NATS, so it can shrink while a write is in flight.
         self.part_bytes = 1024 * 1024
         self.serves = False
         self.known = replay.sequence
@@ -350,6 +356,7 @@ class JetStreamLog:
         self.actions.append(Publish(record, self.replay.sequence))
 
     def _new_id(self) -> int:
+        # The ids up to `FOREIGN_ID` are reserved for purged messages and those of other programs.
         return self._random.randrange(FOREIGN_ID + 1, 2**64)
 
     def _in_flight(self, record_id: int) -> _Write | None:
@@ -412,7 +419,9 @@ class JetStreamLog:
         write, self._write = self._write, None
         self.refusal = None
         self.is_full = False
-        if self._fetch_ms > now_ms + RETRY_MS:  # extend the fetch's timeout while its messages keep arriving
+        # The pause between fetches is at most `RETRY_MS`, so a later time is the deadline of a fetch in flight. Extend
+        # that deadline while messages keep arriving.
+        if self._fetch_ms > now_ms + RETRY_MS:
             self._fetch_ms = max(self._fetch_ms, now_ms + FETCH_MS)
         of_this_term = record if record is not None and record.term == replay.term else None
         if of_this_term is not None:

@@ -11,6 +11,10 @@ Each role includes the ones before it: `read` < `append` < `admin`.
 # has changed locally. `seen` has the ids that were seen in the file. So a token of the cluster that the file lacks was
 # revoked here if it is in `seen`, and is otherwise new. `unshared` has the ids whose creation or revocation has not
 # reached the cluster yet. `index` is the log entry that last changed the cluster's tokens, or 0 if none has.
+#
+# Up to release 0.6, pods on Kubernetes had a *secret* mounted over `tokens.json`. Without that mount, an empty file is
+# left. For the upgrade, the owner copies the secret into each data directory, where `take_secret` finds it. Its tokens
+# must replace the cluster's, which may still include some that the owner had withdrawn by editing the secret.
 
 from __future__ import annotations
 
@@ -201,10 +205,7 @@ class TokenFile:
                 self._write([])
 
     def has_secret(self) -> bool:
-        """Return whether a copy of a Kubernetes secret with tokens lies beside the file.
-
-        Such a secret was mounted over `tokens.json`, and `take_secret` moves its tokens into the cluster.
-        """
+        """Return whether a copy of a Kubernetes secret with tokens lies beside the file."""
         return os.access(self._of_secret, os.F_OK)
 
     def take_secret(self, shared: Sequence[Token], revoked: Sequence[str]) -> None:
@@ -220,13 +221,17 @@ class TokenFile:
                 detail = f"{self._of_secret} is not the secret's tokens.json ({error}). {_MOUNT_ADVICE}"
                 raise ConfigError(SECRET_TOKENS_FILE, detail) from error
             try:
-                write_durably(self.path, b"")  # This admits nobody, and revokes nothing after a crash.
+                # The record and the file cannot change together. An empty file is invalid, so after a crash in between
+                # it admits nobody, and no merge can revoke the tokens that it lacks.
+                write_durably(self.path, b"")
             except OSError as error:
+                # The file cannot be replaced because the secret is still mounted over it.
                 if error.errno == errno.EBUSY:
                     return
                 raise
             migration = SecretMigration(tokens)
             record = load_record(self.path.parent) or TokenRecord()
+            # With all of the cluster's tokens marked as seen, the next merge revokes those that the new file lacks.
             record = msgspec.structs.replace(record, seen=tuple(each.id for each in shared), unshared=())
             save_record(self.path.parent, migration.noted_in(record))
             self._write(shared if migration.is_done(revoked) else tokens)
@@ -312,9 +317,9 @@ class TokenFile:
             stored = self.path.read_bytes()
             content = msgspec.json.decode(read_text(stored), type=_File)
         except (OSError, msgspec.MsgspecError, ValueError) as error:
-            if (
-                stored == b"" and is_pod()
-            ):  # The cluster may have tokens that its owner took out of the secret.
+            # In a pod, an empty file is what the secret's mount has left. It must not count as wiped and be refilled
+            # from the cluster, because that could bring withdrawn tokens back.
+            if stored == b"" and is_pod():
                 detail = f"{self.path} is empty, so nobody gets in. {_MOUNT_ADVICE}"
                 raise ConfigError(TOKENS_FILE, detail) from error
             # The file counts as wiped if it is empty, has only zero bytes, or has eight of them in a row.

@@ -80,8 +80,10 @@ class PrintingHandler(logging.Handler):
         super().__init__()
         self.recent = RecentLog()
         self._repeats: LogRateLimiter[logging.LogRecord] = LogRateLimiter(time.monotonic)
+        # An item is a file descriptor and a line. An empty line only wakes the writer thread, and None ends it.
         self._buffer: queue.Queue[tuple[int, str] | None] = queue.Queue(MAX_BUFFERED_LINES)
         self._repeats_lock = threading.Lock()
+        # These count the lines lost to a full buffer, those lost to a failed write, and the losses reported so far.
         self._dropped = 0
         self._failed = 0
         self._reported = 0
@@ -94,13 +96,15 @@ class PrintingHandler(logging.Handler):
                 message = f"{record.name} {record.getMessage()}"
                 with self._repeats_lock:
                     was_idle = not self._repeats.has_suppressed
-                    suppressed = self._repeats.count(message, record)
-                if suppressed is None:
+                    left_out_before = self._repeats.count(message, record)
+                # None means that this line is suppressed. The writer thread prints the last such line once the repeats
+                # end, but if none was suppressed before, that thread is waiting without a timeout.
+                if left_out_before is None:
                     if was_idle:
                         self._wake()
                     return
-                if suppressed:
-                    record = _with_count(record, suppressed)
+                if left_out_before:
+                    record = _with_count(record, left_out_before)
             self._print(record)
         except Exception:  # noqa: BLE001 - as in every handler, a bad record is reported, not raised
             self.handleError(record)
@@ -151,12 +155,12 @@ class PrintingHandler(logging.Handler):
         """
         while True:
             with self._repeats_lock:
-                calm = self._repeats.take_ended()
-                waits = self._repeats.has_suppressed
-            for record, suppressed in calm:
+                ended_repeats = self._repeats.take_ended()
+                still_repeating = self._repeats.has_suppressed
+            for record, suppressed in ended_repeats:
                 self._print(_with_count(record, suppressed) if suppressed else record)
             with suppress(queue.Empty):
-                return self._buffer.get(timeout=ENDED_AFTER_S if waits else None)
+                return self._buffer.get(timeout=ENDED_AFTER_S if still_repeating else None)
 
     def _loss(self, count: int) -> str:
         text = "%d log lines before this one could not be written"

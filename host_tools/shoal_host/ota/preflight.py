@@ -36,12 +36,12 @@ def check_packages(changes: Iterable[tuple[DeviceStatus, Firmware, str | None]],
     firmware, and that firmware's Python version if known.
     """
     refused = []
-    for status, firmware, named in changes:
+    for status, firmware, recorded_python in changes:
         # `selector` is the mechanism that chooses the slot to boot. U-Boot is taken as the sign of a Debian image.
         is_unnamed = firmware.feature_level <= _UNNAMED_LEVEL and status.system.release.selector == "u-boot"
-        python = named or (_UNNAMED_PYTHON if is_unnamed else None)
-        # Skip a board that has no program, whose next Python is unknown or the same, or whose running firmware is still
-        # on trial.
+        python = recorded_python or (_UNNAMED_PYTHON if is_unnamed else None)
+        # Skip a board that has no program, or whose next Python is unknown or the same. Also skip one whose firmware is
+        # on trial: it takes no new bundle, and can only return to the version that it has just left.
         if status.app is None or python in {None, status.python} or update_of(status).phase == "trying":
             continue
         name = status.system.name

@@ -40,14 +40,15 @@ def time_of(event: Event, now: WallReading) -> int:
 
     An event cannot happen after it arrives, so if the node trusts its clock, the arrival time is an upper limit.
     """
-    # `epoch_us` is when the event arrived, and `clock_us` is its timestamp.
+    # `epoch_us` is when the event arrived, and `clock_us` is its timestamp. An event that is on time gets exactly its
+    # arrival time, by which callers tell it from a delayed one.
     if 0 <= event.epoch_us - event.clock_us < UNDELAYED_US:
         return event.epoch_us
-    # A timestamp after `LAST_US`, 20 years from the build date, is wrong whatever the node's clock says, so it is
-    # capped too. `capped_us` returns the earlier of the event's two times, or `clock_us` if it gets None as the present
-    # time. The 0 says that the cap applies however long ago the event arrived.
-    trusted = now.quality != "unknown" or event.clock_us > LAST_US
-    return capped_us(event.clock_us, event.epoch_us, now.epoch_us if trusted else None, 0)
+    # A timestamp after `LAST_US`, 20 years from the build date, is wrong even if the node's clock is not trusted.
+    must_cap = now.quality != "unknown" or event.clock_us > LAST_US
+    # With None, this returns `clock_us`. Otherwise it returns the earlier of the event's two times, since the 0 says
+    # that the clock has always been trusted.
+    return capped_us(event.clock_us, event.epoch_us, now.epoch_us if must_cap else None, 0)
 
 
 def age_ms(event: Event, now: WallReading, *, just_arrived: bool) -> int:

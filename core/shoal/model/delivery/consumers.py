@@ -4,6 +4,9 @@ With the strategy `single`, the first consumer that pulls gets the turn. After a
 a standby, because the active consumer is busy. So consumers say whom they have last seen active (see `recall`).
 """
 
+# The consumer that has the *turn* is *active*, and gets all events. The others are *standbys*. The *key* of a pull is
+# an id that the request shares with its repeats.
+
 from __future__ import annotations
 
 from collections import deque
@@ -57,7 +60,9 @@ class Consumers:
         self._active: str | None = None
         self._former = ""
         """The consumer that was active at the previous leader, once `recall` has given it the turn."""
+        # This numbers the calls, so that a later grant has a higher number.
         self._calls = 0
+        # The dispatcher sets this when it resumes a subscription in a cluster.
         self.may_be_claimed = False
         """Whether the consumer that was active at the previous leader may still take the turn."""
 
@@ -173,6 +178,8 @@ class Consumers:
         """Return when the consumer last acked, nacked or extended an event of the batch `grant` or an older batch."""
         consumer = self._known.get(grant.consumer)
         number, last_seen_ms = (0, 0) if consumer is None else consumer.last_activity
+        # The result extends the leases of `grant`. A consumer that works on an older batch has yet to reach this one,
+        # but work on a newer batch is no sign that it will return to it.
         return max(grant.last_seen_ms, last_seen_ms) if number <= grant.number else grant.last_seen_ms
 
     def mark_late(self, grant: Grant, now_ms: int) -> None:
@@ -180,6 +187,7 @@ class Consumers:
 
         Its consumer may be hung. From now on that consumer can time out for inactivity, even while it is connected.
         """
+        # The timeout begins now, because a connected consumer may have waited long for events without any activity.
         if not grant.late and self.is_latest_call(grant) and self._known[grant.consumer].busy:
             self._known[grant.consumer].seen_ms = now_ms
         grant.late = True
@@ -256,7 +264,7 @@ class Consumers:
             consumer.leased.difference_update(positions)
 
     def without_leases(self) -> Consumers:
-        """A copy with the same consumers and no leases."""
+        """A copy with the same consumers and no leases, for use after a reset of the subscription."""
         new = Consumers()
         new._active = self._active
         for name, consumer in self._known.items():

@@ -26,17 +26,20 @@ class Pace(NamedTuple):
 
 
 def field_pace(times_us: Times, recent_us: int, heard_us: Times) -> Pace:
-    """Return the pace of a field's readings. Of those before `recent_us`, only a few are known.
+    """Return the pace of a field's readings.
 
     `heard_us` has the times of the stream's newest events, with or without the field. They show the device's pace.
     """
+    # From `recent_us` on, the caller has every reading. Older ones come from the index of fields, which keeps only the
+    # last `KEPT_VALUES` values of each field. They matter for a field that is seldom sent.
     if times_us[-1] >= recent_us:
         return median_pace(times_us)
-    # So few may look steady by chance. They must therefore be exact, or have come at the pace of their device.
+    # So few readings may be evenly spaced by chance. They count as regular only if their intervals agree within a
+    # tenth, or match the device's pace. Otherwise the recent readings alone decide.
     interval_us, is_exact, _ = median_pace(times_us, tolerance=0.1)
     device_us, is_steady, _ = median_pace(heard_us)
-    kept_up = is_steady and interval_us and device_us and abs(interval_us - device_us) <= device_us / 4
-    if len(times_us) >= KEPT_VALUES and (is_exact or kept_up):
+    like_device = is_steady and interval_us and device_us and abs(interval_us - device_us) <= device_us / 4
+    if len(times_us) >= KEPT_VALUES and (is_exact or like_device):
         return Pace(interval_us, regular=True)
     return median_pace(tuple(each for each in times_us if each >= recent_us))
 

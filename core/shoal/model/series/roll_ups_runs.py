@@ -18,6 +18,7 @@ All formats store the first and the last reading, the `extra` of the run, and a 
 #
 # For example, `timed` stores the marks A, B, C and D, of which C is summed up, with a head of 2 and a tail of 2.
 # `inner` has the values of B and C. The offset of B counts forward from A, and that of C back from D.
+# If no mark is summed up, all belong to the head, and the tail is 0.
 
 from __future__ import annotations
 
@@ -51,13 +52,14 @@ def compacted(runs: Sequence[Run]) -> list[Run]:
     larger. Such a field is no counter, so a run keeps only its ends, unless it has a value far outside the usual range.
     """
     marks = [*chain.from_iterable(runs)]
-    # `true_readings` passes over a counter's false readings, such as the 0 in 500, 0, 501. `settled`, below, shortens
-    # each run as far as its neighbours allow.
+    # A peak is a value above both neighbours. A counter has few, because it falls only at a reset once its false
+    # readings, such as the 0 in 500, 0, 501, are left out.
     values = [marks[index].value for index in true_readings(marks)]
     peaks = sum(
         before < value > after for before, value, after in zip(values, values[1:], values[2:], strict=False)
     )
     if peaks < max(NOISY_PEAKS, len(values) / 8):
+        # The field may be a counter, so each run is shortened only as far as its neighbours prove its readings true.
         return [*settled(runs)]
     values.sort()
     # The range leaves out the lowest and the highest tenth. "Far outside" means by more than the range's own width.
@@ -96,7 +98,8 @@ def from_timed(first: RunMark, last: RunMark, stored: Stored) -> Run:
         time_us, value = marks[head][:2]
         marks[head] = RunMark(time_us, value, extra, area, time_us - marks[head - 1].time_us - int(blank_us))
     else:
-        # No step is summed up, so the last mark carries the correction for the blanks.
+        # No step is summed up, so `integral` will count the whole time as held. It also adds each mark's `held_us`, and
+        # so a negative one takes the blanks off again.
         marks[-1] = RunMark(last.time_us, last.value, None, area, -int(blank_us))
     return (*marks,)
 
@@ -107,6 +110,8 @@ def untimed(run: Run) -> Stored:
     # kept too, unless the step between the two is already summed up.
     head = len(run) > 1 and run[1].extra is None and is_near_zero(run[0].value, run[1].value)
     tail = len(run) > 1 and run[-1].extra is None and is_near_zero(run[-1].value, run[-2].value)
+    # `head` and `tail` count as 0 or 1 readings. The head's step is a rise, which has no `extra`. The tail's step is a
+    # fall, which counts as a reset below.
     extra = summed_up(run[head : len(run) - tail]).extra or 0.0
     inner = [run[1].value] if head else []
     if tail:
@@ -120,7 +125,7 @@ def from_untimed(first: RunMark, last: RunMark, count: int, stored: Stored) -> R
     last = RunMark(last.time_us, last.value, None, math.nan)
     if count <= 2:
         return (first, last)[-count:]
-    # The inner readings have no stored times, so each is placed at its end of the run.
+    # The inner readings have no stored times. The head's is placed just after `first`, and the tail's at `last`.
     head = [first, RunMark(min(first.time_us + 1, last.time_us), stored.inner[0])] if stored.head else [first]
     if not stored.tail:
         return (*head, RunMark(last.time_us, last.value, stored.extra, math.nan))

@@ -16,6 +16,12 @@ readings, and `joined` from other runs. To shorten it, `_reduced` searches from 
 true. `summed_up` then replaces the steps between these two by one, which carries their increase and integral.
 """
 
+# The usual false readings are zeros and *overflows*, which are absurdly high values such as 2**32.
+#
+# The increase over a step is the difference of its two values plus an *extra*. For the reset from 500 to 3, the
+# difference is -497, the extra is 500, and the increase is 3. So a whole run's increase needs only its first value, its
+# last value and the sum of its extras.
+
 from __future__ import annotations
 
 import math
@@ -69,9 +75,11 @@ class RunMark(NamedTuple):
     def extra_after(self, before: RunMark) -> float:
         """Return what a counter has gained since `before`, beyond the difference of the two readings."""
         if self.is_first:
+            # A change of meters is no increase, so the extra cancels the difference.
             return before.value - self.value
         if self.extra is not None:
             return self.extra
+        # After a reset, the increase is the new value, or 0 if that is negative.
         return before.value - min(self.value, 0.0) if _is_reset(before.value, self.value) else 0.0
 
 
@@ -80,21 +88,24 @@ Run = tuple[RunMark, ...]
 
 def run_of(times_us: Sequence[int], values: Sequence[float], *, is_counter: bool = True) -> Run:
     """Reduce readings and blanks in time order. Unless `is_counter`, an `extra` that is slow to find is NaN."""
+    # Any blank makes the sum NaN.
     if math.isnan(sum(values)):
         kept = [*map(math.isfinite, values)]
         run = run_of([*compress(times_us, kept)], [*compress(values, kept)], is_counter=is_counter)
         return _with_blanks(run, times_us, values)
+    # The last line of this function gives the run of any readings, but slowly. Most fields are *calm*: they have no
+    # reset, so their middle has no extra, and can be summed up without a search for false readings.
+    #
     # At each end, `edge` readings stay single: those that a run may keep, and the neighbours that judge them. `inner`
     # has the readings whose steps would be summed up, with `SHORT_READINGS` more on each side.
     edge = EDGE_READINGS + SHORT_READINGS
     inner = [*values[edge - 1 - SHORT_READINGS : 1 + SHORT_READINGS - edge]]
-    # Most fields never come near a reset, and their middle is summed up far more quickly without the rules.
     is_calm = not inner or _is_calm(inner)
     if is_calm and inner and inner[0] <= 0 and inner[-1] >= SLEEPS_FROM:
-        # The step out of the zeros may end a sleep, so split the readings there instead of summing it up.
-        # `inner` begins at the index `EDGE_READINGS - 1` of `values`.
-        wakes = EDGE_READINGS - 1 + bisect_right(inner, 0)
-        return joined(run_of(times_us[part], values[part]) for part in (slice(wakes), slice(wakes, None)))
+        # The step out of the zeros may end a sleep, so split the readings there instead of summing it up. Calm values
+        # that rise from zero are sorted, and `inner` begins at the index `EDGE_READINGS - 1` of `values`.
+        wake_at = EDGE_READINGS - 1 + bisect_right(inner, 0)
+        return joined(run_of(times_us[part], values[part]) for part in (slice(wake_at), slice(wake_at, None)))
     if len(values) > 2 * edge and (is_calm or not is_counter):
         # `middle` sums up the steps from the reading at `edge - 1` to that at `-edge`. Each adds its duration times the
         # value at its start. The open slices rely on `map`, which stops with its shortest argument.
@@ -153,23 +164,27 @@ def _with_blanks(run: Run, times_us: Sequence[int], values: Sequence[float]) -> 
 
 def settled(runs: Sequence[Run]) -> Iterator[Run]:
     """Reduce each of consecutive runs further, now that its neighbours are known."""
-    # A long silence may be filled by late readings, or by roll-ups of another length.
+    # Runs on either side of a long silence are not treated as neighbours, because late readings, or roll-ups of another
+    # length, may come between them.
     cuts = [at for at in range(1, len(runs)) if runs[at][0].time_us - runs[at - 1][-1].time_us > SHORT_US]
     for low, high in pairwise([0, *cuts, len(runs)]):
         marks = (*chain.from_iterable(runs[low:high]),)
         start = 0
         for run in runs[low:high]:
+            # The two indexes delimit this run in `marks`, and its end is the start of the next.
             yield _reduced(marks, start, start := start + len(run))
 
 
 def summed_up(marks: Run) -> RunMark:
     """Return the last mark with the sums of all steps, so that it can directly follow the first one."""
     _, values, extras, _, _, firsts = zip(*marks, strict=True)
+    # Begin with the extras of the steps that are summed up already.
     extra = sum(filter(None, extras[1:]), 0.0)
-    # False readings add nothing where no reading is a reset, and they are slow to find.
+    # Single steps add an extra only at a reset or a change of meters. Without these, or if NaN says that no extra is
+    # wanted, skip the slow search for false readings.
     if any(firsts) or not (math.isnan(extra) or _is_calm([*values])):
-        counted = [marks[index] for index in true_readings(marks)]
-        extra = sum(map(RunMark.extra_after, counted[1:], counted), 0.0)
+        true_marks = [marks[index] for index in true_readings(marks)]
+        extra = sum(map(RunMark.extra_after, true_marks[1:], true_marks), 0.0)
     return RunMark(marks[-1].time_us, marks[-1].value, extra, *integral(marks))
 
 
@@ -245,7 +260,8 @@ def _excursion(marks: Sequence[RunMark], index: int) -> int:
             # A single drop to about zero needs no close return. Any other excursion must be short, and the counter must
             # come back near its old value.
             if count == 1 and is_near_zero(first.value, min(before, after.value)):
-                length = int(not is_near_zero(before, after.value))  # An overflow may follow a real reset.
+                # The exception is a case like 500, 0, 2**32. An overflow is no return, so the 0 may be a real reset.
+                length = int(not is_near_zero(before, after.value))
             elif moved < CONTINUES_WITHIN * nearest and last.time_us - first.time_us <= SHORT_US:
                 is_prompt = after.time_us - last.time_us <= SHORT_US
                 is_close = 0 < moved < CONTINUES_LATE_WITHIN * nearest
@@ -264,7 +280,9 @@ def _is_certain(marks: Run, index: int) -> bool:
         return True
     return (
         SHORT_READINGS <= index < len(marks) - SHORT_READINGS
-        and marks[index].time_us != marks[index + 1].time_us  # Both may lie on the boundary of an interval.
+        # Readings on an interval's boundary add to the interval that ends there. Two with the same time may both lie on
+        # it, so the second must not vanish in a summed-up step.
+        and marks[index].time_us != marks[index + 1].time_us
         and all(_excursion(marks, index - back) < back for back in range(1, SHORT_READINGS + 1))
     )
 
@@ -278,7 +296,8 @@ def _reduced(marks: Run, start: int, stop: int) -> Run:
         if end is None:
             if stop - start <= EDGE_READINGS:
                 return marks[start:stop]
-            # The counter keeps jumping to and fro. Zeros and overflows are the usual false readings.
+            # The counter keeps jumping to and fro, but the run must stay short. So take the lowest positive reading as
+            # true, since it is the least likely to be a false zero or an overflow.
             end = min(
                 indexes[SHORT_READINGS:], key=lambda index: (marks[index].value <= 0, marks[index].value)
             )
@@ -296,6 +315,8 @@ def _middle(marks: Run) -> Run:
     # The marks of a large counter begin or end with zeros, as in 0, 0, 5000, 5001, 5002, 0. Only a neighbouring run can
     # show whether these are a sleep or a reset. So only the part from `first` to `last`, here from 5000 to 5002, is
     # summed up, and the rise and the fall stay single steps.
+    # `awake` has the indexes of the true marks that stand for more than zeros. Of the first mark only the value counts,
+    # because the step that leads to it lies outside `marks`.
     awake = [at for at in true_readings(marks) if marks[at].value or (at and not may_sleep(marks[at]))]
     first = awake[0] if awake and may_wake(marks[awake[0]]) else 0
     last = awake[-1] if awake and marks[awake[-1]].value >= SLEEPS_FROM else len(marks) - 1
@@ -304,9 +325,11 @@ def _middle(marks: Run) -> Run:
 
 
 def _through_zeros(marks: Run) -> Run:
-    """Return the marks after the first, with just enough zeros before the last that they are no short excursion."""
+    """Shorten a stretch whose inner readings are zeros, and return its marks after the first."""
     if len(marks) <= SHORT_READINGS + 2 and all(mark.extra is None for mark in marks[1:]):
         return marks[1:]
+    # One end of the stretch is a zero too. With it, these are one more than an excursion can have, so a long stretch is
+    # not mistaken for one after it is shortened.
     zeros = (RunMark(marks[1].time_us, 0.0),) * SHORT_READINGS
     last = RunMark(*marks[-1][:2])
     # The last mark makes up the difference, so that the shorter run has the same integral.

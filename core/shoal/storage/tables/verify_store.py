@@ -18,7 +18,8 @@ to readers. What is *misleading* could give wrong results without an error, so t
 # An event's column `chain` is a hash (`link`) of its content and of the previous event's hash in the same stream.
 # Version 0 follows `GENESIS`. If earlier events were removed, the table `deletion` has the version and the hash of the
 # last of them. A variable `head` is the store's last position. A scan's `check` may return a number, which says how
-# many further rows of the slice a large row counts as.
+# many further rows of the slice a large row counts as. In a scan's SQL, `e` is the scanned table.
+# A *copy* is what `shoal.storage.transfer` makes of a store, such as a backup. It may build on earlier copies.
 
 from __future__ import annotations
 
@@ -137,11 +138,12 @@ class Findings(Verification):
     effects: list[tuple[str, Effect]] = msgspec.field(default_factory=list)
 
     def add(self, where: str, what: str, effect: Effect = MISLEADS) -> None:
-        """Record a problem and its effect. Beyond the limit, an altered event can no longer be told from the others."""
+        """Record a problem and its effect."""
         super().add(where, what)
         if len(self.effects) <= MAX_PROBLEMS:
             self.effects.append((what, effect))
         elif effect.kind != "unreadable":
+            # Readers cannot be kept from an altered event that is not listed, so the whole store becomes unusable.
             self.effects[-1] = f"there are more than {MAX_PROBLEMS:,} problems", MISLEADS
 
 
@@ -203,6 +205,7 @@ class StoreVerifier:
             "streams": partial(self._scan, partial(self._streams, last_events=False))
         }
         if first_roll_up:
+            # These two parts check totals over all of a stream's roll-ups, and this copy has only the newer ones.
             del parts["sums of roll-ups"], parts["lives of roll-ups"]
             # A bookmark applies only to the part at which `_run` begins, so the roll-ups move to the front.
             self._at.part = "roll-ups"
@@ -350,7 +353,8 @@ class StoreVerifier:
     def _structure(self, *, wanted: bool) -> Iterator[None]:
         if wanted:
             check_structure(self._connection, self._where, self._found, len(STORE_MIGRATIONS))
-            # A check in small steps lasts long enough for an index to be damaged meanwhile.
+            # SQLite has just compared its indexes with the events, so their checksums can be skipped. That does not
+            # hold for a check in small steps, which lasts long enough for an index to be damaged meanwhile.
             self._at.sums.checked_by_sqlite = self._found.ok and self._is_in_one_go
             yield
 
@@ -479,7 +483,7 @@ class StoreVerifier:
         backlog = self._look_up("SELECT * FROM related_backlog") if has_related(self._connection) else []
         # The backlog says up to which position related ids are not indexed yet. If it is unreadable, expect none.
         check = partial(self._event, MAX_VERSION if backlog is None else unindexed_through(self._connection))
-        # Stop at the events that were appended meanwhile. No append explains a row beyond the head, so check that.
+        # Stop at the events that were appended meanwhile. A row beyond `head` can only be damage, so it is checked.
         return Scan(
             EVENTS, ("position",), columns, check, joins, ends=lambda key: first_head < key[0] <= head
         )
@@ -495,7 +499,8 @@ class StoreVerifier:
         try:
             intact = self._follows_chain(row)
             size = len(data) + len(metadata or b"")
-            # The first eight columns are those of `INDEXED`.
+            # XOR the entries that this event should have into the checksums, from the eight columns of `INDEXED`. The
+            # scans of the indexes do the same with the real entries, which leaves 0 where both agree.
             self._at.sums.toggle_event(row[:8], unindexed)
         except _DAMAGED_VALUE:
             intact = False
@@ -592,6 +597,7 @@ class StoreVerifier:
         yield
 
     def _missing_entries(self) -> Iterator[None]:
+        # Look up the events of each range of positions whose checksums differ. `max` keeps a bookmark's progress.
         for before, last in self._at.sums.differing():
             self._at.after = max(self._at.after, (before,))
             yield from self._scan(partial(self._indexes.missing, last))
@@ -671,7 +677,7 @@ def unproven(connection: apsw.Connection, rows: Sequence[Any], last: dict[int, A
     sql = "SELECT t.id, t.name FROM json_each(?) j CROSS JOIN {} t ON t.id = j.value"
     name_of = dict(select(sql.format("stream"), {row[1] for row in rows})).get
     type_of = dict(select(sql.format("type"), {row[3] for row in rows})).get
-    # A scan passes by the keys in inner pages, so each row is also searched for.
+    # The scan that read `rows` did not use the keys in the B-tree's inner pages. Only a search shows damage there.
     sql = "SELECT value FROM json_each(?) LEFT JOIN event ON position = value WHERE position IS NULL"
     suspects = [at for (at,) in select(sql, [row[0] for row in rows])]
     for row in rows if has_times(connection) else [(*row, None) for row in rows]:
@@ -704,6 +710,7 @@ def altered_events(connection: apsw.Connection, positions: Sequence[int]) -> lis
 def are_indexed(connection: apsw.Connection, first: int, last: int) -> bool:
     """Return whether the tables of tags and times, which a copy takes along, have the events at these positions."""
     join, covered = (BLOCK_OF_EVENT, COVERS_EVENT) if has_times(connection) else ("", "1")
+    # The search by name reads only the index of `tag`. NOT INDEXED also checks the name in the table itself.
     lacks_tag = (
         "SELECT 1 FROM json_each(CAST(e.tags AS TEXT)) j WHERE NOT EXISTS (SELECT 1 FROM tag g CROSS JOIN tagged x "
         "ON x.tag = g.id AND x.position = e.position WHERE g.name = j.value "

@@ -63,6 +63,8 @@ class Waits:
         check_range("timeout_ms", timeout_ms, 0, MAX_VERSION)
         if stream_id is not None:
             check_stream_id(stream_id, self._context.limits, "/stream_id")
+        # `check` raises if the caller may not use the subscription. The creation time tells this subscription from a
+        # later one of the same name.
         created_us = (await require_current(self._context, name, check)).created_us
         await self._context.require_reached(position, "position")
         with self.waiters.join(name, timeout_ms) as waiter:
@@ -76,6 +78,7 @@ class Waits:
                     check(state.subscription)
                 lag = self._progress.lag_of(state)
                 if stream_id is not None:
+                    # The caller waits only for the events of this stream.
                     lag = waiter.lag_of_stream(self._context, state, stream_id, lag.settled_through)
                 is_settled = lag.settled_through >= position
                 if not is_settled and not lag.knows_next:
@@ -102,15 +105,22 @@ class Waits:
     async def _has_replays(self, name: str, created_us: int, position: int, stream_id: str | None) -> bool:
         """Return whether a parked event up to `position` may be in delivery. Raises EventParked if one is not."""
         context = self._context
-        first, replaying = await context.read_applied(context.queries.first_parked, name, position, stream_id)
-        events = [] if first is None else (await parked.page(context, name, first - 1, 1)).events
+        # These are the lowest positions of an event that stays parked and of one that is being replayed, or None.
+        first_parked, first_replayed = await context.read_applied(
+            context.queries.first_parked, name, position, stream_id
+        )
+        # A second read gets the reason for parking. If the event was replayed or skipped in between, the result is
+        # True, so that the caller checks again.
+        events = (
+            [] if first_parked is None else (await parked.page(context, name, first_parked - 1, 1)).events
+        )
         require_same(self._context, name, created_us)
-        if events and (event := events[0]).position == first and not event.replaying:
+        if events and (event := events[0]).position == first_parked and not event.replaying:
             # A new leader records a replayed event as parked while it delivers it, in case the event crashes the node.
             # Only that leader can tell such an event from one that is parked for good.
             in_flight = (
                 delivery := self._progress.delivery_of(name)
-            ) is not None and first in delivery.window
+            ) is not None and first_parked in delivery.window
             if not in_flight and (context.leadership.serves or event.reason != NODE_STOPPED):
-                raise EventParked(name, first, event.reason)
-        return replaying is not None or first is not None
+                raise EventParked(name, first_parked, event.reason)
+        return first_replayed is not None or first_parked is not None

@@ -145,7 +145,7 @@ def set_(
 
     async def replace(alarms: RemoteAlarms) -> tuple[Alarm | None, Alarm]:
         former = await _find(alarms, name)
-        # Setting a heartbeat without --notify keeps the alarm's own targets.
+        # A heartbeat is usually added to an existing alarm, such as `trouble`, which must not lose its targets by that.
         targets = tuple(former.notify) if former and rule.heartbeat and not notify else rule.notify
         return former, await alarms.set(name, msgspec.structs.replace(rule, notify=targets, remind_ms=remind))
 
@@ -211,6 +211,7 @@ def _rule(kind: str, given: dict[str, Any], notify: tuple[str, ...]) -> AlarmRul
             raise click.UsageError(f"--heartbeat takes at most {URL_CHARACTERS} characters") from error
         if "$.notify" in str(error):
             raise click.UsageError(f"--notify takes {_URL_LIMITS}") from error
+        # The other options have passed their checks, which leaves --above of a `disk` or `lag` alarm.
         expected = "a percentage from 0 to less than 100" if kind == "disk" else "a whole number of events"
         raise click.UsageError(f"--above takes {expected}") from error
 
@@ -299,6 +300,7 @@ def _local(time: str) -> str:
 
 
 def _told(shown: Alarm) -> str:
+    """Describe whom the alarm notifies."""
     if shown.default_targets:
         return f"{' '.join(shown.default_targets)} (default)"
     return "nobody (--notify none)" if shown.notify == [*NOBODY] else " ".join(shown.notify) or "nobody"
@@ -309,6 +311,7 @@ def _targets(shown: Alarm) -> str:
 
 
 def _watched(sensors: Sensors) -> str:
+    # Sensors with the same title each have a qualifier, which is the part of the stream id that tells them apart.
     qualified = {name: f"{sensors.titles[name]} ({part})" for name, part in sensors.qualifiers.items()}
     titles = [*(sensors.titles | qualified).values()][:_NAMED_SENSORS]
     more = f" and {sensors.count - len(titles):,} more" if sensors.count > len(titles) else ""
@@ -354,7 +357,8 @@ def mute(target: Target, name: str, *, for_ms: int, subject: str | None, as_json
 
     muted, meant = _with_alarms(target, begin)
     _print_mutes(muted, as_json=as_json)
-    # A mute may cover a firing under another subject's name, which then shows the same end time.
+    # Warn of a subject that may be mistyped. In a `problem` alarm, the id of a sensor or node mutes all its problems,
+    # which fire under subjects of their own. They are recognised by having this mute's end time.
     ends = {each.until for each in muted.mutes or () if each.subject == meant}
     is_firing = any(each.subject == meant or each.muted_until in ends for each in muted.firing)
     if meant and not is_firing and not (muted.sensors and meant in muted.sensors.titles):
