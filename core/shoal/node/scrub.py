@@ -102,6 +102,7 @@ class Scrub(Job):
     async def start(self, sleep: Callable[[float], Awaitable[None]] = asyncio.sleep) -> None:
         """Load the saved progress, and continue in the background."""
         saved = await self._file.load(if_lost=f"{_JOB} begins again")
+        # Progress that was saved in another data directory says nothing about these files.
         if saved is not None and saved.incarnation == self._progress.incarnation:
             self._progress = saved
         self._task = asyncio.create_task(self._run(sleep))
@@ -139,6 +140,7 @@ class Scrub(Job):
         try:
             await self._verify(worker, sleep)
         finally:
+            # The clean-up counts as a step, so that `close` cannot cancel it and leave the file and the thread open.
             self._is_stepping = True
             await self._end_check(worker)
             await run_job(worker, trim_heap)
@@ -199,8 +201,8 @@ class Scrub(Job):
                 return
         await self._end_check(worker)
         # Stores are verified in the order of their names, so the name alone says which ones remain.
-        later = min((name for name in self._files() if name > place.store), default=None)
-        self._progress.place = None if later is None else _Place(later)
+        next_store = min((name for name in self._files() if name > place.store), default=None)
+        self._progress.place = None if next_store is None else _Place(next_store)
 
     def _files(self) -> dict[str, Path]:
         stores = tuple(self._engine.stores.items())  # a copy, since the writer's thread may add a store
@@ -212,6 +214,8 @@ class Scrub(Job):
             await run_job(worker, check.close)
 
     def _observe(self) -> None:
+        """Tell the schedule how long the node has run since the last call."""
+        # A board's clock may be wrong, so the running time and the number of starts can also make a verification due.
         now_ms = self._clock.monotonic_ms()
         elapsed_ms = now_ms - self._observed_ms
         self._observed_ms = now_ms

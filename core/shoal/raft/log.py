@@ -64,7 +64,11 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
     members: tuple[Member, ...] = ()
     feature_level: int = 1
     retired_keys: bytes = b""
-    """The encoded `shoal.raft.retired.Retired`: the history marks, and who is never accepted again."""
+    """The keys and incarnations that are never accepted again, as `shoal.raft.retired.Retired` encodes them.
+
+    It also has the random marks that tell the cluster's history from a fork. They share this field because the first
+    release would drop a new one.
+    """
 
     @property
     def quorum(self) -> int:
@@ -83,6 +87,7 @@ class Configuration(msgspec.Struct, frozen=True, array_like=True):
 
 def level_at(configurations: Sequence[tuple[int, Configuration]], index: int) -> int:
     """The feature level in force after entry `index`, given a log's (index, configuration) pairs."""
+    # `tuple` takes a copy, because the journal's thread may change the list meanwhile.
     before = [configuration for at, configuration in tuple(configurations) if at <= index]
     return before[-1].feature_level if before else Configuration().feature_level
 

@@ -78,6 +78,8 @@ class JournalRecords:
             segment = _read_segment(path, opener)
             self.problems += [f"{path.name}: {problem}" for problem in segment.problems]
             if segment.head is not None:
+                # A header's `chain` repeats the checksum of the record before it. If they match, the segment `follows`
+                # the previous one with no record lost in between.
                 self._begin_segment(segment.head, follows=segment.head.chain == checksum)
             self._add(path, segment.records)
             self.end_may_be_lost = not segment.ends_cleanly
@@ -98,9 +100,10 @@ class JournalRecords:
         """Take the entries after `after` that the journal lacks from rounds, which omit tokens and secrets."""
         for path in paths:
             indexes = [each.index for each in self.records_in(path) if each.index > after]
-            near = [r.indexes for r in self._runs if indexes and r.indexes.stop > indexes[0]]
+            # Runs that end before this round cannot have its entries, so they are left out of the search.
+            present = [r.indexes for r in self._runs if indexes and r.indexes.stop > indexes[0]]
             for index in indexes:
-                if not any(index in each for each in near):
+                if not any(index in each for each in present):
                     self._extend(path, index)
                     self.last_from_rounds = max(self.last_from_rounds, index)
         if self.last_from_rounds:
@@ -138,7 +141,9 @@ class JournalRecords:
                 yield from (each for each in records if each.index > after and each.index in run.indexes)
 
     def _begin_segment(self, head: SegmentHead, *, follows: bool) -> None:
-        if follows and head.first_index != self.last_index + 1:  # the log restarts after a Raft snapshot
+        if follows and head.first_index != self.last_index + 1:
+            # The indexes jump although no record is lost, so the log has restarted after a Raft snapshot. That snapshot
+            # replaces the earlier entries, and those in between must not count as missing.
             self._runs = []
             self.first_index = 0
         self._forget_from(head.first_index)
@@ -156,6 +161,7 @@ class JournalRecords:
 
     def _add(self, path: Path, records: list[Record]) -> None:
         for record in live_entries(records):
+            # A new leader may have written this index again, which replaces the earlier entries from there on.
             self._forget_from(record.index)
             self.last_index = record.index
             self._extend(path, record.index)
@@ -195,10 +201,12 @@ def _read_segment(path: Path, opener: Opener) -> _Segment:
         unique = {record.checksum: record for record in records}.values()
         # `synced_to` is the offset at which a record's batch began, so it gives the order of the writes.
         records = sorted(unique, key=lambda record: (record.synced_to, record.term, record.index))
-    # A record that is out of its place may have overwritten the real end.
+    # A misplaced record may have overwritten the real end. The file's last record is misplaced if it was not written
+    # last, or if it lies before the beginning of its own batch.
     displaced = last is not None and (last is not records[-1] or last.synced_to > last.offset)
-    remains = data.count(0, end) < len(data) - end
-    if remains:
+    # The unused part of a segment is all zeros, so any other byte after the last valid record is damage.
+    has_debris = data.count(0, end) < len(data) - end
+    if has_debris:
         problems.append(f"the record at byte {end} is incomplete or damaged")
     short = len(data) < head.size if head else len(data) % BLOCK_BYTES != 0
     if short:
@@ -208,7 +216,7 @@ def _read_segment(path: Path, opener: Opener) -> _Segment:
     proven = (
         end % BLOCK_BYTES != 0 and end < len(data) and not any(at <= end < at + BLOCK_BYTES for at in errors)
     )
-    return _Segment(head, records, problems, proven and not (remains or short or displaced))
+    return _Segment(head, records, problems, proven and not (has_debris or short or displaced))
 
 
 def _possible_salts(data: bytes) -> list[int]:

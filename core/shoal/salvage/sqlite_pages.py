@@ -16,6 +16,16 @@ In a file with auto-vacuum, SQLite's *pointer map* gives the use and the parent 
 opinion on which pages are roots or free, and on the tree that a stray page belongs to.
 """
 
+# These words recur below:
+# - A *cell* is one item on a page: a row, a pointer to a child page, or in an index both. `cell.local` is the part of
+#   its payload that lies on the page. The rest of its `size` bytes are in a chain of *overflow* pages.
+# - `page.cells` has None for each listed cell that lies outside the page.
+# - A page is *sound* if its cells and its free space add up. Otherwise it may hold *unlisted* cells, which its list of
+#   cells has lost.
+# - `shape.inner` and `shape.leaf` are the two types of a tree's pages. The first byte of a page's header has its type.
+# - `shape.key_columns` counts the leading columns that order an index. It is 0 for a table that is ordered by rowid.
+# - A value is *stated* if the file says so, which damage may have made untrue.
+
 from __future__ import annotations
 
 from bisect import bisect_left
@@ -53,6 +63,7 @@ _FIRST_MAPPED_PAGE: Final = 3
 """In a file with a pointer map, page 2 is that map, and this page is always the root of a tree."""
 _KINDS: Final = (INDEX_INNER, TABLE_INNER, INDEX_LEAF, TABLE_LEAF)
 _RANKS: Final = {type(None): 0, int: 1, float: 1, str: 2, bytes: 3}
+"""The order in which SQLite sorts values of different types."""
 
 
 class Origin(Enum):
@@ -118,6 +129,8 @@ class SqliteFile:
         self._known = trees_of(migrations)
         self._reached = bytearray(pager.page_count + 1)
         self._walked: set[str] = set()
+        # `_free` flags the pages on SQLite's freelist, and `_knows_free` says that all of that list could be read. They
+        # get their real values at the end, so no page counts as free while the schema is read.
         self._free = bytearray(pager.page_count + 1)
         self._knows_free = False
         self._auto_vacuum = False
@@ -187,6 +200,7 @@ class SqliteFile:
         layout = self._best_layout(layouts_of(migrations, self._pager.page_bytes), stated)
         self._auto_vacuum = layout.auto_vacuum
         version = self._pager.user_version
+        # `version` is the header's number of migrations, and `tree.since` is the migration that creates a tree.
         expected = {name for name, tree in self._known.items() if tree.since <= version}
         is_schema_whole = len(rows) == len(items) > 0
         # Believe the header's number of migrations unless the schema has a later tree, or is whole but has too few.
@@ -196,11 +210,11 @@ class SqliteFile:
         # A few roots that differ from the usual layout are damage. More than a quarter mean another layout.
         predicted = layout.roots if 4 * differing <= len(stated) else {}
         roots = {}
-        # Noise in the pointer map must not deny that a tree exists.
-        mapped = self._use_of(_FIRST_MAPPED_PAGE)[0] == ROOT_PAGE
+        # The pointer map can rule a tree out below, so it is believed only if its one predictable entry is right.
+        trusts_map = self._use_of(_FIRST_MAPPED_PAGE)[0] == ROOT_PAGE
         for name in self._known:
             root = predicted.get(name) or stated.get(name, 0)
-            use = self._use_of(root)[0] if mapped else 0
+            use = self._use_of(root)[0] if trusts_map else 0
             # Neither the header, nor the pointer map, nor a fully understood schema rules this tree out.
             may_exist = self.schema is None and not use and not (is_schema_whole and len(rows) == len(stated))
             if name in stated or use == ROOT_PAGE or may_exist or (self.schema and name in expected):
@@ -218,8 +232,8 @@ class SqliteFile:
             )
 
         def evidence(layout: Layout) -> int:
-            mapped = (self._pager.map_entry(_FIRST_MAPPED_PAGE)[0] == ROOT_PAGE) == layout.auto_vacuum
-            return mapped + sum(self._evidence(name, root) for name, root in layout.roots.items())
+            map_agrees = (self._pager.map_entry(_FIRST_MAPPED_PAGE)[0] == ROOT_PAGE) == layout.auto_vacuum
+            return map_agrees + sum(self._evidence(name, root) for name, root in layout.roots.items())
 
         most = max(map(agreement, layouts))
         best = [layout for layout in layouts if agreement(layout) == most]
@@ -237,14 +251,17 @@ class SqliteFile:
             page = parse_page(data, data[0])
             if data[0] != TABLE_INNER:
                 return -1 if _is_foreign(page, shape) else 1
+            # A table's inner page has no rows to compare with the shape, so descend towards a leaf.
             number = page.right_child
         return 0
 
     def _use_of(self, number: int) -> tuple[int, int]:
+        # The pointer map gives a page's use, such as ROOT_PAGE, and its parent. The use 0 means that it is unknown.
         return self._pager.map_entry(number) if self._auto_vacuum else (0, 0)
 
     def _is_free(self, number: int) -> bool:
         """Whether the freelist and the pointer map, as far as they can be read, agree that a page is free."""
+        # A page is cut off if the last commit has shortened the database so that it ends before that page.
         if self._pager.is_cut_off(number):
             return True
         if self._free[number]:
@@ -300,6 +317,7 @@ class SqliteFile:
         for place, (cell, key) in enumerate(zip(page.cells, keys, strict=True)):
             if cell is None:
                 continue
+            # A cell's key is the upper bound of its child. If that key is unusable, the next usable one stands in.
             before = key or next(filter(None, keys[place:]), gap.before)
             yield from self._descend(walk, cell.child, after, before, level + 1)
             if walk.shape.key_columns:  # the inner cells of an index are entries themselves
@@ -314,6 +332,7 @@ class SqliteFile:
         keys: list[Values | None] = []
         for cell in page.cells:
             values = cell and walk.shape.decode(cell, cell.local)
+            # The overflow pages are read only if the key continues there.
             if cell and values is not None and len(values) < count:
                 values = self._values(walk, cell)[0]
             keys.append(values[:count] if values and len(values) >= count else None)
@@ -434,6 +453,7 @@ def _keys_in_order(shape: Shape, page: Page, bounds: Gap, keys: list[Values | No
     # An inner cell of a table repeats the last key on its left, whereas that of an index has a key of its own.
     inclusive = not shape.key_columns
     try:
+        # This is the shortcut for an intact page, whose keys all ascend within the bounds.
         run: list[Any] = keys if after is None else [after, *keys]
         if page.sound and all(left < right for left, right in pairwise(run)):
             last = run[-1] if keys else None
@@ -448,6 +468,7 @@ def _keys_in_order(shape: Shape, page: Page, bounds: Gap, keys: list[Values | No
     previous: dict[int, int] = {}
     for place, key in enumerate(keys):
         cell = page.cells[place]
+        # On a page that is not sound, a cell whose payload does not fit the shape may be noise, and so may its key.
         if key is None or cell is None or (cell.size and not shape.fits(cell) and not page.sound):
             continue
         rank = _sortable(key)
@@ -467,18 +488,22 @@ def _keys_in_order(shape: Shape, page: Page, bounds: Gap, keys: list[Values | No
 
 
 def _stated(database: SqliteFile, key: str) -> int:
+    """Return a number from the table `meta`, or 0 if it cannot be read."""
     rows = [item.values for item in database.walk("meta") if isinstance(item, Found)]
+    # `checked_meta` repairs a flipped bit by the table's digest. If it fails, the rows are taken as they are.
     value = (checked_meta(rows) or dict(rows)).get(key)
     return value if isinstance(value, int) else 0
 
 
 def _is_newer(alone: SqliteFile, logged: SqliteFile) -> bool:
     """Whether a file is ahead of the state that its write-ahead log gives it."""
+    # Both are the same file: `alone` ignores the log, and `logged` applies it. They are compared by their last applied
+    # Raft entries. If `alone` has lost that number, look in it for events beyond the last position of `logged`.
     if index := _stated(alone, "applied_index"):
         return index > _stated(logged, "applied_index") > 0
     if not (position := _stated(logged, "position")) or "event" not in alone.trees:
         return False
-    # The position of a single row may be damaged.
+    # An event's first column is its position. Two later events are required, because one position may be damaged.
     later = (item for item in alone.walk("event") if isinstance(item, Found) and item.values[0] > position)
     return sum(1 for _ in later) > 1
 

@@ -1,5 +1,19 @@
 """Salvages one store: examines it, writes its new file, replays the journal, and counts what was kept."""
 
+# An *examination* decides what the store held at some log entry, and the journal's later entries are then *replayed*
+# onto that. Its *evidence* is a scratch database, in which the table `candidate` has every copy of an event that was
+# found, and `kept` has the events chosen for the new file.
+#
+# A backup has these attributes:
+# - `index` is its last log entry.
+# - `stores` maps a store's *key*, its name and the log entry that created it, to its last position.
+# - `whole` says that it is intact, and `has_heads` that at least some rows of its table of streams were found.
+# - `same_history` says that all of it is an earlier state of the damaged directory.
+# - `related` is weaker: it is known to belong to that directory, if only by a shared event.
+#
+# *Earlier* folders have the backups from before a previous salvage, restore or fork. *Private documents* are shoal's
+# own records, such as alarms and connectors, which are stored as snapshots.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
@@ -88,8 +102,12 @@ class StoreSalvage:
             make_directory(self._dependencies.files, path.parent)
             losses = self._write(examination, store)
             with self._open(store) as new:
-                again = examination.vacate(partial(_first_left, new))
-            if again:  # Only a replay shows which of the journal's deletes and cuts are accepted.
+                # A placeholder's position may be a guess, and may really have held an event of an unknown stream. If a
+                # replayed delete or cut removes that placeholder, nothing marks the loss. So `vacate` gives such
+                # positions to the stream `$lost`, and the file is written again. This cannot be done beforehand,
+                # because only a replay shows which deletes and cuts are accepted.
+                must_rewrite = examination.vacate(partial(_first_left, new))
+            if must_rewrite:
                 for each in path.parent.glob(path.name + "*"):
                     self._dependencies.files.unlink(each)
                 losses = self._write(examination, store)
@@ -104,14 +122,17 @@ class StoreSalvage:
         key = (store.name, store.created_index)
         report = losses.report
         backups = [each for each in self._backups if key in each.stores]
-        ahead = any(each.same_history and each.stores[key] > new.state.position for each in backups)
-        has_lost = ahead or losses.has_gaps or report.unknown
+        backup_is_ahead = any(each.same_history and each.stores[key] > new.state.position for each in backups)
+        # `report.unknown` describes possible further losses. `lost_earlier` counts the placeholders of past salvages.
+        may_lack_events = backup_is_ahead or losses.has_gaps or report.unknown
         earlier = self._earlier.stores(key, has_gaps=report.lost_earlier > 0)
+        # Only a folder that a salvage has ended is sure to hold nothing but this node's own events.
         earlier = [each for each in earlier if each.folder.precedes_salvage]
-        if has_lost or earlier:
+        if may_lack_events or earlier:
+            # This estimates the work. An event advances the progress when it is collected, and when it is written.
             total = examination.evidence.one("SELECT 2 * count(*) FROM candidate")
             unplaced = Unplaced(examination, new, self._step(f"exporting what {store.name} lacks", total))
-            if has_lost:
+            if may_lack_events:
                 unplaced.add_rows(backups, key)
                 unplaced.add_logged(logged_events(self._directory, store), losses)
             for each in earlier:
@@ -129,18 +150,21 @@ class StoreSalvage:
         """Write the file and replay the journal. Returns the losses of the examination and those of the replay."""
         losses = deepcopy(examination.losses)
         with self._open(store) as new:
-            old = self._rebuild(examination, new)
+            from_backup = self._rebuild(examination, new)
         with self._open(store) as new:
             self._replay(examination, losses, store, new)
             receipts = PRIVATE_PREFIX + DOCUMENTS
             if losses.has_gaps:  # The receipts would keep other stores from sending the lost events again.
                 new.connection.execute("DELETE FROM snapshot WHERE instr(stream, ?) = 1", (receipts,))
-            old = [name for name in old if not name.startswith(receipts) and _lacks_secrets(new, name)]
-        if records := [name.removeprefix(PRIVATE_PREFIX) for name in old if not is_session(name)]:
+            from_backup = [
+                name for name in from_backup if not name.startswith(receipts) and _lacks_secrets(new, name)
+            ]
+        # Backups omit secrets. A *session* is the document with an MQTT input's client id.
+        if records := [name.removeprefix(PRIVATE_PREFIX) for name in from_backup if not is_session(name)]:
             losses.report.dropped.append(
                 f"These records are as old as the backup, and lack their passwords and keys: {listed(records)}."
             )
-        if inputs := [name.split("/")[-2] for name in old if is_session(name)]:
+        if inputs := [name.split("/")[-2] for name in from_backup if is_session(name)]:
             losses.report.dropped.append(
                 "These MQTT inputs have lost their client ids, so they will not get the messages that the broker has "
                 f"kept for them: {listed(inputs)}."
@@ -157,21 +181,25 @@ class StoreSalvage:
         """
         directory = self._directory
         key = (store.name, store.created_index)
+        # This is the last log entry that the damaged databases are known to have applied.
         reached = max(store.applied_index, directory.catalog_index)
         # If the journal may lack its last entries, only the file's meta table can tell how far the store had come.
-        ends_well = not directory.end_may_be_lost or store.meta is not None
+        knows_end = not directory.end_may_be_lost or store.meta is not None
         backups = [each for each in self._backups if key in each.stores]
         examination = self._begin(store, stack)
         if directory.is_replaced:
+            # No store could be read in the directory, so backups stand in for it. The first one supplies the store's
+            # state, so prefer the newest that still says which streams exist.
             if usable := [each for each in backups if each.same_history and each.index <= reached]:
                 usable.sort(key=lambda each: not (each.whole or each.has_heads))
                 examination.of_backups(usable, usable[0].level)
             return examination
         newest = max((each.index for each in backups if each.same_history), default=0)
         # The journal has the store's whole life. `covers` asks for every entry after its first argument.
-        is_logged = ends_well and directory.covers(store.created_index - 1, reached)
+        is_logged = knows_end and directory.covers(store.created_index - 1, reached)
         # A backup that is ahead of the journal may have later deletes.
         is_latest = newest <= directory.journal.last_index
+        # This is choice 1. If a backup is not known to be related, the file is read first, to find a shared event.
         if is_logged and is_latest and all(each.related for each in backups):
             return examination
         level = min(self._level, directory.level_after(reached))
@@ -182,28 +210,35 @@ class StoreSalvage:
                 max((n for n, each in SCHEMAS.items() if each.store <= store.schema), default=FIRST_LEVEL),
             )
         examination.of_file(backups, level, self._throttled(f"reading {store.name}"))
+        # This is choice 2. The replay begins after the entry `start.after`, and must reach the newest backup.
         if examination.losses.nothing and directory.covers(examination.start.after, newest):
             return examination
+        # Choice 1 was only put off to check the backups.
         if is_logged and is_latest:
             return self._begin(store, stack)
         # The file does not suffice. Try the newest intact backup that the journal continues, or that is no older than
         # the file.
         for backup in (each for each in backups if each.same_history and each.whole):
-            continued = ends_well and directory.covers(backup.index, reached)
+            continued = knows_end and directory.covers(backup.index, reached)
+            # Damage can make `reached` too low. So the backup must also have the file's last position, and must not end
+            # before entries that the journal has dropped, because the file had applied those.
             newer = (
                 backup.index >= reached
                 and not directory.precedes_journal(backup.index)
                 and backup.meta(store.name)["position"] >= examination.state.position
             )
+            # If `reached` is before the store's creation, the file's age is unknown. An incremental backup is usable
+            # only with its `chain`, the backups that it builds on.
             if (continued or (newer and reached >= store.created_index)) and (
                 chain := chain_of(backup, backups)
             ):
-                has_rows = examination.evidence.one(
+                file_has_events = examination.evidence.one(
                     "SELECT 1 FROM candidate WHERE source != ?", FoundIn.BACKUP
                 )
                 examination = self._begin(store, stack)
                 examination.of_backups(chain, min(self._level, directory.level_after(backup.index)))
-                if has_rows and examination.losses.has_gaps:  # The file may have what the backups lack.
+                # The file may have what the backups lack.
+                if file_has_events and examination.losses.has_gaps:
                     examination = self._begin(store, stack)
                     examination.of_file(backups, level, self._throttled(f"reading {store.name}"))
                     break
@@ -236,6 +271,7 @@ class StoreSalvage:
             )
 
         replayer = Replayer(new, examination.evidence, losses, examination.start)
+        # Payloads that are too large for SQLite are set aside in this directory.
         aside = (self._dependencies.files, self._layout.root / "oversized")
         commit(replayer.replay(self._directory, store, aside, commit))
 

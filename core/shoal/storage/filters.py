@@ -44,6 +44,7 @@ def in_order(bounds: Bounds) -> str:
 
 def fields(connection: apsw.Connection) -> str:
     """Return the SQL column list for a `shoal.model.rows.Row`, without the first column, the stream name."""
+    # A database with an older schema lacks the column `occurred_us`.
     return f"{_FIELDS}, {'e.occurred_us' if has_times(connection) else 'NULL'}"
 
 
@@ -81,6 +82,8 @@ def _branches(connection: apsw.Connection, item: QueryItem) -> list[Branch]:
     # Nothing can match if the store lacks one of the tags, or all of the types.
     if len(tags) < len(set(item.tags)) or (item.types and not types):
         return []
+    # Each pair is (id, event count), so the rarest tag comes first. The table `tagged` has a row for each tag of each
+    # event, and the scan of the rarest tag calls it `a`.
     tags.sort(key=lambda numbered: numbered[1])
     if tags and (not types or tags[0][1] <= sum(events for _, events in types)):
         joins, where, arguments = _having_tags("a", [tag for tag, _ in tags[1:]])
@@ -101,6 +104,7 @@ def _having_tags(driver: str, tags: Sequence[int]) -> tuple[str, str, tuple[int,
 
     SQLite joins at most 64 tables, so only the rarest tags get a join each. A counting subquery checks the rest.
     """
+    # `driver` is the alias of the table that the query scans, which supplies the positions to check.
     joined = tags[:_JOINED_TAGS]
     counted = tags[_JOINED_TAGS:]
     joins = "".join(
@@ -143,13 +147,13 @@ def select(
 
     If positions are `listed`, only those are looked up.
     """
-    driver = "a.position" if source.startswith("tagged") else "e.position"
+    scanned_column = "a.position" if source.startswith("tagged") else "e.position"
     extra: tuple[Any, ...] = (bounds.low, bounds.high)
     within = "BETWEEN ? AND ?"
     if listed is not None:
         within = "IN (SELECT value FROM json_each(?) WHERE value BETWEEN ? AND ?)"
         extra = (json.dumps(listed), *extra)
-    sql = f"SELECT {columns} FROM {source} AND {driver} {within} AND {READABLE}"  # noqa: S608
+    sql = f"SELECT {columns} FROM {source} AND {scanned_column} {within} AND {READABLE}"  # noqa: S608
     if not selection.system:
         sql += " AND substr(s.name, 1, 1) <> '$'"
     if selection.stream_pattern is not None:
@@ -164,7 +168,7 @@ def select(
     when, times = happened_in(connection, span_of(selection))
     sql = sql + when
     extra = extra + times
-    return f"{sql} ORDER BY {driver} {in_order(bounds)} LIMIT ?", (*arguments, *extra, bounds.limit)
+    return f"{sql} ORDER BY {scanned_column} {in_order(bounds)} LIMIT ?", (*arguments, *extra, bounds.limit)
 
 
 @reads(about_stream)
@@ -177,6 +181,7 @@ def version_after(connection: apsw.Connection, stream_id: str, position: int) ->
     if found is None:
         return None
     number, last = found
+    # Positions rise with versions, so a binary search over the versions avoids reading the whole stream.
     low, high = 0, last + 1
     while low < high:
         middle = (low + high) // 2
@@ -184,6 +189,8 @@ def version_after(connection: apsw.Connection, stream_id: str, position: int) ->
             "SELECT version, position FROM event WHERE stream = ? AND version >= ? ORDER BY version LIMIT 1",
             (number, middle),
         ).fetchone()
+        # Events may have been removed, so the row can have a later version than `middle`. If there is no row, the
+        # made-up position sends the search to the lower half.
         version, found_at = row or (high, position + 1)
         if found_at > position:
             high = middle
@@ -246,7 +253,10 @@ VISIBLE: Final = (
     "AND (s.name NOT IN (SELECT key FROM json_each(:hidden)) "
     "OR e.version >= (SELECT value FROM json_each(:hidden) WHERE key = s.name))"
 )
-"""An SQL condition: the event is not deleted, and the caller may see its stream."""
+"""An SQL condition: the event is not deleted, and the caller may see its stream.
+
+`:hidden` covers the deletes that SQLite has not committed yet. It maps their streams to the first readable version.
+"""
 
 
 def visible_arguments(view: ScanView) -> dict[str, Any]:

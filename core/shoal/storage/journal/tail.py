@@ -33,14 +33,18 @@ class Tail:
 
         Raises FileNotFoundError if the journal has dropped one, and SegmentError if one is damaged.
         """
-        known = self._places.get(max((index for index in self._places if index <= first), default=0))
+        # Begin at the closest remembered entry that is not after `first`. No entry has the index 0, so the default
+        # gives None, and the segment is then read from its beginning.
+        closest = self._places.get(max((index for index in self._places if index <= first), default=0))
         expected = first
         for path, end in self._journal.segments_from(first):
-            start = known[1] if known and known[0] == path else HEADER_BYTES
+            start = closest[1] if closest and closest[0] == path else HEADER_BYTES
             for offset, record in _records(path, start, end, first):
-                # An entry that was replaced has another term than the committed one.
+                # An uncommitted entry stays in the file when a new leader replaces it. Only its term tells it from the
+                # committed entry with the same index.
                 if record.index == expected <= last and record.term == self._journal.term_at(expected):
-                    # Of each read, only the places of its first and its latest entry are kept.
+                    # Of each read, keep only the places of its first and its latest entry, from which it can be
+                    # repeated or continued. The caller may stop at any entry, so this happens before each yield.
                     if expected > first + 1:
                         del self._places[expected - 1]
                     self._places.pop(expected, None)

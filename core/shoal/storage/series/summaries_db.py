@@ -79,7 +79,8 @@ class Changes(NamedTuple):
 class Chunk(NamedTuple):
     """The events of a time series at the positions from `start` up to, but not including, `stop`.
 
-    - `anchor` and `chain` are the position and the hash of the last event that was read.
+    - `anchor` and `chain` are the position and the hash of the last event that was read. Another hash at that
+      position shows that the store's files were replaced, so that the chunk is invalid.
     - `first_us` and `last_us` are the earliest and latest event times, or None if the chunk is empty. Events that lack
       a value count too.
     - `is_partial` means that the chunk ended early because no more events were needed or stored.
@@ -133,6 +134,8 @@ class SummariesDb:
         with self._guarded():
             available_bytes = 0
             if self._clock.monotonic_ms() >= self._retry_at_ms:
+                # The file was deleted or never made. Close any connection to it, and remove what is left in the
+                # directory, such as files of other formats. A cache in memory needs no file, and is kept.
                 if _NAME not in self._names() and (self._on_disk or self._connection is None):
                     self.discard()
                 free_bytes = self._files.free_bytes(self._directory.parent) - self._spare_bytes
@@ -144,6 +147,8 @@ class SummariesDb:
             self._limit_bytes = min(FILE_BYTES, available_bytes) if on_disk else MEMORY_BYTES
             if self._connection is not None and on_disk == self._on_disk:
                 return
+            # The cache begins empty when it moves between disk and memory. If it opens in memory, an old file would
+            # only take up space.
             if self._connection is not None or not on_disk:
                 self.discard()
             if on_disk:
@@ -192,6 +197,7 @@ class SummariesDb:
 
     @contextmanager
     def _guarded(self) -> Iterator[None]:
+        """Discard the whole cache if the database fails. That is why no transaction here has a rollback."""
         try:
             yield
         except (apsw.Error, OSError, zlib.error, msgspec.DecodeError) as error:
@@ -216,6 +222,7 @@ class SummariesDb:
         """Return the decoded blob that `sql` selects. zlib's checksum detects damage."""
         rows = self._rows(sql, *arguments)
         with self._guarded():
+            # zlib refuses b"", so a missing row counts as damage too.
             return msgspec.msgpack.decode(zlib.decompress(rows[0][0] if rows else b""))
 
     def _bytes(self) -> int:
@@ -233,13 +240,13 @@ class SummariesDb:
         while (
             self._bytes() > self._limit_bytes or self._rows("SELECT count(*) FROM series")[0][0] > MAX_SERIES
         ):
-            idle_ms = self._clock.monotonic_ms() - IN_USE_MS
+            cutoff_ms = self._clock.monotonic_ms() - IN_USE_MS
             known = [
-                (self._used_ms.get(each, idle_ms), each) for (each,) in self._rows("SELECT id FROM series")
+                (self._used_ms.get(each, cutoff_ms), each) for (each,) in self._rows("SELECT id FROM series")
             ]
             # With no series left, the default counts as in use, which ends the loop.
-            used_ms, series = min(known, default=(idle_ms + 1, 0))
-            if used_ms > idle_ms:
+            used_ms, series = min(known, default=(cutoff_ms + 1, 0))
+            if used_ms > cutoff_ms:
                 return False
             self._rows("DELETE FROM series WHERE id = ?; PRAGMA incremental_vacuum", series)
             self._used_ms.pop(series, None)
@@ -342,6 +349,7 @@ class SummariesDb:
 
     def field_indexes(self, keys: Iterable[str]) -> dict[str, FieldIndex]:
         """Return those of the field indexes with the given keys that are cached."""
+        # The result is one JSON value, because each row would acquire the GIL again. JSON needs the blobs in hex.
         sql = "SELECT json_group_object(key, hex(data)) FROM field_index WHERE key IN (SELECT value FROM json_each(?))"
         found = json.loads(self._rows(sql, json.dumps([*keys]))[0][0])
         with self._guarded():

@@ -79,14 +79,19 @@ def make_proposal(
 ) -> Proposal:
     """Build the proposal for the log entry that follows the last applied entry."""
     times = _times(decider, clock, event_time)
+    # The origins let a follower recognise the commands that it forwarded, so that it can respond to their callers.
     origins = [
         Origin(place, pending.origin.node_id, pending.origin.number)
         for place, pending in enumerate(batch)
         if pending.origin is not None
     ]
+    # Other nodes compare the digest with their own state, to notice if they have diverged. `digested_index` is the last
+    # entry that had a digest, and the new entry's index is `applied_index + 1`.
     digest = None
     if decider.applied_index - decider.digested_index >= DIGEST_ENTRIES - 1:
         digest = StateDigest(decider.applied_index, digest_of(decider.stores), FORM)
+    # An append is `checked` if the leader has already searched the database for its condition. The log then gets the
+    # condition only for later events, so that no node repeats that search.
     commands = [
         pending.command if pending.checked is None else proposed_command(pending) for pending in batch
     ]
@@ -100,6 +105,8 @@ def _times(decider: Decider, clock: Clock, event_time: EventTime) -> Times:
     """
     reading_us = (reading := clock.wall()).epoch_us
     latest_us = max((memory.state.epoch_us for memory in decider.stores.values()), default=0)
+    # `times.time_us` is the best estimate of the time. Event timestamps come from `times.order_us`, which ignores a
+    # forward jump of the clock, because they can never decrease again.
     times = event_time.stamp(reading, clock.monotonic_ms(), decider.time_us)
     found = disagreement(times, reading_us, latest_us)
     if found != event_time.disagreement:
@@ -107,8 +114,8 @@ def _times(decider: Decider, clock: Clock, event_time: EventTime) -> Times:
         if found is None:
             _log.info("the clock and the event timestamps agree again")
         else:
-            now, clocks, latest = map(timestamp, (times.time_us, reading_us, latest_us))
-            _log.warning(_DISAGREEMENTS[found].format(now=now, clock=clocks, latest=latest))
+            now, wall_time, latest = map(timestamp, (times.time_us, reading_us, latest_us))
+            _log.warning(_DISAGREEMENTS[found].format(now=now, clock=wall_time, latest=latest))
     return times
 
 
@@ -132,6 +139,7 @@ def storable(batch: Sequence[Pending], decider: Decider) -> list[Pending]:
     good: list[Pending] = []
     for pending in batch:
         try:
+            # Both calls only test whether the command makes them raise. `needs` lists what its decision must read.
             encode(Proposal(0, 0, [pending.command]))
             decider.needs([pending.command])
         except Exception as error:  # noqa: BLE001 - reported to the caller
