@@ -158,8 +158,11 @@ class HttpTransport:
         """The history id of the first response. It never changes, as the program may hold positions from then."""
         # This is the history id of the latest response. It differs from `history` only once the store's id has changed.
         self.latest_history = ""
+        # `subscriptions.wait_for` looks its position up here, to learn to which history that position belongs.
         self.appended = deque[int](maxlen=4_096)
         """The positions of this client's recent appends. Like `seen_position`, they belong to `latest_history`."""
+        # Its method `admit` raises if an address leads to another cluster. It remembers what it has found there, and
+        # asks anew only with `again`, which is for cases in which another node may have taken the address.
         self.members = MemberDiscovery(
             self.nodes, self._cluster, options.clock.monotonic_ms, tls=all_tls(urls)
         )
@@ -170,6 +173,7 @@ class HttpTransport:
         self._urls = urls
         self.require_home = exchange.require_home
         """Raises unless it is called in the process and on the event loop of the client's first call."""
+        # A client that is garbage-collected without `close` still closes its connections, except when Python exits.
         weakref.finalize(self, exchange.dropped).atexit = False
 
     def for_child(self) -> HttpTransport:
@@ -185,6 +189,7 @@ class HttpTransport:
 
     async def close(self) -> None:
         """Close all connections, so that later calls raise ShuttingDown. Does nothing in a forked child."""
+        # Stranded connections belong to a parent process or to a closed event loop, so nothing can be awaited on them.
         if not (self._exchange.closed or self._exchange.is_stranded):
             self.require_home()
             await self.members.close()
@@ -213,6 +218,7 @@ class HttpTransport:
         timeout_ms = self.options.timeout_ms
         if timeout_ms is None or request.effect is not Effect.ONCE:
             return request
+        # An attempt gets one node's share of the timeout plus `wait_ms`, so this adds the other nodes' shares.
         return request._replace(wait_ms=timeout_ms - timeout_ms // len(self.nodes))
 
     async def call(self, request: Request) -> Response:
@@ -231,7 +237,8 @@ class HttpTransport:
         # The first response within a span fixes the history for its other calls.
         if (span := SPAN.get()) and not span.history:
             span.history = reply.headers.get(HISTORY, "")
-            # Through this, a decision adds the positions that it has read, so that `wait_for` knows their history.
+            # A program that decides on events which it has read may then wait for a subscription to reach them. Their
+            # positions are therefore recorded like those of its own appends.
             span.allow_wait = self.appended.append
         return reply
 
@@ -285,6 +292,8 @@ class HttpTransport:
                 yield opened
 
         socket = admitted(self.members)
+        # `on_trial` says that the node has refused a channel before. This one then takes no appends until it has
+        # connected, so that another refusal delays none.
         return Channel(
             socket, exchange.start, self.nodes, node, options.clock.monotonic_ms, history, on_trial=on_trial
         )
@@ -365,6 +374,7 @@ class HttpTransport:
                 yield response.headers.get(HISTORY, history), response.content.iter_any()
 
     def _connect_ms(self) -> int:
+        # There is no alternative if there is only one node, or all have failed. Giving up early then gains nothing.
         limits = timeouts.LONG if self.nodes.has_no_alternative else self._exchange.short
         given_ms = self.options.connect_timeout_ms
         return limits.connect_ms if given_ms is None else given_ms

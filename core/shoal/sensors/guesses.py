@@ -33,6 +33,7 @@ from shoal.sensors.well_known import Known
 
 BARE: Final = "value"
 """The field in which a payload is stored that is no JSON object."""
+# Signal K, a format for the instruments of boats, has a message's first reading at this path.
 _SIGNAL_K: Final = "updates.0.values.0.value"
 UNNAMED: Final = frozenset({BARE, _SIGNAL_K})
 """Only the stream's id can say what these fields measure."""
@@ -79,14 +80,17 @@ def guess(field: LatestField, stream: Surroundings) -> Guess:
     elif (guessed := _by_name((field.type,), kind)).known.rank >= table.NUMBER:
         # The event type names no well-known quantity, so try the end of the stream's id.
         guessed = _by_name((last_name(stream.stream_id) or BARE,), kind)
+        # An id that is no MQTT topic counts only if the table has its whole name. Otherwise the field stays `value`.
         if "/" not in stream.stream_id and not guessed.is_exact:
             guessed = _by_name(steps, kind)
     # Shelly names the component either in the topic or in the message.
     components = (stream.topic.part, *steps[:-1])
     known = guessed.known._replace(unit=guessed.known.unit or _unit(guessed.key, field, stream, components))
     if _is_diagnostic(guessed, field, stream, components):
+        # The offset puts the field behind the well-known diagnostics, which are the battery and the radio link.
         known = known._replace(rank=max(known.rank, table.DIAGNOSTIC + 20))
     elif guessed.key == "gas" and field.kind == "number" and stream.topic.publisher == "zigbee2mqtt":
+        # This is a gas meter's counter. By its name alone, a reading of 0 or 1 would pass for a gas detector's state.
         known = table.CLASSES_OF_NUMBERS["gas"]
     return guessed._replace(known=known)
 
@@ -137,13 +141,16 @@ def _by_name(steps: tuple[str, ...], kind: str) -> Guess:
     known = _exact(key, names[-2] if parents else "", kind)
     is_exact = known is not None
     known = known or _similar(key, kind)
+    # All fields within an object such as `wifi` are diagnostics. `rstrip` drops the number of `devicepower:0`.
     if known.rank < table.DIAGNOSTIC and any(
         each.rstrip("_0") in table.DIAGNOSTIC_OBJECTS for each in parents
     ):
         known = known._replace(rank=table.OTHER_DIAGNOSTIC)
+    # `items` now has only array indexes. One with several digits counts as too high without being converted.
     if any(len(each) > 1 or int(each) >= _LISTED_ITEMS for each in items):
         known = known._replace(rank=max(known.rank, table.MINOR))
-    # An unknown name, such as `x` or `total`, means little without the key of its object.
+    # An unknown name, such as `x` or `total`, means little without the key of its object. `params` is no help, because
+    # it merely wraps Shelly's messages.
     label_names = names[-1:] if is_exact else [each for each in names if each != "params"][-2:] or names
     label = known.label or readable(" ".join(map(_words, label_names))).strip() or "Value"
     return Guess(known, " ".join((label, *items)), key, is_exact)
@@ -155,6 +162,7 @@ def _exact(key: str, parent: str, kind: str) -> Known | None:
             return table.TASMOTA_ENERGY[key]
         if known := table.NUMBERS.get(f"{_key(parent)}.{key}") or table.NUMBERS.get(key):
             return known
+    # A number other than 0 and 1 is no state, except that rtl_433 may send `battery_ok` as a level from 0 to 1.
     if (kind != "number" or key == "battery_ok") and key in table.STATES:
         return table.STATES[key]
     return Known(table.OTHER_DIAGNOSTIC) if key in table.DIAGNOSTICS else None
@@ -173,7 +181,9 @@ def _similar(key: str, kind: str) -> Known:
     if known := _exact(stem, "", kind):
         return known._replace(label=None, unit=unit or known.unit, rank=known.rank + 1)
     last = stem.rpartition("_")[2]
-    # The words for states, such as "detected", are not taken over, because a name like `no_motion` reverses them.
+    # The last word counts only if it is a diagnostic, or a well-known quantity other than `current`. The result takes
+    # over little but the rank: only energy stays a counter, and words such as "detected" are dropped, because a name
+    # like `no_motion` reverses them.
     if (
         (known := _exact(last, "", kind))
         and not table.NUMBER <= known.rank < table.DIAGNOSTIC
@@ -187,6 +197,7 @@ def _without_unit(key: str) -> tuple[str, str | None]:
     for suffix, unit in table.SUFFIXES.items():
         if f"_{key}".endswith(f"_{suffix}"):
             return key.removesuffix(suffix).rstrip("_"), unit
+    # A short ending is a unit only after the right quantity: `c` is °C in `temp_c`, but a phase in `power_c`.
     stem, _, letters = key.rpartition("_")
     quantity = _CHANNEL.sub("", stem).rpartition("_")[2]
     short = table.SHORT_SUFFIXES.get(f"{quantity}_{letters}")

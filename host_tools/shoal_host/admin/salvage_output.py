@@ -1,4 +1,4 @@
-"""Takes the backups, and shows the progress and outcome of a salvage, whether it runs here or on a board."""
+"""What the commands for a local salvage and for one on a board share: --backup, the progress and the report."""
 
 from __future__ import annotations
 
@@ -29,8 +29,9 @@ _LINE_PERCENT: Final = 10
 
 
 class _BackupPath(click.Path):
-    """A printed command names the backups even if their disk has failed too."""
+    """A path whose errors add that the salvage also works without this backup."""
 
+    # The user may have copied a command that shoal suggested, which names the backups even if their disk has failed.
     def fail(
         self, message: str, param: click.Parameter | None = None, ctx: click.Context | None = None
     ) -> NoReturn:
@@ -56,7 +57,8 @@ def explaining_failure(*, after_ctrl_c: str) -> Iterator[None]:
         yield
     except DiskFull as error:
         raise Failure(error.detail, UNAVAILABLE) from error
-    except StorageError as error:  # its usual exit code would claim that the salvage is done
+    except StorageError as error:
+        # This error usually has the exit code DAMAGED, by which a salvage says that it has finished with losses.
         raise Failure(error.detail) from error
     except KeyboardInterrupt:
         interrupted = Interrupted()

@@ -91,7 +91,9 @@ class Overflow:
         """The subjects that were added since the last notification, even if they have recovered."""
         self._restored = announced
         """The number that the previous leader reported. It is 0 once this leader has compared its own with it."""
+        # This is when the alarm finished checking every subject, from which `announce` measures `SETTLE_MS`.
         self._scanned_ms: int | None = None
+        # These are the count of notifications, which chooses among `OVERFLOW_PAUSES_MS`, and the time of the last one.
         self._notices = self._notified_ms = 0
 
     def add(self, subject: str) -> None:
@@ -161,6 +163,7 @@ class Evaluator:
         self._subjects = {
             name: _Subject(Observation(name, holds=True, message="", at_ms=0), 0, 1) for name in self._firing
         }
+        # A saved start of a wait stays here until its subject is first observed.
         self._restored = dict(waiting_since_ms or {})
         self._changes: list[Observation] = []
         self.overflow = Overflow(overflow)
@@ -199,8 +202,8 @@ class Evaluator:
                 return
             subject = self._subjects[observation.subject] = _Subject(observation, since_ms)
         if observation.holds != subject.latest.holds:
-            # The condition has just begun or ended, so check now whether the alarm should fire. Waiting for the next
-            # periodic check could miss a short spike.
+            # If the condition has just ended, `subject.latest` still meets it, and this is the last chance to fire for
+            # it. The next periodic check would miss such a short spike.
             held_ms = (
                 observation.at_ms - subject.since_ms if observation.held_ms is None else observation.held_ms
             )
@@ -215,6 +218,7 @@ class Evaluator:
             if not self._for_ms:
                 self._fire_if_due(subject, 0)
         elif not subject.firings:
+            # The subject has not fired, so there is neither an incident to end nor a count of firings to remember.
             del self._subjects[observation.subject]
         elif self._of_state:  # the door may open again before the next periodic check
             self._end_if_due(subject, observation.at_ms - subject.since_ms)
@@ -240,8 +244,9 @@ class Evaluator:
     def backdate(self, name: str, since_ms: int, first_check_ms: int) -> None:
         """Move the start of the alarm condition for subject `name` back to `since_ms`.
 
-        Does nothing if the condition has been false at any time since `first_check_ms`.
+        Does nothing if the condition has been false at any time since the alarm's first check, at `first_check_ms`.
         """
+        # Waits are saved in wall time. An alarm that starts before the clock is set can thus only restore them later.
         subject = self._subjects.get(name)
         if subject is not None and subject.latest.holds and subject.since_ms <= first_check_ms:
             subject.since_ms = min(subject.since_ms, since_ms)

@@ -79,6 +79,7 @@ class Sensors(msgspec.Struct, frozen=True, omit_defaults=True):
     """How many streams have the field of a value alarm, and the titles and qualifiers of the first 100 by their ids."""
 
     count: int
+    # A title is a sensor's name for people. A qualifier tells it apart from other sensors with the same title.
     titles: dict[str, str]
     qualifiers: dict[str, str] = {}
 
@@ -117,6 +118,7 @@ class Alarm(msgspec.Struct, frozen=True):
 
     def listed(self) -> Alarm:
         """Return the form for a list, which the clients of all releases can read."""
+        # `at_level_2` leaves out or replaces what the clients of feature level 2 cannot parse.
         if (reduced := at_level_2(self.condition)) == self.condition:
             return self
         field = "problem" if isinstance(self.condition, ProblemCondition) else "full_condition"
@@ -152,7 +154,7 @@ class AlarmTest(msgspec.Struct, frozen=True):
 
 
 class Notification(msgspec.Struct, frozen=True):
-    """A `Notice` as it is sent to a target. `text` is a summary, with one line unless it is of a group."""
+    """A `Notice` as it is sent to a target. `text` is a summary, in one line unless it combines several notices."""
 
     id: str
     state: Status
@@ -173,6 +175,7 @@ class Notification(msgspec.Struct, frozen=True):
 
 def notice_of(store: str, history: str, now_us: int, status: Status, subject: str, message: str) -> Notice:
     """Return a notice with a new id."""
+    # The id includes a hash of the store, which can thus recognise its own notification if that comes back to it.
     return Notice(marked_id(str(uuid4()), store, history), status, subject, message, timestamp(now_us))
 
 
@@ -193,7 +196,7 @@ def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> It
     """Yield the findings about an alarm, given as the API lists it.
 
     The alarm's `warning` mostly says that it has seen no value yet, which is no fault. That finding therefore has the
-    level `info`, unless `misses_values` is set.
+    level `info`, unless `misses_values` says that the alarm skips values which it should check.
     """
     name = alarm["name"]
     details = command(store, "alarm", "list")
@@ -220,8 +223,11 @@ def of_alarm(store: str, alarm: Mapping[str, Any], *, misses_values: bool) -> It
             found = finding("alarm-undelivered", "warning", f"cannot notify {error}", remedy, target)
             urls = (*alarm.get("notify", ()), *defaults, alarm.get("heartbeat"))
             if (url := target.removeprefix("the heartbeat ")) in urls:
+                # This notes which parts of the URL are valid on only one board.
                 found = about_url(found, url)
-            yield found.due_to(found.cause)  # other alarms may have the same target
+            # Findings are merged only if their cause is stated explicitly. Stating the default cause, which is the kind
+            # and the target, lets all alarms with this target share one finding.
+            yield found.due_to(found.cause)
     if warning := alarm.get("warning"):
         level: Level = "warning" if misses_values else "info"
         yield finding("alarm-blind", level, f"may not fire: {warning}", f"check its rule with {details}")

@@ -135,6 +135,7 @@ async def _serve(
                 wait_s = context.config.http.heartbeat_ms / 1000
     finally:
         await cancellation.cancel(delivery)
+    # If the delivery stopped within an event, this aborts the connection, so that the client discards the fragment.
     writer.abort_if_partial()
     _set_live(call, live=False)
     await response.prepare(call.request)
@@ -143,6 +144,7 @@ async def _serve(
 
 
 def _set_live(call: Call, *, live: bool) -> None:
+    # A live connection is exempt from the usual timeout for clients that stop reading. `LiveWriter` handles those.
     if isinstance(call.request.protocol, Connection):
         call.request.protocol.set_live(live=live)
 
@@ -156,6 +158,8 @@ async def _deliver(
     sends_end: bool,
 ) -> None:
     """Run `send`. After an expected error, end the response cleanly instead of raising."""
+    # The task's reads count against the server's memory budget, through `call.reads`. They are *patient*: they wait for
+    # memory without a time limit, because a response that has begun cannot be refused any more.
     call.reads.patient = True
     try:
         with charged_to(call.reads):
@@ -206,6 +210,7 @@ class _Tail:
         while True:
             # `head` is the store's last position if the previous page reached it, and None while catching up.
             if head is None:
+                # This semaphore lets only a few clients read old events at once, to keep reader threads free.
                 async with self._call.context.catching_up:
                     events, head = await anext(pages)
             else:

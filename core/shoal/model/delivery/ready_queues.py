@@ -24,6 +24,7 @@ from shoal.types import SubscriptionOptions
 
 ANY_CONSUMER: Final = ""
 """Stands for "any consumer" in place of a consumer name. Real names are never empty."""
+# A queue is cleared of outdated keys once it has this many more than two per lane, so small queues are rarely rebuilt.
 SPARE_SORT_KEYS: Final = 64
 
 SortKey = tuple[int, int, str]
@@ -105,6 +106,8 @@ class ReadyQueues:
         """The number of ready events in the lanes of each queue."""
         self._call = 0
         """The number of the batch that is being leased, which `lease` notes in each item's `call`."""
+        # A pull may name the streams that its consumer is still working on. Their events are left for a later pull, so
+        # that one slow stream does not use up `max_in_flight` and hold up the others.
         self.busy_streams: frozenset[str] = frozenset()
         self._passed_over: dict[str, list[Item]] = {}
         """The events that `first` has left out because their stream was busy, by stream id."""
@@ -164,6 +167,7 @@ class ReadyQueues:
         self.busy_streams = busy_streams
         for stream_id in self._passed_over.keys() - busy_streams:
             lane = self._lanes.get(stream_id)
+            # A stream that another consumer holds stays left out, because that consumer may still be busy with it.
             if lane is None or lane.owner() in {ANY_CONSUMER, consumer}:
                 for item in self._passed_over.pop(stream_id):
                     if item.is_passed_over:
@@ -172,6 +176,7 @@ class ReadyQueues:
     def first(self, consumer: str) -> Item | None:
         """The item that the consumer gets next."""
         while (item := self._first(consumer)) is not None and item.stream_id in self.busy_streams:
+            # The deadline `PASSED_OVER_MS` never comes. It is `pass_over` that makes the item ready again.
             item.state = WAITING
             item.due_ms = PASSED_OVER_MS
             self.drop(item, ready=True)
@@ -202,6 +207,7 @@ class ReadyQueues:
         if not self._by_stream:
             return True
         before = item.unsettled_before()
+        # A `grant` stands for one pull or push connection. Events that share it have reached the consumer in order.
         follows = before is None or (before.state == LEASED and before.grant is item.grant)
         return follows and self._lane(item).owner() in {ANY_CONSUMER, item.consumer}
 
@@ -227,7 +233,8 @@ class ReadyQueues:
         else:
             lane.new.append(item)
         self._count(lane, 1)
-        # Otherwise the item is behind all others of a lane that is already queued, so the lane's place is unchanged.
+        # A queued lane's place can change only if the item precedes another of its stream: either one in `new`, or
+        # `item.after`, which may wait for redelivery.
         if lane.sort_key is None or overtakes or item.after is not None:
             self._reposition(item, lane)
 
@@ -354,7 +361,9 @@ class ReadyQueues:
 
         That requires the stream's previous event, if any, to be either settled or part of the batch being leased.
         """
-        # `before` and `after` link the events of a stream in the window, but only in an ordered subscription.
+        # `before` and `after` link the events of a stream in the window, but only in an ordered subscription. SETTLING
+        # means settled, but not replicated yet. This quick test looks only at the direct predecessor, so `_first`
+        # confirms it with `_follows`, which also finds an unsettled event behind settled ones.
         before = item.before
         return before is None or before.state == SETTLING or self._is_leased_in_this_call(before)
 

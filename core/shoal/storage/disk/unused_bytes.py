@@ -38,10 +38,13 @@ class UnusedBytes:
         # pages at 36, and at 52 a page number that is 0 unless the file has a pointer map.
         header = read(0, 100)
         self._has_map = _number(header, 52) != 0
+        # This caches the number and the content of the pointer map's page that was read last.
         self._map = (0, b"")
         _require(header[20] == 0 and (self._has_map or page_count < _MOST_UNMAPPED_PAGES), 1)
         self._free: dict[int, int] = {}
         """For each free page, the number of bytes at its start that the list of free pages needs."""
+        # The free list is a chain of *trunk* pages. Each has the next trunk's number, a count, and the numbers of that
+        # many other free pages, its *leaves*. Each of these values takes four bytes.
         trunk = _number(header, 32)
         while trunk:
             page = self._page(trunk)
@@ -90,15 +93,19 @@ class UnusedBytes:
             block = following
         # The first four bytes of a free block are in use: they hold the next block's offset and its own size.
         found = self._not_zero(number, page, [gap, *((first + 4, end) for first, end in blocks)])
+        # If the gaps are zero, only overflow pages can have leftovers, so parsing the cells is often needless. A leaf's
+        # cell begins with its length, and a length that fits in one byte is too short to overflow. A table's interior
+        # cells have no payload. Those of an index do, but begin with a page number, so they must always be parsed.
         if not found and kind != _INDEX_INTERIOR and max(map(page.__getitem__, cells), default=0) < _MORE:
-            return []  # no cell is long enough to have overflow pages
+            return []
         taken = blocks
         for cell in cells:
             end, spilled = _cell(page, cell, kind)
             taken.append((cell, end))
             if spilled:
                 found += self._of_overflow(number, _number(page, end - 4), spilled)
-        # Cells, free blocks and fragments must fill the rest of the page exactly.
+        # Cells, free blocks and fragments must fill the rest of the page exactly. From here on, `content` is the offset
+        # up to which the page is accounted for, and `fragments` counts the bytes of gaps that are still to be found.
         for first, end in sorted(taken):
             _require(first >= content, number)
             fragments -= first - content
@@ -173,6 +180,7 @@ def _cell(page: bytes, start: int, kind: int) -> tuple[int, int]:
     else:
         most = (size - 12) * 64 // 255 - 23
     if length <= most:
+        # A cell takes at least four bytes, so that it can become a free block.
         return max(offset + length, start + 4), 0
     least = (size - 12) * 32 // 255 - 23
     local = least + (length - least) % (size - 4)

@@ -230,7 +230,7 @@ class Database:
         return wal_bytes(self.path)
 
     def is_displaced(self) -> bool:
-        """Return whether the open file or its WAL has lost its name. Safe to call from any thread."""
+        """Return whether the open file or its WAL was removed, renamed or replaced. Safe to call from any thread."""
         found = self._find_inodes()  # first, because the node closes a file before it removes it
         # `_inodes` is None for a database that is closed or in memory.
         return self._inodes not in {None, found}
@@ -298,6 +298,7 @@ def origins_in(meta: dict[str, Any]) -> dict[str, int]:
 
     Each maps to the last log entry that the catalogue has of it, or to 0 if a fork has ended it.
     """
+    # Backups carry the origins, so that a restore can tell which of several histories continues which.
     return msgpack.decode(meta["origins"], type=dict[str, int]) if "origins" in meta else {}
 
 
@@ -307,10 +308,13 @@ def with_origins(meta: dict[str, Any], added: dict[str, int]) -> dict[str, bytes
 
 
 def ended_by(later: Configuration, meta: dict[str, Any], cluster_id: str, index: int) -> dict[str, int]:
-    """Return the catalogue's own history as an origin, if a configuration after entry `index` begins another."""
+    """Return the catalogue's own history as an origin, if `later` begins another one after entry `index`."""
+    # A catalogue without a stored configuration is taken to have `later`, so no history ends.
     own = msgpack.decode(meta.get("configuration", msgpack.encode(later)), type=Configuration)
+    # The 0 asks for the id of the whole log, instead of that of one store.
     history = history_id(own, cluster_id, 0)
-    # A configuration from a backup has neither members nor a mark, and so names no history.
+    # The mark is the random value that a new history puts into its configuration. A configuration from a backup has
+    # neither members nor a mark, and so names no history.
     has_ended = (own.members or mark_of(own)) and history != history_id(later, cluster_id, 0)
     # Nobody knows how far the two sides of a fork agree, so neither may pass for a continuation of the other.
     return {history: 0 if began_with_fork(later) else index} if has_ended else {}

@@ -70,8 +70,9 @@ def expiry_test(before_us: int, clock: ClockState) -> Callable[[int, int], bool]
     as having happened when it arrived.
     """
     now_us, quality = clock.reading
-    # `capped_us` replaces an event's time by its earlier arrival in two cases: the time lies after the first value of
-    # `trust`, or the event arrived at or after the second. If the first is None, it replaces nothing.
+    # Without this cap, an event that is dated years ahead would not expire for years. But an arrival time from an
+    # untrusted clock may itself be too early. So `trust` has two times, and `capped_us` caps only an event that is
+    # dated after the first, or that arrived at or after the second. If the first is None, it caps nothing.
     trust: tuple[int | None, int]
     if clock.steady_us is not None:
         # The clock is trusted, and has been synchronised since `since_us`.
@@ -88,6 +89,7 @@ def end_of_removal(
     head: Head, before_version: int | None, recent: int | None, keep_versions: int | None
 ) -> int:
     """Return the first version to keep. `recent` is the first version that is too new to remove, or None."""
+    # `head.version` is that of the last event, which always stays. The events before `visible_from` are gone already.
     end = head.version
     if before_version is not None:
         end = min(end, before_version)

@@ -96,6 +96,7 @@ class InfluxApi:
         context = self._context
         query = dict(parse_qsl(raw_query))
         path = _ALIASES.get(path, path)
+        # Without tokens, any web page could write through its visitor's browser, so other sites' requests are refused.
         if await context.authenticator.allows_anyone():
             context.browsers.check(request)
         if request.method not in METHODS[path]:
@@ -108,6 +109,7 @@ class InfluxApi:
             return _json({"name": "shoal", "status": state, "checks": [], "version": _VERSION}, status)
         access = await self._authorize(request, query)
         preconditions.refuse_unsupported(request, ())
+        # A client may create its database before it writes. That statement succeeds here, but creates nothing.
         if path == "/query":
             form = await context.bodies.read(request, share, _QUERY_BYTES, inflate=True)
             statement = query.get("q") or dict(parse_qsl(form.decode(errors="replace"))).get("q", "")
@@ -152,6 +154,8 @@ class InfluxApi:
             raise InvalidRequest(f"precision must be ns, us, ms, s, m or h, not {precision!r:.20}")
         # In InfluxDB 1.8, a bucket has the form DATABASE/RETENTION_POLICY. Use only the database as the store name.
         database = (query.get("bucket") or query.get("db") or DEFAULT_STORE).partition("/")[0]
+        # The store may be so new that this node must first catch up with the log. If there is still none with this
+        # name, the points go to the default store.
         if database not in context.node.stores:
             await context.node.await_store(database if valid_store_name(database) else DEFAULT_STORE)
         store = context.node.store(database if database in context.node.stores else DEFAULT_STORE)
@@ -161,8 +165,9 @@ class InfluxApi:
         text = await bodies.parse(line_protocol.decode, raw)
         del raw
         points = Points(text, unit_ns, context.limits, access, context.event_ids(in_thread=large))
-        # In InfluxDB, the last write for a time wins. A known point that another has overwritten must therefore be
-        # stored again, and `returns` collects such points.
+        # In InfluxDB, the last write for a time wins. If open, closed and open are written for one time, the third is
+        # skipped as a duplicate, although it should win. `returns` collects such returning values, to store them under
+        # new ids. It checks only the streams with a duplicate, in the store (`skipped`) or in the part (`repeating`).
         returns = Returns(points)
         async for part in self._each(points.parts(), in_thread=large):
             skipped = await self._append_part(store, part, points)
@@ -239,6 +244,7 @@ class InfluxApi:
             for stream_id, lines in streams.items()
             if (events := _events(lines, stored_ids.get(stream_id, ())))
         ]:
+            # Exactly the points with a timestamp have `own_id` set.
             if level < OWN_TIMES and any(event.own_id for write in writes for event in write.events):
                 raise Unavailable(
                     f"timestamps need feature level {OWN_TIMES}: confirm it with `shoal cluster confirm`"

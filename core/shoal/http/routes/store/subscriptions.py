@@ -164,6 +164,7 @@ async def pull(call: Call, query: NoQuery) -> web.StreamResponse:
 async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
     """Lease events, or return an empty list if the server shuts down first. Raises the errors of `cancellation.run`."""
     count = call.page_limit(sent.count)
+    # A client sends the same key when it repeats a pull, so that the node can tell the repeat from a new pull.
     key = call.header(PULL_ID) or ""
     busy = {"busy_streams": sent.busy_streams} if sent.busy_streams else {}
 
@@ -174,7 +175,8 @@ async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
                 call.subscription, count, sent.wait_ms, sent.consumer, key, former=_former(call), **busy
             )
         await _check_streams(call, events)
-        # Pass the memory of the read on to the response. If that fails, encoding the response reports it.
+        # Keep the read's part of the memory budget for the response: once for the events, and once for their encoded
+        # form. If that does not fit, encoding the response raises TooBusy.
         if (size := sum(len(event.data_raw) for event in events)) > LARGE_BYTES:
             call.reads.hold(2 * size)
         return events
@@ -184,6 +186,8 @@ async def _lease(call: Call, sent: bodies.SentPull) -> list[Delivered]:
 
 def _former(call: Call) -> str:
     """Return the consumer that the caller has last seen active, or ""."""
+    # With the strategy `single`, only the *active* consumer gets events. A new leader learns from this header which one
+    # that was, so that it keeps its turn.
     if name := unquote(call.header(ACTIVE_CONSUMER) or ""):
         bodies.check_consumer(name, call.context.limits, ACTIVE_CONSUMER)
     return name
@@ -205,7 +209,9 @@ async def _respond_with_leases(call: Call, events: list[Delivered]) -> web.Strea
         response = call.respond_with_data(
             bodies.DeliveredEvents([bodies.delivered(event, call.media) for event in events])
         )
+        # The events are encoded now, and need not stay in memory while a slow client reads.
         del events
+        # A large response is sent in parts. Doing that here lets a failure on the way release the leases.
         if isinstance(response, LargeResponse):
             await call.send(response)
     except (ConnectionError, TooBusy):
@@ -326,6 +332,7 @@ async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
     bodies.check_consumer(sent.consumer, call.context.limits)
 
     def proves_exit() -> bool:
+        # The consumer may be alive if the broken connection was that of a forwarding node, or if this node is stopping.
         return not (call.access.forwarded or call.context.closing.is_set())
 
     subscriptions = await _own(call)
