@@ -55,6 +55,7 @@ class Parts:
 
     config: Config
     dependencies: Dependencies
+    # This has the directory for the jobs' state files, a thread for short file I/O, and the record of their errors.
     workplace: Workplace
     threads: Threads
     consensus: Consensus
@@ -70,6 +71,7 @@ class Parts:
     damage: NodeDamage
     files_lock: asyncio.Lock
     """Held to keep the database files from being replaced."""
+    # This gives what the node knows of the cluster's other members.
     others: Callable[[], Others]
     has_databases: Callable[[], bool]
     commit: Callable[[], Awaitable[None]]
@@ -96,11 +98,13 @@ class Jobs:
             needed=self._archives_of_policies,
             backup_dir=parts.config.backup_dir,
         )
+        # `Forks` notices a fork of this node's history, and `ForkedBackups` remembers the backups of its other side.
         self.forks = _forks(parts)
         forked = (
             ForkedBackups(parts.node, self.forks, parts.damage.setup, parts.workplace) if self.forks else None
         )
         self.backups = _backups(parts, forked)
+        # This forecasts when the disk will be full.
         self._growth = GrowthWatch(
             parts.config,
             dependencies,
@@ -109,6 +113,7 @@ class Jobs:
             state=self._growth_state,
             commit=parts.commit,
         )
+        # This copies database files of the first release, which cannot shrink in place.
         self.compaction = Compaction(
             dependencies.files,
             layout,
@@ -121,6 +126,7 @@ class Jobs:
             make_worker=partial(dependencies.workers, "copying", 1),
             failed=parts.failed,
         )
+        # This verifies the databases about once a month, to find damage before a read does.
         self._scrub = Scrub(
             engine,
             dependencies,
@@ -129,6 +135,7 @@ class Jobs:
             has_databases=parts.has_databases,
             damaged=parts.damage.report_effect,
         )
+        # This erases what hard-deleted streams and dropped stores have left in the files.
         self.erasure = Erasure(
             Eraser(dependencies.files, layout, engine),
             engine,
@@ -201,6 +208,7 @@ class Jobs:
         }
 
     async def _discard_copies(self) -> None:
+        # The cached summaries of series and an unfinished compaction may still hold data that is being erased.
         await run_job(self._parts.threads.summaries, self._parts.summaries_db.erase)
         await run_job(self._parts.threads.helper, self.compaction.discard_unfinished)
 
@@ -225,7 +233,8 @@ class Jobs:
 
 def _forks(parts: Parts) -> Forks | None:
     if not isinstance(parts.consensus, RaftDriver):
-        return None  # The records in JetStream have ids of their own.
+        # JetStream's driver notices a diverged log by itself, because each message names the id of the one before it.
+        return None
     cluster_id = parts.journal.identity.cluster_id
     return Forks(parts.consensus, parts.changes, cluster_id, parts.dependencies, parts.workplace)
 

@@ -90,9 +90,12 @@ _SCRATCH: Final = """
 
 - `candidate` has every copy of an event row, and `by_stream`, `by_id` and `by_type` have the entries of the indexes.
   `by_id` also gets the ids in the rows, which are not `indexed`.
-- `claim` has each name that some witness gives to the id of a stream, type or tag. `named` has the true ones.
+- `claim` has each name that was found for the id of a stream, type or tag. Its `witness` is no cluster member, but
+  the kind of place that had the name: a row, an altered row, an index or a backup. `named` has the true names.
 - `head` and `deletion` have the copies of these rows that match their digests, however old they are.
 - `removal` has how far each stream was deleted or cut in any state of the file, even a later one than can be read.
+- `reclaim` has the streams whose removed events still had rows, and `first_size` the recorded size of each stream's
+  first block of versions. Both help to rule out that a stream was deleted.
 - `other` has the rows of the tables that are copied as they are.
 - `roll_up` has every intact copy of a roll-up, `roll_up_key` the entries of their index, and `rolled_up` the copies of
   their checksums. `logged_delete` has the streams that the journal's entries up to the file's state tried to delete.
@@ -169,10 +172,13 @@ class Evidence:
         self.connection.pragma("temp_store_directory", str(path.parent))
         self.execute: Callable[..., Any] = self.connection.execute
         self.gaps: defaultdict[str, list[Gap]] = defaultdict(list)
+        # An outdated root can make the table `stream` look whole while it cuts off pages that are still in use.
         self.unlinked_pages: set[int] = set()
         """The pages of streams that are not known to be free, but that the seemingly whole table does not lead to."""
+        # If the replay of the journal removes a placeholder whose position was only guessed, that position goes to the
+        # stream `$lost`, because it may have held another lost event. The version is then *vacated*: it has no row.
         self.vacated: dict[str, int] = {}
-        """The streams whose lost versions lack placeholders, each with the first version that the replay leaves."""
+        """Maps each stream with vacated versions to its first version that the replay does not remove."""
         try:
             self.execute(_SCRATCH).fetchall()
         except BaseException:
@@ -209,7 +215,9 @@ class Evidence:
         return all(gap.reason == _LACKS_ROWS for gap in self.gaps[tree])
 
     def outdated_indexes(self, last_position: int) -> set[str]:
-        """Return the whole indexes that end before the log does, unless a whole event table can explain that."""
+        """Return the readable indexes of events that end before the store's `last_position`, and so seem outdated."""
+        # The newest events may simply have been deleted. If the table is whole, `read` has already compared each index
+        # with it, which is the better test.
         if self.is_whole("event"):
             return set()
         sql = "SELECT 1 FROM {} WHERE position >= ?"
@@ -236,18 +244,22 @@ class Evidence:
                 self.gaps[tree].append(Gap(tree, 0, None, None, _LACKS_ROWS))
         for item in file.strays():
             for tree in item.trees:
-                # Where a tree is whole, a page that it does not lead to is an old one.
+                # Where a tree is whole, a page that it does not lead to is an old one. Old rows of three tables are of
+                # use all the same: hashes can verify an event, and a stream's versions only advance, so that any copy
+                # of its head or deletion proves how far it had come.
                 if tree in _READ and (tree in ("event", "stream", "deletion") or not self.is_whole(tree)):
                     self._add_found(tree, item)
             tick()
 
     def read_removals(self, file: SqliteFile) -> None:
         """Collect the deletes and cuts that the file's other states show, as far as their rows match their digests."""
+        # The file and its WAL may have several versions of a page. The *other states* are those that `read` does not
+        # see: older ones, and newer ones behind damage in the WAL. Events that they show as removed must not come back.
         for number, name, version, visible_from, tombstoned, chain, digest in file.other_versions("stream"):
-            # If the first readable version is beyond the last version, the stream was deleted, and its next life begins
-            # there.
             fields = (name, version, visible_from, bool(tombstoned), chain)
             if (visible_from or tombstoned) and (head := mended(fields, digest)):
+                # `recreated_from` is the version at which the stream's latest life begins. If the first readable
+                # version (?4) is beyond the last one (?3), the stream was deleted, and its next life begins there.
                 self.execute(
                     "INSERT INTO removal VALUES (?1, ?2, ?4, ?5, iif(?4 > ?3, ?4, 0)) ON CONFLICT DO UPDATE SET "
                     "visible_from = max(visible_from, ?4), tombstoned = max(tombstoned, ?5), "
@@ -256,6 +268,8 @@ class Evidence:
                 )
         for values in file.other_versions("deletion"):
             if row := mended(values[:-1], values[-1]):
+                # After a cut, `life_from` is where the current life began. After a delete it is None, and the next life
+                # begins after `version`, the last one that was removed.
                 number, version, *_, life_from, _ = row
                 self.execute(
                     "UPDATE removal SET recreated_from = max(recreated_from, ?) WHERE stream = ?",
@@ -268,7 +282,8 @@ class Evidence:
             source = FoundIn.FREE
             if tree == "stream":
                 self.unlinked_pages.add(item.page)
-        # A row that fits several trees is taken only for those in which a digest or the events' hashes can check it.
+        # A page that no tree leads to is recognised only by the shape of its rows, which may fit several trees. Such a
+        # row is taken only for those in which a digest or the events' hashes can check it.
         if len(item.trees) > 1 and tree not in (
             "stream",
             "deletion",

@@ -12,7 +12,9 @@ _MISSED_READINGS: Final = 3.5
 """A field is silent after this many of its usual intervals. One that is known to be lossy gets `_MISSED_PACKETS`."""
 _MISSED_PACKETS: Final = 12.5
 """A radio that loses 30 % of its packets loses twelve in a row about once in two million readings."""
+# No pause of less than a minute counts as silence, however often the sensor reports.
 SHORTEST_US: Final = 60_000_000
+# This is a day with an hour to spare.
 _DAILY_US: Final = 25 * 3_600_000_000
 
 
@@ -22,11 +24,15 @@ def silence(field: LatestField, heard_us: int, *, reports_daily: bool) -> tuple[
     `heard_us` is the time of the stream's latest event. A field that is sent only when it changes is alive as long
     as its sensor sends anything, unless its latest value is unusable.
     """
+    # A `regular` field arrives at a steady interval. Any other is sent only when it changes.
     missed_us = int((_MISSED_PACKETS if field.lossy else _MISSED_READINGS) * (field.interval_us or 0))
     if field.regular:
         pause_us = max(SHORTEST_US, missed_us)
         return pause_us, field.epoch_us + pause_us
     pause_us = max(_DAILY_US, missed_us)
+    # The sensor now sends something that is no reading, such as `null`, so its former value no longer holds.
     if field.unusable_since_us is not UNSET:
         return pause_us, field.unusable_since_us + SHORTEST_US
+    # `reports_daily` says that the sensor has something to send every day, such as diagnostics or a temperature. A
+    # plain door contact, in contrast, may rightly stay quiet for weeks.
     return (pause_us, heard_us + pause_us) if reports_daily else (None, None)

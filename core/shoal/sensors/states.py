@@ -33,10 +33,11 @@ def states_of(field: LatestField, known: Known, said: FieldDescription) -> State
     `known` is what the field's name implies, and `said` is its description.
     """
     state = stored_text(field.value)
-    # `pair` has the two states that the field takes. `worded` has those that are shown as `known.words`, with the
-    # active one first. For example, ("true", "false") may be shown as open and closed.
+    # `pair` has the two states that the field takes. `worded` has those that are shown as `known.words`, in the same
+    # order. For example, ("true", "false") may be shown as open and closed. With `known.inverted`, it is the reverse.
     pair: tuple[str, ...]
     worded: tuple[str, ...]
+    # An empty unit marks the description of a calculated value, whose `on` and `off` need not be what is stored.
     if said.on is not None and said.off is not None and said.unit != "":
         pair = worded = (said.on, said.off)
     else:

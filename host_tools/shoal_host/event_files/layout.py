@@ -87,7 +87,9 @@ class Layout(NamedTuple):
     separator: str
     unit_rows: list[list[str]]
     first_row: list[str]
-    has_dashes: bool = False  # a row such as `,,-,-` follows `unit_rows`, and earlier releases stored it
+    # This says that a row such as `,,-,-` follows `unit_rows`. It is left out too, but is listed apart because earlier
+    # releases stored it as data, and the later rows must get the same event ids as they did then.
+    has_dashes: bool = False
     may_lack_names: bool = False  # the row that gives the names looks like data
 
 
@@ -164,6 +166,7 @@ def find_layout(lines: Lines, form: TableOptions) -> Layout:
         form = form._replace(separator=declared[1].decode("latin-1"))
     header = None
     sample = []
+    # Each pass gets all the lines that have arrived so far, so the sample grows.
     for ahead in lines.ahead(FIRST_LINES):
         sample = [line.decode(errors="replace") + "\n" for line in ahead]
         header = _best(sample, form)
@@ -247,6 +250,8 @@ def _best(sample: list[str], form: TableOptions) -> _Header | None:
 
 def _may_be_title(header: _Header) -> bool:
     """Return whether the line chosen as the header might be a title instead of the column names."""
+    # A title with several cells either has a value, as `Serial,12345` does, or stands above a row of only words, which
+    # may be the real header.
     has_words_below = any(not any(map(VALUE.match, row)) for row in header.below[:UNIT_ROWS])
     return _could_be_data(header.names) and (header.has_values or has_words_below)
 
@@ -323,15 +328,16 @@ def _follows_titles(header: _Header, above: list[list[str]], *, after_gap: bool)
     if as_wide:
         # Lines such as `Serial,12345` are titles if the rows of data have no words.
         return only_values and all(not VALUE.match(row[0]) and any(map(VALUE.match, row)) for row in as_wide)
-    # A line such as `Exported: 2026,by,Barn` is a title if an empty line follows it.
+    # No line above is as wide as the table. They are titles if the data has no words, if units follow the header, or if
+    # they begin with details such as `Exported: 2026,by,Barn` and an empty line sets them off.
     has_details = bool(re.search(r"[\d:]", "".join(above[0])))
     return only_values or _unit_rows(header, TableOptions()) > 0 or (after_gap and has_details)
 
 
 def _may_lack_readings(header: _Header, above: list[list[str]]) -> bool:
     """Return whether `header` may be a row of data with words such as "error" in place of its readings."""
-    words = [name != "#" and bool(NO_READING.fullmatch(name)) for name in header.names]
-    if not any(words):
+    looks_failed = [name != "#" and bool(NO_READING.fullmatch(name)) for name in header.names]
+    if not any(looks_failed):
         return False
     below = next(iter(header.below[_unit_rows(header, TableOptions()) :]), [])
     # In `Time,Error` above `10:00,3`, Error is a column's name. The proof is another cell, here Time, that does not
@@ -339,9 +345,9 @@ def _may_lack_readings(header: _Header, above: list[list[str]]) -> bool:
     # drop them, so only the name of a time column above a time counts.
     return not any(
         name
-        and not is_word
+        and not is_failed
         and (TIME.match(cell) and _TIME_NAME.search(name) if above else VALUE.match(cell))
-        for name, is_word, cell in zip(header.names, words, below, strict=False)
+        for name, is_failed, cell in zip(header.names, looks_failed, below, strict=False)
     )
 
 
