@@ -9,6 +9,9 @@ D as soon as a member that A knows has announced the new configuration. If no su
 once it is *cut off*, which means that it has had no leader for `LEADERLESS_TIMEOUTS` election timeouts.
 """
 
+# A *recovery* is `shoal cluster recover`, with which a survivor continues after the quorum is lost. It begins a new
+# history, and so replaces the configuration's random *mark*.
+
 from __future__ import annotations
 
 from collections.abc import Callable
@@ -118,7 +121,8 @@ class Admission:
 
     def _is_of_own_history(self, announced: Announcement) -> bool:
         """Return False if a recovery lies between the two logs, whose indexes then cannot be compared."""
-        # The mark is a random value that a recovery replaces. It is b"" in a cluster that has none.
+        # A joining node's mark may be from before a recovery, and b"" means that the log has no mark. Neither proves
+        # that the histories differ.
         return self._is_joining or mark_of(self._core().configuration) in (b"", mark_of(announced.latest))
 
     # -- announcements ---------------------------------------------------------------------------
@@ -145,8 +149,9 @@ class Admission:
         Members are believed. Any other holder of a certificate is believed only while nobody else can tell this node
         about the cluster, and never if its key is known to be retired.
         """
+        # Such a node knows only configurations from before it joined, all of whose members may have left since.
         if self._is_joining and self._newest is None and self._core().leader is None:
-            return True  # like an empty node, this node knows nothing that is still certain
+            return True
         # A key is retired when it is replaced, or when its member is removed.
         if self._has_retired_key(seen):
             return False
@@ -175,8 +180,10 @@ class Admission:
         if not self._is_of_own_history(announced):
             # A node keeps its data directory through a recovery, so only a former fellow member can have made one.
             return Removal(sender, by_recovery=True) if self._naming(seen) else None
+        # The marks can still differ if this node is joining or has no mark. An unknown sender may then belong to
+        # another cluster that uses the same certificate authority.
         if mark_of(core.configuration) != mark_of(announced.latest) and not self._naming(seen):
-            return None  # it may be another cluster with the same authority
+            return None
         if self._is_joining:
             # The log does not say when this node was added, so only a current leader knows for certain.
             is_later = self._newest is None or announced.position > self._newest.position
@@ -273,7 +280,8 @@ class Admission:
         if hello.members or hello.empty or core.is_alone or self._naming(seen):
             return False
         if self._is_joining and hello.node_id == core.leader and self._newest is None:
-            # The key may be retired at this point of the log only, because the node was added again.
+            # Do not check the leader's key. If the leader was once removed and added again, this node may have replayed
+            # only the removal so far, in which the key was retired.
             return True
         # A guest is needed if this node's log may not know the leader, or if this node already follows that guest.
         is_needed = self._is_joining or self._is_cut_off or hello.node_id == core.leader

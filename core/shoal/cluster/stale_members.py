@@ -75,10 +75,10 @@ The crash may have set disks back, and then only the longest log has all acknowl
 over, the member also supports no candidate whose log is shorter than that of a connected voter.
 """
 ALIVE_TICKS: Final = 2
-"""How many ticks to wait before deciding whether a member was cloned or has only restarted.
+"""How many of the transport's ticks, of a second each, to wait before deciding whether a member was cloned.
 
 The wait begins when a second process connects with the member's identity. If the first process is still sending
-messages afterwards, the second is a clone.
+messages afterwards, the second is a clone. Otherwise the member has only restarted.
 """
 ACCEPT_S: Final = 10.0
 """How long `accept` waits for a member to learn that an operator has approved its new hardware."""
@@ -150,6 +150,8 @@ class StaleMemberDetector:
         self.update_vote_eligibility()
 
     def _record_start(self, boot: int, before: tuple[tuple[int, bytes], ...], *, forgot: bool) -> None:
+        # An old copy that is started often enough reaches a high boot number too. Peers detect it by this list, which
+        # then has another run id for the boot number that they know.
         starts = (*before, (boot, self.instance.run))[-STARTS_MAX:]
         self.instance = msgspec.structs.replace(self.instance, boot=boot, starts=starts, forgot=forgot)
 
@@ -269,6 +271,7 @@ class StaleMemberDetector:
             self._deferred_votes[sender] = message
             return False
         seen = self._members.discovered.get(sender)
+        # Earlier releases send the boot number 0.
         if self.instance.forgot and (seen is None or seen.hello.process.boot == 0):
             return False
         return not self._members.has_forgotten(sender) or sender not in voters(self._members.configuration)
@@ -330,6 +333,7 @@ class StaleMemberDetector:
                         self._start(self._accept_own)
                     elif (seen := self._hardware_changes.find(node_id)) is not None:
                         self._update_hardware(accepts=seen.hello.process.hardware.digests)
+                        # The member has no connection, since it is refused. A probe brings it this node's new hello.
                         self._transport.probe(seen.addresses_to_try)
                     await asyncio.sleep(POLL_S)
         except TimeoutError:
@@ -370,6 +374,8 @@ class StaleMemberDetector:
         """Durably record that this node has lost acknowledged entries, and tell all peers."""
         data_dir = self._node.config.data_dir
         helper = self._node.helper
+        # The boot number must rise above the one that the peers know, or they would refuse later starts too. That
+        # hides the loss from them, so the flag must be durable first.
         await self._save(forgot=True)
         boot = await run_job(helper, partial(next_boot, data_dir, self._later_boot or 0))
         # Discard the list of this node's earlier starts, because that list came from a copied SD card.
@@ -536,6 +542,7 @@ class StaleMemberDetector:
         # Without timers, `begin` has not finished, and the record on disk may not even have been loaded.
         if self._timers:
             await self._try(
+                # The cancelled task may have saved the flag without having set it in `instance` yet.
                 partial(self._save, forgot=self._saved.forgot or self.instance.forgot, stops=True)
             )
 

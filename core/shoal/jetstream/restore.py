@@ -142,6 +142,7 @@ def _build(
         )
     configuration = with_new_history(state.configuration, dependencies.entropy(MARK_BYTES))
     meta = {"configuration": encode_configuration(configuration), "configuration_index": state.index}
+    # The import needed a node's identity, but the copy is for all nodes, and so must name none.
     for name in file_names(state):
         remove_identity(places.directory(FIRST_GENERATION) / name, meta if name == CATALOG else None)
     return structs.replace(state, configuration=configuration, configuration_index=state.index)
@@ -154,10 +155,12 @@ async def _begin_log(connection: Connection, copy: Copy, entropy: Callable[[int]
     """
     names = connection.names
     await _require_empty(connection, copy.index)  # a node may have started during the upload
+    # The stream is empty, so this purge removes nothing. It makes NATS continue at the given sequence number.
     await connection.api(f"STREAM.PURGE.{names.stream}", {"seq": copy.index + 1})
     record_id = int.from_bytes(entropy(7)) + 2  # the ids 0 and 1 have special meanings
     body = encode(Record(RecordKind.COPY, copy.state.term, record_id, data=json.encode(copy)))
     try:
+        # These headers make NATS refuse the record if a node has appended anything meanwhile.
         await publish(connection, f"{names.log}.copy", body, headers(names.stream, copy.index))
     except Unavailable:
         if copy not in await recorded_copies(connection):  # The publish may have succeeded despite the error.

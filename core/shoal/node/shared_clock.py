@@ -3,6 +3,9 @@
 The time is saved as an offset from the monotonic clock, so it survives a restart of `shoald` but not a reboot.
 """
 
+# A `KnownTime` is such an offset with its origin. `known_by` is the node that got the time from NTP or an operator,
+# `since_ms` is when that node last knew it to be right, and `hops` is how often it has been passed on.
+
 from __future__ import annotations
 
 import asyncio
@@ -87,6 +90,7 @@ class SharedClock:
         if self._known is None:
             return own
         if own.quality == "ntp":
+            # Keep the fallback up to date, so that the node continues from this time if it loses NTP.
             self._known = self._local_time(own.epoch_us, from_operator=False)
             return own
         # To the rest of the node, "ntp" only means that the time can be trusted.
@@ -172,14 +176,16 @@ class SharedClock:
         if known is None:
             return
         if known.from_operator and (before is None or before.offset_us != known.offset_us):
-            # The times of events distrust a clock that jumps, unless an operator has caused the jump.
+            # `event_time` makes the timestamps of events, and does not follow a clock that jumps far. Tell it that this
+            # jump is intended.
             self.event_time.allow(self.wall(), self.monotonic_ms())
-        # Peers repeat their reports all the time, so only a new origin, or a new setting, is saved and logged.
-        is_other = before is None or (before.known_by, before.from_operator) != (
+        # Peers repeat their reports all the time. So the time is saved and logged only if it has a new origin, or if an
+        # operator has set it again. `LATER_MS` keeps an error of measurement from looking like the latter.
+        has_new_origin = before is None or (before.known_by, before.from_operator) != (
             known.known_by,
             known.from_operator,
         )
-        if is_other or (
+        if has_new_origin or (
             before is not None and known.from_operator and known.since_ms > before.since_ms + LATER_MS
         ):
             self._save(known)

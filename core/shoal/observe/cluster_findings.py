@@ -1,5 +1,10 @@
 """Finds problems in the body of `GET /v1/cluster`. A node rates its own, and commands compare those of all nodes."""
 
+# After a fork, a view's `forked` lists the members that are shut out, because they have acknowledged events which the
+# cluster lacks. While it is still open which side has a quorum, `disputed` lists those that differ from this node.
+#
+# `due_to` names the cause of a finding, so that all symptoms of one problem are merged into one report.
+
 from __future__ import annotations
 
 from collections.abc import Container, Iterator, Mapping
@@ -70,6 +75,7 @@ def of_fork(view: View) -> Iterator[Finding]:
 def of_own_view(view: View) -> Iterator[Finding]:
     """Yield what a node can tell without asking the others."""
     yield from of_fork(view)
+    # Findings such as "disk-low" name the cause "disk-full", without a node. This one must too, to merge with them.
     yield from (each.due_to(each.kind) if each.kind == "disk-full" else each for each in of_node(view))
     if view["removed"]:
         remedy = "keep its data until `shoal cluster status` with the --url of every node confirms that"
@@ -88,6 +94,7 @@ def of_node(view: View) -> Iterator[Finding]:
     """Yield the identity conflict and the full disk of the node that reported `view`."""
     name = view["node_id"]
     if conflict := view.get("conflict"):
+        # The text is about a cloned card or a move to other hardware. Without members, no cluster works meanwhile.
         yield of_text("identity-conflict", "warning" if view["members"] else "critical", conflict, name)
     if view["disk_full"]:
         remedy = f"free some space on {name}, or delete streams permanently (--hard); reads still work"
@@ -147,6 +154,7 @@ def _how_to_gain_a_voter(view: View) -> str:
         return (
             f"wait until {learner} has caught up and votes, or promote it if it was added with --role learner"
         )
+    # This node is a service, or was set up by an invitation, so further nodes join by invitation too.
     if view.get("invites"):
         return "add a node: run `sudo shoal cluster invite NAME` on the board that has shoal-ca"
     return "add a node: shoal cluster add NODE, with --role witness if it should never lead"

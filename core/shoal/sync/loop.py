@@ -5,6 +5,9 @@ deadlocks, this module follows two rules. First, a thread never waits for a lock
 thread never waits for a loop that may be waiting for that thread.
 """
 
+# `works_for(loop)` is true on the loop's own thread and on its helper threads, which are those that the loop may wait
+# for. A program may use gevent, which replaces threads and locks. `start_thread` and `unpatched` give real ones anyway.
+
 from __future__ import annotations
 
 import asyncio
@@ -41,6 +44,7 @@ class LoopCall(Generic[T]):
         self._ended = ended
         self._task: asyncio.Task[T] | None = None
         self._abandoned = False
+        # Warnings should name the caller's line of code, which is not on the stack of the loop's thread.
         self._caller = find_caller()
         self._finished: Mailbox[asyncio.Task[T] | None] = new_mailbox()
 
@@ -96,14 +100,17 @@ class LoopThread:
         """Called by `stop`, to close the store."""
         self._calls: set[LoopCall[Any]] = set()
         self._refusing = self._ended = self._inherited = False
+        # This lock is held until the loop's thread ends, so `stop` can wait on it.
         self._running = unpatched("allocate_lock")()
         self._running.acquire()
         self._failure: Exception | None = None
         started: Mailbox[asyncio.AbstractEventLoop | Exception] = new_mailbox()
+        # Under gevent, this is None, because there is no `Thread` object.
         self._thread = start_thread(partial(self._run, started), "shoal.sync")
         if isinstance(loop := started.get(), Exception):
             raise loop
         self._loop = loop
+        # This registers `inherited` to be called in each forked child.
         own(self)
         _threads.add(self)
 

@@ -1,5 +1,8 @@
 """Encodes Python values for storage as JSON, as CBOR (if they contain bytes), or as raw bytes."""
 
+# A *record* is an instance of a dataclass or a Struct, and a *model* is one of pydantic. A `pointer` is the JSON
+# pointer of a value, with which an error names its place.
+
 from __future__ import annotations
 
 import re
@@ -173,9 +176,8 @@ def _encode_json(value: Any, limits: Limits, pointer: str) -> bytes:
         return raw
     try:
         with suppress(RecursionError):
-            _Plain().of(
-                value, limits.depth, pointer
-            )  # msgspec does not name the field, but this refusal does
+            # The error of msgspec does not name the field. Run the slow conversion only for its error, which does.
+            _Plain().of(value, limits.depth, pointer)
     except InvalidRequest as error:
         # Programs may compare `pointer`, which has always been that of the whole value here.
         raise InvalidRequest(error.detail, pointer=pointer) from None
@@ -276,17 +278,20 @@ class _Plain:
         return items if ordered else _sorted(items)
 
     def _other(self, value: Any, depth: int, pointer: str, *, typed: bool) -> Any:
+        # This is an outermost record or model. Convert it again with `typed` set, and keep it for `on_typed`.
         if not typed and (is_record(value) or is_model(type(value))):
             self.instances.append((value, self.of(value, depth, pointer, typed=True)))
             return self.instances[-1][1]
+        # This is a scalar such as a time or a UUID. Inside a model, pydantic's further types are accepted too.
         if not is_model(type(value)):
             plain = (
                 scalar_in_model(value, pointer) if self._in_model else scalar_of(value, pointer, typed=typed)
             )
             return self.of(plain, depth, pointer, typed)
-        outer, self._in_model = self._in_model, True
+        # This is a model, which may itself be inside another.
+        was_in_model, self._in_model = self._in_model, True
         plain = self.of(dump_model(value, pointer), depth, pointer, typed=True)
-        self._in_model = outer
+        self._in_model = was_in_model
         return plain
 
     def _mapping(self, value: Mapping[Any, Any], depth: int, pointer: str, typed: bool) -> dict[str, Any]:  # noqa: FBT001

@@ -11,7 +11,8 @@
 #
 # A disk goes back in time only while its node is off, so the sides part at a start. The node therefore notes the
 # positions of its stores at the first start after each backup. `_shared` takes the last noted start whose latest event
-# and latest backup are both older than the folder's last backup.
+# and latest backup are both older than the folder's last backup. In the example, that is at best the start from the
+# image, at position 100, because all that the node stores afterwards is newer than the folder.
 #
 # A wrong clock could make a later start look that old too. But a later start is noted only after another backup, and
 # the folder gets none after the fork. So the result can be wrong only if another directory got a backup in between.
@@ -105,6 +106,7 @@ class ForkedBackups(Job):
 
     def lacks_details(self, cursor: Cursor, facts: FolderFacts) -> bool:
         """Return whether an earlier release has reported a folder, and the owner has not accepted that yet."""
+        # An earlier release kept only the path, so `_folders` gives such a folder no `last_index`.
         return any(each.path == _path(cursor, facts) and not each.last_index for each in self._folders())
 
     async def report(self, cursor: Cursor, facts: FolderFacts, *, ends_history: bool) -> None:
@@ -116,16 +118,17 @@ class ForkedBackups(Job):
         # folder was reported before.
         if key in state.reported and not ends_history:
             return
-        earlier = [each for each in state.folders if each.path in self.forks.left_folders]
+        unaccepted = [each for each in state.folders if each.path in self.forks.left_folders]
         # The proof is saved first, so that a power cut cannot leave a folder that only counts as reported.
         self.forks.note_backups(cursor.history, folder.path)
         if key not in state.reported:
-            folders = (*earlier, folder)
+            folders = (*unaccepted, folder)
             reported = (*state.reported, key)
             self._save(replace(state, folders=folders[-PROOFS_KEPT:], reported=reported[-PROOFS_KEPT:]))
             _log.error("%s", self._finding(self._folders()))
         # The files must be written before the history ends. The helper thread saves them before it runs this empty job.
         await run_job(self._node.helper, lambda: None)
+        # On the leader, this begins a new history if the proof calls for one.
         await self.forks.settle()
 
     async def findings(self, *, names: bool) -> list[Finding]:  # noqa: ARG002 - no stream is named
@@ -179,6 +182,7 @@ class ForkedBackups(Job):
 def _path(cursor: Cursor, facts: FolderFacts) -> str:
     fork = ForkNotice.in_cursor(cursor)
     history = fork.branch if fork else cursor.history
+    # The result is for a shell command in the advice. If the path is not known, a pattern stands in for it.
     return quote(facts.path) if facts.path else f"DIR/shoal-*-{history}*"
 
 

@@ -4,6 +4,11 @@ A file's path is `STORE-HISTORY/STREAM-HASH/MILLION/FIRST-LAST-LIFE-WRITER-NUMBE
 only lower-case letters, digits, `_` and `-`, so they are valid and distinct on FAT, exFAT and SMB shares too.
 """
 
+# FIRST and LAST are versions, MILLION is FIRST divided by a million, and LIFE is `ArchiveFile.recreated_from`.
+#
+# An archive directory has a marker file, which tells it from the empty mount point of a missing disk. `marked_device`
+# raises an error without that file, and otherwise returns the id of the device that holds it.
+
 from __future__ import annotations
 
 import errno
@@ -118,6 +123,8 @@ class ArchiveDirectory:
         stream = self.path / f"{readable_name(store)}-{history}" / stream_folder(stream_id)
         folder = stream / f"{first // _VERSIONS_PER_FOLDER:04d}"
         self._files.mkdir(folder)
+        # Remove what interrupted writes have left. If another node is writing such a file right now, its write fails
+        # before it counts as archived, so no event is lost.
         for name in self._files.names(folder):
             if name.endswith(_UNFINISHED):
                 self._remove(folder / name)
@@ -141,9 +148,11 @@ class ArchiveDirectory:
         for directory in (folder, stream, stream.parent, self.path):
             with if_supported():  # some network file systems cannot sync a directory
                 self._files.sync_dir(directory)
+        # If the disk was unmounted or exchanged meanwhile, the file may have been written elsewhere.
         if marked_device(self.path) != device:
             raise NotMounted
         for each in own:
+            # The new file has all events of this one.
             if first <= each.first and each.last <= last:
                 self._remove(each.path)
 

@@ -58,19 +58,25 @@ async def receive(call: Call, query: NoQuery) -> web.StreamResponse:
     """
     context = call.context
     receipt = None
-    header = call.header(PROGRESS)
-    named = call.header(RECEIPTS) or ""
+    progress_header = call.header(PROGRESS)
+    receipts_header = call.header(RECEIPTS) or ""
     # A receipt records how far the sender has come. Without PROGRESS, the header RECEIPTS has the ids of receipts to
     # look up. With it, RECEIPTS repeats the last response's value, so that a store which is behind that can refuse.
-    asked, given = (parse_ids(named), {}) if header is None else ([], parse_receipts(named))
-    if header is not None and call.store.feature_level >= RECEIPTS_KEPT:
-        receipt = parse_progress(header, call.access.token_id)
+    asked_ids, last_receipts = (
+        (parse_ids(receipts_header), {}) if progress_header is None else ([], parse_receipts(receipts_header))
+    )
+    if progress_header is not None and call.store.feature_level >= RECEIPTS_KEPT:
+        # This is a pair of the new receipt's id and its content.
+        receipt = parse_progress(progress_header, call.access.token_id)
     raw = await context.bodies.read(call.request, call.share, inflate=True)
     copies, invalid = await context.bodies.parse(_validate, raw, context.limits, call.access)
+    # Free the body, which may be large, before waiting for the append.
     del raw
-    refused = invalid | await call.store.copies.append(copies, receipt, given)
-    shown = dict([receipt]) if receipt else await call.store.copies.receipts(asked)
-    return call.respond(Received(refused), headers={RECEIPTS: encode_progress(shown)} if shown else None)
+    refused = invalid | await call.store.copies.append(copies, receipt, last_receipts)
+    current_receipts = dict([receipt]) if receipt else await call.store.copies.receipts(asked_ids)
+    return call.respond(
+        Received(refused), headers={RECEIPTS: encode_progress(current_receipts)} if current_receipts else None
+    )
 
 
 def _validate(raw: bytes, limits: Limits, access: Access) -> tuple[list[Copy], dict[int, str]]:
@@ -98,6 +104,7 @@ def _validate(raw: bytes, limits: Limits, access: Access) -> tuple[list[Copy], d
 def _propose(sent: CopiedEvent, limits: Limits) -> TimedEvent:
     content_type = metadata = metadata_type = None
     if sent.data_base64 is not None:
+        # This temporary event only serves to check the data against its content type, as an append would.
         binary = NewEvent(
             sent.event_type, from_base64(sent.data_base64), None, None, None, sent.data_content_type
         )
@@ -115,4 +122,5 @@ def _propose(sent: CopiedEvent, limits: Limits) -> TimedEvent:
     elif sent.metadata is not UNSET:
         metadata = bodies.sent_metadata(sent.metadata)
     content = (sent.event_type, data, content_type, metadata, metadata_type, sent.tags)
+    # The b"" is the id for an event that has none. It is never used, because a copied event always has its own.
     return cast("TimedEvent", payload.propose(*content, sent.event_id, b"", limits, sent.occurred_at))
