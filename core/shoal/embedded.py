@@ -56,6 +56,7 @@ def _require_file_name(name: str) -> None:
     `valid_store_name`, because existing embedded stores have names such as "my store".
     """
     try:
+        # Earlier releases accepted a name such as "./data", whose file still lies in the right directory.
         encoded = os.fsencode(name).removeprefix(b"./")
         usable = len(encoded) <= _NAME_BYTES and b"/" not in encoded and b"\0" not in encoded
     except (TypeError, UnicodeEncodeError):
@@ -137,6 +138,8 @@ async def _open_in_cluster(config: Config, name: str, means: Dependencies) -> Lo
 def _hand_over(store: LocalStore, close_node: Callable[[], Awaitable[None]]) -> LocalStore:
     """Return the store for the application. It is closed once the application has dropped it and all its parts."""
     store.on_close = close_node
+    # `settle` binds the store to this process and event loop, its *home*. A finalizer may run on any thread, so it uses
+    # `home.call_soon` to get back to that loop. It is not run at exit, when the store may still be in use.
     home = store.settle()
     # Only the aliases below refer to the token, so it is collected with the last of them, which closes the store.
     token = _Token()

@@ -134,10 +134,13 @@ def after_change(before: Configuration, after: Configuration) -> Configuration:
 
     If that list is full, its oldest keys are dropped.
     """
+    # The field also holds the marks that identify the cluster's history. They are kept, and count towards the limit. Of
+    # each retired key, it has only the first bytes of the hash (`shortened`), with the oldest key first.
     marks, retired_after = Retired.decode(after.retired_keys)
-    known = Retired.decode(before.retired_keys).identities + retired_after
-    used = {shortened(member.key_hash) for member in after.members}
-    had = (shortened(member.key_hash) for member in before.members)
-    retired = [key for key in (*known, *had) if key and key not in used]
+    already_retired = Retired.decode(before.retired_keys).identities + retired_after
+    keys_after = {shortened(member.key_hash) for member in after.members}
+    keys_before = (shortened(member.key_hash) for member in before.members)
+    retired = [key for key in (*already_retired, *keys_before) if key and key not in keys_after]
+    # In reverse order, a repeated key keeps its newest place, and the limit cuts off the oldest keys.
     newest_first = list(dict.fromkeys(reversed(retired)))[: RETIRED_MAX - len(marks)]
     return Retired(marks, tuple(reversed(newest_first))).stored_in(after)

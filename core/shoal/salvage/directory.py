@@ -110,7 +110,7 @@ class DamagedDirectory:
         self._levels: dict[int, int] = {}
         """The feature level of each known configuration entry, by its index."""
         self.vanished: list[str] = []
-        """After `stores`, those that only an outdated catalogue knows."""
+        """After `stores`, the stores that an outdated catalogue lists, but whose files are gone."""
         self.is_outdated = False
         """After `stores`, whether the catalogue must once have had entries that the journal cannot supply."""
         self.is_replaced = False
@@ -152,6 +152,7 @@ class DamagedDirectory:
     @property
     def role(self) -> Role:
         """The kind of node. One whose members cannot be read counts as single, but has no `identity`."""
+        # This file marks a node whose log is in JetStream, so that its directory is only a cache.
         if (self.path / CACHE).exists():
             return "cache"
         if self.identity is None:
@@ -225,7 +226,8 @@ class DamagedDirectory:
         created.update(later)
         stores = [self._store(name, index) for name, index in sorted(created.items())]
         self.is_outdated = self._lacks_entries(stores)
-        if self.is_outdated:  # It may list stores that were dropped.
+        if self.is_outdated:
+            # A listed store without a file may have been dropped by an entry that is lost, so it is left out.
             self.vanished = sorted(
                 name for name, index in created.items() if index <= after and (name, index) not in files
             )
@@ -247,6 +249,7 @@ class DamagedDirectory:
     def _store_files(self) -> Iterator[tuple[str, int]]:
         for directory in (self._directory, *self._layout.others(self._generation)):
             for path in directory.glob("*-*.db"):
+                # A store can be configured to have its own directory. A file counts only where its store belongs.
                 if (match := _STORE_FILE.fullmatch(path.name)) and self._path_of(
                     match[1], int(match[2])
                 ) == path:
@@ -270,14 +273,14 @@ class DamagedDirectory:
 
 
 def _generation_in_use(layout: DataLayout, opener: Opener) -> str:
-    with suppress(
-        StorageError
-    ):  # without the record, the old generation is still complete, or CURRENT is new
+    # The file CURRENT names the generation in use, unless the file INSTALL records an unfinished switch to a new one.
+    # If INSTALL is damaged, CURRENT will do: it names either the old generation, still complete, or the new one.
+    with suppress(StorageError):
         if (install := pending_install(RealFiles(), layout)) is not None:
             return install.generation
     name = read_small(layout.root / CURRENT, opener).decode("ascii", "replace").strip()
     require_restored(name, layout.data_dir)
-    # A later generation beside the one in use is an unfinished copy.
+    # If CURRENT is damaged, take the oldest generation with databases, because a later one is an unfinished copy.
     filled = [each for each in _numbered(layout.root, "g") if any(each.glob("*.db"))]
     names = [each.name for each in filled]
     return name if name in names else next(iter(names), "g1")
@@ -286,6 +289,7 @@ def _generation_in_use(layout: DataLayout, opener: Opener) -> str:
 def _databases_of(layout: DataLayout, generation: str) -> Path:
     """Return the directory of the databases. A member that awaits a copy has set its damaged ones aside."""
     aside = _numbered(layout.root, "quarantine-")
+    # Databases that are marked DIVERGED differ from the leader's, and must not be used.
     if (layout.root / AWAITING_COPY).exists() and aside and not (aside[-1] / DIVERGED).exists():
         return aside[-1]
     return layout.directory(generation)

@@ -83,10 +83,13 @@ class _Mode(NamedTuple):
     `join` runs once the HTTP API is listening.
     """
 
+    # These are the connections over which requests are forwarded to the leader.
     sessions: Sessions
     join: Callable[[], Awaitable[None]]
+    # This returns an error while the node has not read the current access tokens from JetStream.
     why_tokens_unavailable: Callable[[], ShoalError | None] = lambda: None
     findings: Callable[[], Sequence[Finding]] = tuple
+    # This says whether an unknown token may be valid, and has merely not been replicated to this node yet.
     may_lack_token: Callable[[str], bool] = lambda _: False
 
 
@@ -158,38 +161,42 @@ class Shoald:
         tokens = TokenFile(config.data_dir)
         await asyncio.to_thread(require_tokens, config, tokens)
         http = config.http
-        served = None
+        certificate = None
         if http.tls_cert is not None and http.tls_key is not None:
             files = ServedFiles(http.tls_cert, http.tls_key, config.tls_dir)
-            served = await asyncio.to_thread(ServedCertificate, files)
-            self._diagnostics.certificates["https"] = lambda: served.pem
-        tls = None if served is None else served.context
-        others = PEER_CONNECTIONS if config.mode == "cluster" else 0
-        allow_connections(config.http.max_connections + others, config.http.max_stores)
+            certificate = await asyncio.to_thread(ServedCertificate, files)
+            self._diagnostics.certificates["https"] = lambda: certificate.pem
+        tls = None if certificate is None else certificate.context
+        peer_connections = PEER_CONNECTIONS if config.mode == "cluster" else 0
+        allow_connections(config.http.max_connections + peer_connections, config.http.max_stores)
         listeners = await self._bind(tls)
         for listener in listeners:
             stack.callback(listener.close)
         clock = SystemClock()
         mode = await self._open_node(clock)
+        # Keep the node's time in a file, so that it need not be set again when this process restarts.
         await self._node.clock.keep_in(self._node.workplace)
         outages = await self._record_outages()
         for note in (*self._node.notes, *notes_of(config.limits)):
             _log.warning("%s", note)
         if config.plain_http:
-            advice = f"{HTTPS_ADVICE}. {CABLE_ADVICE}"  # the registry of devices may not have arrived yet
+            # `CABLE_ADVICE` matters only with microcontrollers. It is always given, because a node that has not caught
+            # up cannot know whether the cluster has any.
+            advice = f"{HTTPS_ADVICE}. {CABLE_ADVICE}"
             _log.warning("clients use plain HTTP, so tokens and events are not encrypted: %s", advice)
         self._service = Service(
             self._node, config, tokens, now_ms=clock.epoch_ms, cluster=self._cluster, features=FEATURES
         )
+        # The wrapper makes backups count towards the server's memory budget.
         self._service.context.backups = ChargedBackups(Backups(self._node), self._service.context)
         self._attach_telemetry()
         self._attach_diagnostics()
         self._supervisor = await stack.enter_async_context(
             Supervisor(self._node.workplace.failures, clock=clock)
         )
-        if served is not None:
-            self._watches.append(served.watch)
-            self._supervisor.start("certificate", served.watch.run)
+        if certificate is not None:
+            self._watches.append(certificate.watch)
+            self._supervisor.start("certificate", certificate.watch.run)
         stack.callback(self._trimmer.close)
         self._connections = Connections(
             self._service.handle,
@@ -248,6 +255,7 @@ class Shoald:
                 nats.findings,
             )
         self._node = await enter(await Node.open(config, dependencies=dependencies, clock=clock))
+        # If the node was once in a cluster, record that it no longer shares its access tokens.
         await asyncio.to_thread(mark_standalone, config.data_dir)
         return None
 
@@ -262,6 +270,7 @@ class Shoald:
 
         def close() -> None:
             node.leadership.on_change.remove(follow)
+            # `stop` records an orderly stop, and a failure must not be reported as one.
             if not node.failed.done():
                 outages.stop()
 
@@ -459,6 +468,7 @@ def run(
 ) -> int:
     """Run `serve` in a new event loop and return the exit code. Errors are printed to stderr in at most three lines."""
     limit_heap()
+    # On a Raspberry Pi, this starts a thread that watches the power supply for under-voltage.
     SUPPLY.watch()
     output = configure_logging(config)
     try:

@@ -5,6 +5,12 @@ special CA signature that authorises its TLS key to enrol nodes. Ordinary member
 impersonate the server.
 """
 
+# That signature is the *voucher*. TLS itself verifies nothing here, because a new node does not have the CA's
+# certificate yet. So the token's secret is sent only after the voucher has been checked.
+#
+# An *invited* node uses the same exchange with the *inviter*, a running `shoal cluster invite`, which also makes it a
+# member. The node repeats the exchange to report its *stage*: "asking", "starting" or "joined".
+
 from __future__ import annotations
 
 import asyncio
@@ -113,6 +119,7 @@ async def enrol(
             _check_given(given.certificate, ca_pem, request)
             https_pem = _for_browsers(given, ca_pem, https_key, request)
         except EnrolmentRefused as error:
+            # Only a final refusal is remembered. Temporary ones end as Unreachable, after which the caller may retry.
             refusal = refusal if error.reason == RETRYABLE else error
             problems.append(f"{address}: {error}")
         except (OSError, ValueError, TimeoutError) as error:
@@ -174,6 +181,7 @@ async def enrol_at_first_start(
                 "seeds", "specify the HOST:PORT of a node that can issue this node's certificate"
             )
         while not await _try_enrol(addresses, token, directory, node_id):
+            # The timeout leads to the next attempt. A stop returns at once, and keeps the token for the next start.
             with suppress(TimeoutError):
                 await asyncio.wait_for(stop.wait(), retry_s)
                 return
@@ -327,6 +335,7 @@ def _for_browsers(given: Enrolled, ca_pem: bytes, https_key: bytes, request: _Re
 def _read_token_file(path: Path) -> str:
     try:
         with path.open("rb") as file:
+            # Read no more than the longest token and a line ending.
             return read_text(file.read(TEXT_CHARS_MAX + 2))
     except OSError as error:
         raise ConfigError("join_token_file", f"{path} cannot be read: {error.strerror}") from error

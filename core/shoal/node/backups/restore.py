@@ -81,6 +81,7 @@ def restore(
                 backups, layout, identity, dependencies, progress, rounds=rounds, replaces=replaces
             )
         except TransferRefused as error:
+            # Rounds come only from a directory of backups, so the advice then names that directory instead of files.
             remedy = advise(
                 BackupsDamaged([rounds[0].parent.parent] if rounds else [each.path for each in backups])
             )
@@ -96,6 +97,8 @@ def restore(
 @contextmanager
 def claiming(layout: DataLayout) -> Iterator[None]:
     """Lock directories that are empty, or hold an interrupted restore. Raises ConfigError and DataDirLocked."""
+    # The first check keeps lock files out of a wrong directory. The second notices what another process has written
+    # before the locks were taken.
     _require_empty(layout)
     with ExitStack() as stack:
         for directory in layout.data_dirs:
@@ -140,6 +143,7 @@ def import_backups(
     Events are imported from every file. All other data comes from the last file only. Then `rounds` are replayed.
     The client ids of inputs are discarded, unless the result `replaces` the original.
     """
+    # The importer's `replaces` is unrelated to this function's. It names the previous databases, and there are none.
     importer = Importer(dependencies.files, layout, identity, vfs=dependencies.vfs, replaces=NO_GENERATION)
     with closing(importer):
         importer.abandon()  # remove what an interrupted restore has left
@@ -156,6 +160,8 @@ def import_backups(
         # backup's own history now becomes one too.
         origins = with_origins(engine.catalog.meta, head.origins | {head.history: engine.applied_index})
         engine.catalog.put_meta(**origins, **{RESTORED_FROM: head.history})
+        # A copy may run beside the original. With the same MQTT client id, it would take over the original's session at
+        # the broker, and with it the messages.
         for store in () if replaces else engine.stores.values():
             write_documents(
                 store.db, dict(without_sessions(read_documents(store.db.connection, sessions=True)))
@@ -171,6 +177,7 @@ def import_backups(
 @contextmanager
 def changing(layout: DataLayout, identity: Identity, dependencies: Dependencies) -> Iterator[Engine]:
     """Open restored databases, and make all changes durable at the end. Raises DiskFull."""
+    # The numbers are the rows and the bytes per commit, the size of SQLite's cache, and the limit of its WAL.
     settings = Settings(50_000, 8 * _MIB, 8 * _MIB, 64 * _MIB, dependencies.vfs)
     directory = layout.directory(FIRST_GENERATION)
     of_store = partial(layout.of_store, FIRST_GENERATION)

@@ -1,5 +1,8 @@
 """`shoal input` and `shoal output`: store what other systems send, and send events to other systems."""
 
+# The parameter `target` is the node and the store that a command addresses. In messages and help, "the target" is an
+# output's destination.
+
 from __future__ import annotations
 
 import asyncio
@@ -215,7 +218,8 @@ def _set(kind: Kind, target: Target, name: str, fields: dict[str, Any], *, as_js
 
 
 def _once_started(target: Target, made: Output) -> Output:
-    """Wait briefly until an output has reached its target, because only then does it know whether it must go back."""
+    """Wait briefly until an output has connected to its destination, and return its listing."""
+    # Only then can it warn that the destination has lost events, which it must send again.
 
     async def started(connectors: RemoteConnectors[Any]) -> Output:
         for _ in range(_START_POLLS):
@@ -269,6 +273,7 @@ def _with_saved_start(target: Target, name: str, definition: OutputDefinition) -
 def _describe(shown: Input | Output) -> str:
     if isinstance(shown, InputDefinition):
         gathering = f", gathered for {shown.gather_ms / 1000:g}s" if shown.gather_ms else ""
+        # `DISCOVERED` is no real topic. It fills an empty list of topics, which earlier clients would refuse.
         own = " ".join(each for each in shown.topics if each != DISCOVERED)
         topics = " and ".join(filter(None, [own, "discovered topics" if shown.discover else ""]))
         return f"{topics} from {shown.url}{gathering}"

@@ -3,6 +3,9 @@
 A snapshot's *kind*, such as `Cart/1(lines,lines.sku)`, has only the class's name, its revision and its field names.
 """
 
+# The defaults are the state from which a fold begins. If one changes, the same events may give another state than the
+# one in an old snapshot.
+
 from __future__ import annotations
 
 import dataclasses
@@ -32,12 +35,15 @@ _OF_THE_MOMENT: Final = (date, time, UUID)
 @lru_cache(maxsize=256)
 def definition_of(cls: type) -> dict[str, str]:
     """Return the further metadata of this class's snapshots. It is the same in every process."""
+    # The class itself serves as the factory here, so this describes the initial state `cls()`.
     defaults = {repr(_default(None, cls))}
     layout: set[str] = set()
     for path, each in _classes(cls, "", ()):
         defaults |= {f"{path}{name}={_default(*default)}" for name, default in _declared(each).items()}
         if issubclass(each, Enum):  # A member is stored by its value, which `auto()` takes from its place.
             defaults |= {f"{path}{member.name}={_common(member.value, member.value)}" for member in each}
+        # The layout lists the fields that are stored by their order, in an array-like Struct or a NamedTuple, and those
+        # that a Struct renames.
         names = getattr(each, "__struct_fields__", ())
         config = getattr(each, "__struct_config__", None)
         if config and config.array_like:
@@ -53,13 +59,14 @@ def definition_of(cls: type) -> dict[str, str]:
 
 def _classes(hint: Any, path: str, outer: tuple[Any, ...]) -> Iterator[tuple[str, Any]]:
     """Yield each class within a type, with its path. Unlike a kind, this looks behind aliases and generic bases."""
+    # `outer` has the types that enclose this one, so that a recursive type ends.
     if hint is None or hint in outer:
         return
     cls = get_origin(hint) or hint
     outer = (*outer, hint)
-    given = [each for base in (hint, *getattr(cls, "__orig_bases__", ())) for each in get_args(base)]
+    arguments = [each for base in (hint, *getattr(cls, "__orig_bases__", ())) for each in get_args(base)]
     # `__supertype__` is what a NewType stands for, and `__value__` is what a `type` alias stands for.
-    for each in (*given, getattr(cls, "__supertype__", None), getattr(cls, "__value__", None)):
+    for each in (*arguments, getattr(cls, "__supertype__", None), getattr(cls, "__value__", None)):
         yield from _classes(each, path, outer)
     if isinstance(cls, type):
         yield path, cls
@@ -82,6 +89,7 @@ def _declared(cls: Any) -> dict[str, tuple[object, Any]]:
 def _default(value: object, factory: Any) -> object:
     """Describe a default without the parts that differ from call to call."""
     try:
+        # Two calls of a factory reveal the parts that vary, such as a random id.
         return _common(factory(), factory()) if callable(factory) else _common(value, value)
     except Exception:  # noqa: BLE001 - a factory that works only in some calls, as in a web request, differs too
         return None
@@ -94,6 +102,7 @@ def _common(one: object, other: object) -> object:
     """
     if isinstance(one, _OF_THE_MOMENT):
         return None
+    # The parts are a dictionary's values by key, a sequence's items by index, or an object's fields by name.
     if parts := parts_of(one):
         others = parts_of(other)
         names = parts.keys() & others.keys()
