@@ -68,6 +68,7 @@ def revocable(tokens: Sequence[Token], token_id: str) -> Token:
     token = next((each for each in tokens if each.id == token_id), None)
     if token is None:
         raise NotFound(f"no token has the id {token_id!r:.20}: see `shoal tokens list`", token=token_id[:12])
+    # An agent's token does not count, because a program holds its secret, and not the owner.
     others = (each for each in tokens if each.id != token_id and not _is_of_agent(each))
     if _manages_tokens(token) and not any(map(_manages_tokens, others)):
         raise InvalidRequest(
@@ -95,6 +96,8 @@ def board_of(token: Token | ShownToken) -> str | None:
 
 def tied_to(board: str, token: Token) -> Token:
     """Mark the token of a service's agent as a card marks its own. Return any other token unchanged."""
+    # A service makes this token before its node has a name. Once `board_of` recognises it, it is revoked when the board
+    # is removed from the cluster.
     if token.name != SERVICE_AGENT or token.created_by:
         return token
     return msgspec.structs.replace(token, name=f"agent on {board}", created_us=0)
@@ -106,6 +109,7 @@ def of_former_members(tokens: Sequence[Token], members: Collection[str]) -> list
 
 
 def without_those_of_boards(tokens: Sequence[Token]) -> list[Token]:
-    """Leave out the tokens that boards made for their agents and programs, whose texts lie on those boards' cards."""
+    """Leave out the tokens that boards made for their agents and programs. Their secrets are on the boards' cards."""
+    # If there is an "agent on X", then "app on X" is taken for that board's program, even if it has a time of creation.
     programs = {each.name.replace("agent on ", "app on ", 1) for each in tokens if _is_of_agent(each)}
     return [each for each in tokens if not (_is_of_agent(each) or board_of(each) or each.name in programs)]

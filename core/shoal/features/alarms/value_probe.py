@@ -9,6 +9,10 @@
 Readings can arrive out of order, so each passes through its stream's `Timeline`, and only the newest is observed.
 """
 
+# A sensor is *retired* if it has stopped reporting, and is either hidden by an admin or continued by another watched
+# stream. Its last reading must then not keep the alarm firing. Silence alone is not enough, because the leak that a
+# sensor has reported may have drowned it.
+
 from __future__ import annotations
 
 import asyncio
@@ -61,7 +65,9 @@ class ValueProbe(EventProbe[ValueCondition]):
         self._searched_deeply = {*self._unscanned, condition.stream}
         """The streams that are expected to have the field, so that a longer search for it pays."""
 
-        # This collects the signs that the alarm cannot work as meant, such as a misspelt field, for `warning`.
+        # This collects the signs that the alarm cannot work as meant, such as a misspelt field, for `warning`. Its
+        # `stream_with_value` is a stream that proves that the field exists. Its `mismatch` is a warning that stays
+        # until something shows that the field can meet the condition.
         self._doubts = Doubts()
         self._searched_for_text: set[str] = set()
         """The streams whose past was searched for the text of `equals`, and need not be searched again."""
@@ -79,6 +85,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         await self._follow_retirements()
         if self._doubts.mismatch and self._doubts.stream_with_value:
             await self._search_for_text(self._doubts.stream_with_value)
+        # The first poll has caught up. From now on, new events count as having just arrived.
         self._started = True
         self.warning, self._warned_of = self._doubts.warning(self._condition.field, scanning=self.scanning)
 
@@ -194,6 +201,7 @@ class ValueProbe(EventProbe[ValueCondition]):
 
         Events that lack the field are omitted. The payloads of the returned events are cleared to save memory.
         """
+        # The store's alarms share this lock, so that only one of them has a page of payloads in memory at a time.
         async with self._fields.reading:
             page = await self._store.streams.read_events(
                 self._selection, after, self._page, consistency="local"
@@ -245,7 +253,9 @@ class ValueProbe(EventProbe[ValueCondition]):
             return timeline.since_us if long_enough else timeline.cleared_us
 
         await self._read_backward(stream_id, start, take)
-        if not remaining:  # the sensor may have failed before all these events
+        if not remaining:
+            # The search has given up without a reading. The sensor may have failed before all these events, so
+            # `sensors` is asked to find out whether the stream has ever had the field.
             self.sensors.consider(stream_id)
         self._cache_timeline(stream_id, timeline)
         if latest is not None and timeline.latest is not None:
@@ -270,6 +280,7 @@ class ValueProbe(EventProbe[ValueCondition]):
             else:
                 self._cache_timeline(stream_id, Timeline())
         timeline = self._timelines[stream_id]
+        # If the clock was set back, this shifts the timeline too, so that new readings do not look late.
         timeline.follow_clock(time_us, now.epoch_us)
         # An event that was not backdated is the newest, so it ends an earlier problem even if the clock was set back.
         if live:
@@ -315,6 +326,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         # The result is (whether the condition holds, message), or None if the value cannot be compared.
         compared = judge(self._condition, value, wording)
         problem = why_incomparable(value) if compared is None else None
+        # A value is unusable if it is blank, a word in place of a number, out of its valid range, or a failure code.
         is_usable = compared is not None and self.sensors.accept(stream_id, value, time_us, wording)
         if compared is not None and not compared[0]:
             # The condition does not hold, but that is doubtful if the sensor has never announced such a state.

@@ -47,6 +47,7 @@ class Deletion(msgspec.Struct, frozen=True, gc=False):
 
     def before_known(self, visible_from: int) -> int:
         """Return the store's count of removed ids from just before this stream's oldest remembered id was removed."""
+        # A delete counts all the stream's remembered ids anew, so they are the last ones before `self.total`.
         return self.total - (visible_from - self.known_from) if self.uncounted is None else self.uncounted
 
 
@@ -70,7 +71,9 @@ def cut(
     trimmed stream would make the ids of other streams expire early.
     """
     known_from = 0 if last is None else last.first_known(visible_from, epoch_us, total)
+    # If no earlier record has ids that are still remembered, this stream's ids begin at the store's present count.
     if last is None or known_from == visible_from:
         return Deletion(epoch_us, total + end - known_from, known_from, recreated_from, total)
+    # Otherwise they begin where those of `last` did, but not before the oldest id that the store still remembers.
     uncounted = max(last.before_known(visible_from), total - KNOWN_IDS)
     return Deletion(epoch_us, total + end - visible_from, known_from, recreated_from, uncounted)

@@ -64,7 +64,7 @@ class SeriesQuery(NamedTuple):
 
     `every` replaces `points` by intervals of the calendar. `looks_back` marks a search for the values next to
     another range, in which a roll-up also counts if it began before `since_us`. `whole` is the span that the intervals
-    divide, if the query reads only a part of it. `sieve` replaces that of the stream's override.
+    divide, if the query reads only a part of it.
     """
 
     event_type: str | None
@@ -73,12 +73,16 @@ class SeriesQuery(NamedTuple):
     since_us: int | None
     until_us: int | None
     points: int
+    # This asks for a quick result from few events, even where an exact one would be possible.
     only_sample: bool = False
     every: Every | None = None
+    # This adds how much a counter has grown in each interval.
     increase: bool = False
     looks_back: bool = False
     whole: Span | None = None
+    # This adds the mean in which each value counts for as long as it has held.
     time_mean: bool = False
+    # A sieve takes out invalid values and ignored periods. This one replaces what an admin has set for the stream.
     sieve: Sieve | None = None
 
     @property
@@ -169,8 +173,10 @@ class Series(NamedTuple):
     events_without_value: int = 0
     numeric_fields: tuple[str, ...] = ()
     span: Span | None = None
+    # A *run* is an interval's readings in time order, reduced to the few that `increase` and `time_mean` need.
     runs: Mapping[int, Run] = MappingProxyType({})
     increases: Mapping[int, float] = MappingProxyType({})
+    # These are the time at which the roll-ups end, and the length of the longest one that did not fit.
     rolled_up_until_us: int | None = None
     roll_up_us: int | None = None
     lost: int = 0

@@ -41,7 +41,8 @@ _WAITING_MARKS: Final = 128
 class RolledUp(NamedTuple):
     """The values of a field in one interval of a roll-up.
 
-    `openings()` yields the intervals of the same row, each with only the values that are dated exactly at its start.
+    `openings()` yields all intervals that are stored in one database row with this one, each with only the values
+    that are dated exactly at its start.
     """
 
     start_us: int
@@ -60,7 +61,7 @@ class Cached(NamedTuple):
 
 
 class _Readings(NamedTuple):
-    """Readings of a counter. `load` returns them one by one, and is None if they were rolled up."""
+    """A block, a rolled-up interval or a blank, as input for runs. Only a block can `load` its single readings."""
 
     first_us: int
     last: Value
@@ -105,6 +106,7 @@ class Timeline:
         periods = query.sieve.periods if query.sieve and query.sieve.leaves_gaps else ()
         # The start of each ignored period acts as a blank, so that the previous value does not hold through it.
         self.ignored_from_us = sorted(each.since_us for each in periods if step.has(each.since_us))
+        # The generator behind `rolled_up` reads this and `ignored_from_us`, to tell which roll-ups overlap nothing.
         self.events_from_us: float = -math.inf
         """No event of the series is earlier. `series` sets this before it takes the first roll-up."""
 
@@ -217,6 +219,7 @@ class Timeline:
         elif looks_back:
             # The query searches for the values next to another range, so a roll-up counts even if it began earlier.
             fits = last_us <= until_us
+            # If it ends after the range, only its first value is certain not to be too late.
             part = whole if fits or self._query.needs_runs else _only_first(whole)
         elif whole.first_us < since_us:
             # It belongs to the range before, and adjacent ranges must not both count it.
@@ -253,7 +256,8 @@ class Timeline:
             last = Value(blocks.last_us[index], blocks.last_positions[index], None)
             # A run of None makes `_count` load the block. That is needed if the block begins before the span.
             run = (*map(RunMark._make, blocks.runs[index]),) if first_us >= span.since_us else None
-            # An `extra` of NaN was left out when the block was summarised, so its values must be read one by one.
+            # A mark's `extra` is what a counter has gained beyond the difference of its readings, as after a reset. It
+            # is NaN if it was too slow to work out when the block was summarised. The single values are then needed.
             if run and self._query.increase and any(math.isnan(mark.extra or 0.0) for mark in run):
                 run = None
             yield _Readings(first_us, last, run, partial(cached.load, index))
@@ -293,7 +297,7 @@ class Timeline:
             self._extend(part.first_us, (RunMark(part.last.clock_us, part.last.number),), part.last)
 
     def _count_singly(self, readings: Sequence[tuple[int, int, float]]) -> None:
-        """Count sorted readings. A late one in the midst of rolled-up readings has no known place, and is left out."""
+        """Add sorted readings to the runs. A late one amid rolled-up readings has no known place, and is left out."""
         since_us, until_us = self.intervals.span
         start = max(bisect_left(readings, (since_us,)), bisect_right(readings, (*self._reached, math.inf)))
         while start < len(readings) and (time_us := readings[start][0]) <= until_us:

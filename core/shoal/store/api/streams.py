@@ -252,6 +252,7 @@ class Streams(Protocol):
         """
         selection = query_filter(query, since, until)
         with one_history():
+            # The defaults are marked by a subclass of int, which `without_mark` turns into a plain int.
             page = await self.read_events(
                 selection, without_mark(after), without_mark(count), consistency=consistency, history=history
             )
@@ -348,6 +349,7 @@ class Streams(Protocol):
             page = await self.list_page(prefix, pattern, at, left, system=system, consistency=consistency)
             return [stream.stream_id for stream in page.streams], page.next
 
+        # `follow` calls `read` with each next cursor, until it has `count` items or the cursor is None.
         return await follow(read, after, count)
 
     async def list_page(
@@ -485,6 +487,7 @@ class Streams(Protocol):
         consistency: Consistency | None,
         history: str | None,
     ) -> EventsPage:
+        # The stores' `read_events` calls this for `count=None`, to get all pages joined into one.
         level = await self._page_consistency(consistency)
         pages: list[EventsPage] = []
 
@@ -509,4 +512,5 @@ class Streams(Protocol):
 
     async def _page_consistency(self, consistency: Consistency | None) -> Consistency | None:
         """Return the consistency level to use for each page of a read that spans several pages."""
+        # A local store overrides this: it waits for the consistency once, and then reads every page as "local".
         return consistency

@@ -30,7 +30,7 @@ from shoal.sensors.inputs import Uptime
 OFFLINE_MS: Final = 20_000
 """How long an `offline` must stand before it counts, so that a brief restart is no interruption."""
 KNOWN_OFFLINE_MS: Final = 10_000
-"""A new leader must find a dead bridge again before the alarms call its problem solved."""
+"""This wait is short, so that a new leader finds a dead bridge again before the alarms call its problem solved."""
 STALE_OFFLINE_MS: Final = 3_600_000
 """The wait after a replay of an `offline` that readings have contradicted. A quiet home reports about hourly."""
 MAX_BRIDGES: Final = 32
@@ -48,7 +48,7 @@ class _Bridge:
     due_ms: int | None = None
     """From when it counts as offline."""
     was_offline: bool = False
-    """Whether the input's predecessor has left it offline. Its finding continues while it is checked again."""
+    """Whether it was offline when the input last ran. Its finding then continues for `OFFLINE_MS` without new proof."""
     back_ms: int = 0
     """When it last returned after it had counted as offline, or 0 if it never has."""
     missed_ms: int = 0
@@ -100,7 +100,8 @@ class Bridges:
         elif self._bridges and message.size and not (message.replayed or message.dup):
             topic = message.topic.decode(errors="replace")
             base = self.base_of(topic)
-            # A new reading from behind a bridge contradicts the bridge's `offline`.
+            # A new reading from behind a bridge contradicts the bridge's `offline`. Commands, logs and the like are
+            # *noise*, and prove nothing. `is_noise` gets the topic as it would be below the usual base.
             if base and self._bridges[base].due_ms and not is_noise(_USUAL_BASE + topic.removeprefix(base)):
                 self._came_back(base, STALE_OFFLINE_MS)
 
@@ -108,7 +109,9 @@ class Bridges:
         if base not in self._bridges:  # Its list of devices may follow.
             keep = offline and len(self._unlisted) < _MAX_UNLISTED
             (self._unlisted.add if keep else self._unlisted.discard)(base)
-        elif not offline:  # An `online` that is not retained may leave an old `offline` at the broker.
+        elif not offline:
+            # An `online` that is not retained may leave an old `offline` at the broker. Only with `shows_retain` does a
+            # new message keep its publisher's flag, so that this can be seen.
             self._came_back(
                 base, STALE_OFFLINE_MS if message.shows_retain and not message.retained else OFFLINE_MS
             )
@@ -158,7 +161,8 @@ class Bridges:
         """Take the outages of a topic's bridge out of the input's uptime."""
         if (bridge := self._bridges.get(base := self.base_of(topic))) is None:
             return of_input
-        # `interrupted_ms` is the uptime at the last interruption. While the bridge is offline, the uptime stands still.
+        # `interrupted_ms` is the uptime at the last interruption. `route` names what a sensor reports through, and
+        # `disconnected` the one of these that is down. While the bridge is offline, the uptime stands still.
         total_ms, interrupted_ms, disconnected, route = of_input
         if bridge.due_ms is not None and bridge.due_ms <= total_ms:
             total_ms = interrupted_ms = bridge.due_ms - bridge.missed_ms

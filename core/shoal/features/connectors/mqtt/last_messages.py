@@ -9,6 +9,11 @@ message, and yet is old. So `Last` has two digests for each topic: that of B as 
 The second is known only if the connection `shows_retain`, which means that new messages keep their publisher's flag.
 """
 
+# The *table* is one document in the store with the entries of all topics, and the *changes* are the newer entries.
+#
+# `resumed` says that the broker has kept the input's MQTT session. `sparing` is set for an input with `gather_ms`,
+# which collects messages in order to spare the card, and so should also write as little as possible here.
+
 from __future__ import annotations
 
 import secrets
@@ -69,7 +74,8 @@ def short_digest(content: bytes) -> str:
 
 
 def packed(document: msgspec.Struct, *, sparing: bool) -> bytes:
-    """Return a document as JSON. With `sparing` it is compressed, which only releases that can gather can read."""
+    """Return a document as JSON. With `sparing` it is compressed."""
+    # Older releases cannot read the compressed form, but every release that knows `gather_ms` can.
     content = msgspec.json.encode(document)
     return zlib.compress(content) if sparing else content
 
@@ -85,6 +91,7 @@ def _decode(content: bytes | None, _secrets: bytes | None) -> Topics:
 
 def is_known(message: Message, content: str, last: Last, *, resumed: bool) -> bool:
     """Return whether a replayed message is its topic's last stored one, or an old one that others have superseded."""
+    # A message is `outdated` if this session has already received it, or a newer one of its topic.
     if content == last.stored or (message.outdated and last.stored):
         return True
     # If the session was lost, the broker has probably restarted, and the value was published again.

@@ -285,6 +285,8 @@ def _listed(call: Call, query: StreamListing) -> str | None:
 
     Returns None if the listing needs no limit, or if no single pattern can express the limit. Raises Forbidden.
     """
+    # `covering` is a pattern of the token that includes the whole prefix. `confine` checks the client's pattern, or
+    # without one returns the token's pattern that includes all its others.
     covering = call.access.covering(query.prefix) if query.pattern is None and query.prefix else None
     return covering or call.access.confine(query.pattern, "pattern")
 
@@ -301,6 +303,7 @@ def _listed(call: Call, query: StreamListing) -> str | None:
 async def delete(call: Call, query: Deletion) -> web.StreamResponse:
     """Delete the stream. Also succeeds if it does not exist."""
     raw = await call.body()
+    # A follower forwards the request, because only the leader knows what consumers have leased. The leader gets None.
     if (response := await call.remove_at_leader(raw)) is not None:
         return response
     query = await _with_body(call, query, raw)
@@ -314,7 +317,7 @@ async def delete(call: Call, query: Deletion) -> web.StreamResponse:
 async def _with_body(call: Call, query: Deletion, raw: bytes) -> Deletion:
     """Take the parameters that the URL and the headers leave open from the body. Raises InvalidRequest."""
     given = {*call.request.query, *(["expected_version"] if preconditions.given(call.request) else [])}
-    # Any other body is ignored, because clients send all kinds with a DELETE.
+    # Clients send all kinds of bodies with a DELETE, so one is parsed only if it contains a missing parameter's name.
     names = [name for name in Deletion.__struct_fields__ if name not in given and name.encode() in raw]
     if not names:
         return query
