@@ -81,6 +81,7 @@ class RaftDriver:
         self.own = own
         self._log = log
         self._reader = LogReader(log)
+        # `give_reserve` frees disk space that is set aside, so that a proposal with `use_reserve` fits on a full disk.
         self._writer = LogWriter(log, give_reserve)
         self._worker = worker
         self._clock = clock
@@ -108,6 +109,7 @@ class RaftDriver:
         self._next_full_transfer_ms = -NEVER_MS
         self._is_replacing_core = False
         """True while `become_sole_voter` replaces `core`. Actions that the old `core` requested are then skipped."""
+        # This is the state that `_process_ready` has last reported through `changed`.
         self._seen: tuple[Role, str | None, int, bool] | None = None
         self._left: asyncio.Future[None] | None = None
         """The future on which `resign` waits until this node is no longer the leader."""
@@ -213,8 +215,9 @@ class RaftDriver:
             self._loop.call_soon(done, Superseded(0))
             return
         term = core.term
-        # This is true if the last command is of the current term, and lies beyond the commit index.
-        if self._last_command > (term, core.log.commit):  # `read_start` relies on this.
+        # The last command of this term must be committed first, because after a restart `read_start` takes each command
+        # as proof that the previous one was committed. The comparison is false for a command of an older term.
+        if self._last_command > (term, core.log.commit):
             self._fail(ProtocolViolation("a command was proposed before the previous one was committed"))
             return
         index = core.propose(payload, self._clock.monotonic_ms())
@@ -233,6 +236,7 @@ class RaftDriver:
         except Forked:
             self.core.step_down()
             self.forked(node_id)
+        # This includes ProtocolViolation. The core is in a state that Raft rules out, so the node must stop.
         except AssertionError as error:
             self._fail(error)
             return

@@ -103,16 +103,20 @@ class StreamWatch:
         return last
 
     async def _compare_term(self, replay: Replay, last: Record | None) -> None:
-        """Tell a late message of an old term, which every node skips, from a history that lacks this node's term."""
+        """Raise LogLost if the stream has never reached this node's term."""
         names = self._connection.names
+        # A last message of an older term may be harmless: it came late from a former leader, and every node skips it.
+        # But each term begins with a *claim*. If the latest claim is older too, this is another history.
         if last is not None and last.term < replay.term:
             found = await last_message(self._connection, names.stream, f"{names.log}.claim")
             if found and (claim := decode(found[1])) and claim.term < replay.term:
                 raise differs_at(replay.sequence)
 
     async def _compare_tail(self, tail: Sequence[Entry]) -> None:
-        """Compare the first entry of `tail`, and the next message that has data, as no-op entries all look alike."""
+        """Raise LogLost if the journal's last entries differ from their messages."""
         names = self._connection.names
+        # No-op entries all look alike, so `tail` reaches back to the last entry with data if it can. That entry must
+        # match, and the stream must have no data where the journal has only the no-ops after it.
         first = tail[0].index
         following = await get_message(self._connection, names.stream, first + 1, f"{names.log}.entry")
         # `following` is (index, body) or None. A message that is purged, or lies beyond `tail`, proves nothing.
@@ -196,7 +200,8 @@ class StreamWatch:
             if (body := await self._message(replay.sequence)) is not None:
                 replay.compare_last(decode(body))
             elif self._created != LOST and state.first_seq > replay.sequence + 1:
-                return  # the node needs a copy, which is compared with its events before it replaces them
+                # The node must catch up from a database copy, which is compared with its events before it is installed.
+                return
             elif self._created == LOST:
                 raise LogLost(f"the stream {self._connection.names.stream} lacks entry {replay.sequence}")
             else:

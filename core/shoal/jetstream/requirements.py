@@ -54,6 +54,7 @@ def log_settings(names: Names) -> Document:
         **_KEEPS_EVERYTHING,
         "deny_delete": True,
         "allow_rollup_hdrs": False,
+        # NATS passes each stored message on to this subject, where the nodes follow the log.
         "republish": {"src": f"{names.log}.>", "dest": f"{names.live}.>"},
     }
 
@@ -62,6 +63,7 @@ def bucket_settings(names: Names) -> Document:
     """The required settings of the stream behind the object store that holds copies of the database."""
     return {
         "name": names.bucket_stream,
+        # An object store has subjects for chunks (C) and for metadata (M).
         "subjects": [f"{names.objects}.C.>", f"{names.objects}.M.>"],
         **_KEEPS_EVERYTHING,
         "allow_rollup_hdrs": True,
@@ -70,7 +72,8 @@ def bucket_settings(names: Names) -> Document:
 
 def check_stream(required: Document, replicas: int, actual: Document) -> None:
     """Refuse a stream that has too few replicas or differs from the required settings. Name all differences."""
-    # NATS omits most settings that are off, so fill in the default `persist_mode`.
+    # NATS omits most settings that are off, so `or None` makes a missing one equal to False and 0. The default of
+    # `persist_mode` is a text, and must be filled in.
     actual = {"persist_mode": "default", **actual}
     wrong = [
         f"{key} is {one_line(json.dumps(actual.get(key, False)))} and must be {json.dumps(value)}"
@@ -116,6 +119,7 @@ def check_version(server: str, version: object) -> None:
     Those versions can lose acknowledged messages.
     """
     parts = re.match(r"v?(\d{1,9})\.(\d{1,9})\.(\d{1,9})(-?)", str(version))
+    # The fourth group is the dash of a pre-release, which thus sorts just before its release.
     if parts is None or (*map(int, parts.groups()[:3]), not parts[4]) < (*LOWEST_VERSION, True):
         raise ConfigError(
             "nats.servers",
@@ -133,8 +137,11 @@ def check_greeting(settings: NatsConfig, server: str, host: str, greeting: Docum
     local = is_loopback(host) and is_loopback(str(greeting.get("host")))
     # Do not rely on `auth_required` alone. A server whose only account is the system account sets this flag, but still
     # admits clients without credentials.
-    has_key = settings.credentials_file or settings.cert_file or settings.servers != settings.addresses
-    protected = greeting.get("tls_verify") or (greeting.get("auth_required") and has_key)
+    # `addresses` is `servers` without passwords and tokens, so the two differ if a URL has credentials.
+    has_credentials = (
+        settings.credentials_file or settings.cert_file or settings.servers != settings.addresses
+    )
+    protected = greeting.get("tls_verify") or (greeting.get("auth_required") and has_credentials)
     if local or protected or settings.allow_anonymous:
         return
     if greeting.get("auth_required"):

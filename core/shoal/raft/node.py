@@ -203,6 +203,7 @@ class RaftNode:
         # A request for a pre-vote, and a granted pre-vote, name a term that has not begun. It is not adopted.
         if message.term > state.term:
             if isinstance(message, AskVote):
+                # While a leader is active, a candidate must not depose it with a higher term (thesis 4.2.3).
                 if self._election.ignores_candidate(message):
                     if message.pre:
                         state.send(sender, Vote(state.term, granted=False, pre=True))
@@ -238,7 +239,9 @@ class RaftNode:
         elif isinstance(message, AskRead):
             self._reads.on_ask_read(sender, message, self._leading)
         elif isinstance(message, ReadAt):
-            if message.index >= 0:  # A leader gives out only indexes of its own term.
+            # This is the leader's response with a read index, which is always a committed entry of its own term. So it
+            # can reveal a fork, and can advance the commit index without waiting for a heartbeat.
+            if message.index >= 0:
                 self._following.require_same_history(message.index, message.term)
             if self._reads.on_read_at(sender, message):
                 self._following.learn_commit(message.index)
@@ -466,7 +469,8 @@ class RaftNode:
 
     @property
     def stall_ms(self) -> int:
-        """How long a disk write may take. A leader gets longer, because its MQTT inputs stop with its term."""
+        """How long a disk write may take before the disk counts as stalled."""
+        # A leader gets longer, because each change of leader moves the MQTT inputs, which loses readings of QoS 0.
         return max(self._state.timeout_ms, 0 if self._leading is None else BUSY_DISK_MS)
 
     def stalled(self, now_ms: int) -> bool:
@@ -497,6 +501,7 @@ class RaftNode:
         reads, self._reads.states = self._reads.states, []
         behind, self._following.behind = self._following.behind, None
         log = state.log
+        # The argument does not limit the result. It says which entries the cache need not keep for other members.
         committed = log.take_committed(self.replicated) if log.commit > log.delivered else []
         ready = Ready(hard_state, entries, messages, after, committed, reads, fetch, behind)
         if ready.must_persist:
@@ -521,6 +526,7 @@ class RaftNode:
             state.log.saved(ready.entries)
             if self._leading is not None:
                 self._leading.count_commit()
+        # A follower can now acknowledge the entries that have become durable.
         self._following.saved()
         self._update()
 

@@ -117,6 +117,7 @@ class Replication:
             progress.probing = True
             self.fetching.append((node_id, progress.next_index))
             if progress.mode is SendMode.REPLICATE:
+                # `probing` and `fetched` work only in PROBE mode. Entering that mode clears the flag, so set it again.
                 progress.probe(progress.next_index)
                 progress.probing = True
             return False
@@ -129,6 +130,8 @@ class Replication:
         if progress is None or progress.mode is not SendMode.PROBE:
             return
         progress.probing = False
+        # No entries mean that the journal has dropped them. Otherwise, check that nothing has changed during the read:
+        # the member still needs these entries, and the log still has them and the one before.
         if not entries:
             progress.fall_behind()
         elif entries[0].index == progress.next_index and progress.may_send:
@@ -228,10 +231,12 @@ class Replication:
         if response.read_round > progress.read_round:
             progress.read_round = response.read_round
             self.count_round()
-        # A member *denies* an entry if it rejects the very one that it has acknowledged last. The local variable is
-        # about the previous response, and the attribute about this one.
+        # `rejected` is the index at which the member's log did not match, or 0. A member *denies* an entry if it
+        # rejects the very one that it has acknowledged last. One such response may be a late one from before the
+        # acknowledgement, but two in a row mean that the member's disk has lost the entry.
         denied, progress.denied = progress.denied, 0 < response.rejected == progress.matched
-        if denied and progress.denied:  # One such response may be late, but two mean that its disk went back.
+        # `denied` is about the previous response, and `progress.denied` about this one.
+        if denied and progress.denied:
             self.forget(sender)
         elif response.rejected:
             self._rejected(progress, response)
@@ -250,6 +255,8 @@ class Replication:
             progress.mode is SendMode.PROBE and response.rejected != progress.next_index - 1
         ):
             return  # a stale response to an earlier message
+        # Up to the hint, the member has no term above `hint_term`. So skip all entries of later terms, which cannot
+        # match, instead of going back by one entry for each rejection.
         hint = log.last_of_term_at_most(min(response.hint_index, response.rejected - 1), response.hint_term)
         progress.probe(hint + 1)
 

@@ -4,6 +4,10 @@ An event's hash covers both names, so the events themselves tell a true name fro
 name that only a snapshot or the journal still has.
 """
 
+# `Evidence` is a scratch database with all that is left of a damaged store. Its table `candidate` has each copy of an
+# event row that was found, and `head` each copy of a stream's row. `named` gets the result, and allows only one name
+# for an id and one id for a name. So with INSERT OR IGNORE, the first decision stays. A `kind` is "stream" or "type".
+
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
@@ -29,6 +33,7 @@ class Names:
 
     def name_of(self, kind: str, number: int | str) -> str | None:
         """Return the name of an id, or None if it is lost. A name is returned as it is."""
+        # An event that was not found in the damaged file itself has the name of its type in place of an id.
         if isinstance(number, str):
             return number
         name: str | None = self._evidence.one(
@@ -48,6 +53,7 @@ class Names:
         number = self.id_of(name)
         if number is None:
             lowest = self._evidence.one("SELECT min(id) FROM named WHERE kind = 'stream'")
+            # Real ids are positive, so the new ones count down from far below zero.
             number = min(lowest or 0, -(2**40)) - 1
             self._settle("stream", number, name)
         return number
@@ -75,12 +81,14 @@ class Names:
         )
         for (number,) in execute(types).fetchall():
             self._test(self._evidence.candidates("type = ?", number), spare, "type")
-        # No event could decide about the remaining ids. Only a stream's row has a digest, so it goes first.
+        # No event could decide about the remaining ids, so one witness must do. The table's row goes first, because
+        # that of a stream has been checked against its digest.
         for witness in ("row", "backup", "index"):
             execute(
                 "INSERT OR IGNORE INTO named SELECT kind, id, name FROM claim WHERE witness = ? AND id > 0",
                 (witness,),
             )
+        # Give an id to each stream that is known only by its name. `groupby` skips repeated names.
         for name, _ in groupby(name for (name,) in execute("SELECT name FROM head ORDER BY name")):
             self.add_stream(name)
 
@@ -112,7 +120,8 @@ class Names:
                         self._settle("stream", row.stream, name)
                         self._settle("type", row.type, type_name)
                         return
-        # No name gave the right hash, so `resolve` must not fall back on the one in the index.
+        # No name gave the right hash. The one in the index may be altered, since no digest protects it, unlike that in
+        # a stream's row. So `resolve` must not fall back on it.
         if tested is not None and kind == "stream":
             self._evidence.execute(
                 "DELETE FROM claim WHERE kind = 'stream' AND id = ? AND witness = 'index'", (tested.stream,)

@@ -29,14 +29,20 @@ def with_member_settings(given: dict[str, Any]) -> dict[str, Any]:
     values = _defaults(directory / SETTINGS_FILE)
     if "discovery.secret" not in given and (directory / SECRET_FILE).exists():
         values["discovery.secret_file"] = directory / SECRET_FILE
-    former = given.get("tls_dir", directory)
-    had_https = former != directory and (given.get("mode") != "cluster" or given.get("http.tls") == "cluster")
-    # Clients still expect the keys in the former `tls_dir`, unless the node has joined others with HTTPS.
+    # `tls_dir` is about to be replaced by the member's directory. A given one has supplied the certificate for HTTPS if
+    # the node ran alone, or if `http.tls` said so.
+    given_tls_dir = given.get("tls_dir", directory)
+    had_https = given_tls_dir != directory and (
+        given.get("mode") != "cluster" or given.get("http.tls") == "cluster"
+    )
+    # Keep serving that certificate, because clients trust it. The exception is a node that has joined a cluster with
+    # HTTPS, whose invitation has set `http.tls`. `choose` prefers the certificate for browsers, if there is one.
     if had_https and "http.tls" not in values:
-        served = ServedFiles(former / "cert.pem", former / "key.pem", former).choose()
+        served = ServedFiles(given_tls_dir / "cert.pem", given_tls_dir / "key.pem", given_tls_dir).choose()
         values["http.tls_cert"], values["http.tls_key"] = served
     # The member's certificate names the node and the cluster, so any given ids are cleared.
     certified = {"tls_dir": directory, "node_id": None, "cluster_id": None}
+    # Later values win. With a `bootstrap_expect` of 0, an empty node waits to be added instead of forming a cluster.
     return values | given | certified | {"mode": "cluster", "bootstrap_expect": 0}
 
 

@@ -6,6 +6,13 @@
   with a survey, then scans, and counts as checked after another survey, which covers what the scan has found.
 """
 
+# The *probe* reads what one kind of condition is about, and its *evaluator* decides which subjects fire. Up to
+# `MAX_FIRING` of them each have an *incident*. The rest are the *overflow*, which is notified in one message, under the
+# subject `WHOLE_ALARM`. A *notice* is a notification as it waits in the *outbox*.
+#
+# A sensor is *lost* if it no longer gives the alarm readings. It is *unwatched* if it detects the alarm's hazard, such
+# as a leak, but in a field of another name, so that the alarm misses it.
+
 from __future__ import annotations
 
 import asyncio
@@ -134,6 +141,7 @@ class RunningAlarm:
         self._connect()
 
     def _connect(self) -> None:
+        """Create the outbox and the heartbeat for the current targets."""
         alarm = AlarmHandle(self.name, self.state, self._notification, self._changed, self._save, self._clock)
         self._outbox = Outbox(alarm, self._queues)
         if isinstance(self._probe, ProblemProbe):
@@ -260,6 +268,7 @@ class RunningAlarm:
             return f"follows {MAX_SUBJECTS:,} streams and ignores the rest: narrow the stream pattern"
         if self._survey_error is not None:
             return f"cannot tell whether its sensors still report: {self._survey_error}"
+        # These warn of several sensors in one stream, whose readings would end each other's incidents.
         mixed = (self._sensors.mixed_types(), self._sensors.mixed_ids()) if self._sensors else ()
         return "; ".join(filter(None, (self._probe.warning, *mixed))) or None
 
@@ -280,6 +289,8 @@ class RunningAlarm:
                 state.record(self._notice("over", subject, message))
             if self.state.overflow:
                 state.record_overflow(self._notice("over", WHOLE_ALARM, message), 0)
+            # `announced` lists the watched streams that have had a description, and the new condition may watch others.
+            # `silent` has the sensors that were reported as silent, and keeps those that are still watched.
             state.announced = ()
             state.silent = self._sensors.silent(rule.condition) if self._sensors else {}
             state.past = ()  # old incidents must not appear in charts of the new condition
@@ -391,6 +402,7 @@ class RunningAlarm:
             self._first_check_ms = now_ms
         if self._awaits_clock and self._clock.wall().quality != "unknown":
             self._awaits_clock = False
+            # Only now can the stored start times tell how long each condition has already held.
             probe.backdate(self._first_check_ms)
         state.position = probe.position  # saved only when the alarm's state next changes
         for change in probe.evaluator.changes(now_ms):
@@ -474,6 +486,7 @@ class RunningAlarm:
     def _repeat_due(self) -> None:
         """Queue what is firing and not muted, if a reminder is due, a mute has ended or a target was added."""
         for subject in self.schedule.due(self.state):
+            # An incident from an earlier leader may be over, so do not repeat it before this leader has looked.
             if self._probe.is_in_doubt(subject):
                 continue
             if incident := self.state.firing.get(subject):

@@ -19,6 +19,14 @@ out the readings that an admin has ruled out, with the overrides `valid` and `ig
 The set `left_out` is passed through all steps, and collects the names of the fields that did not fit.
 """
 
+# The `Key` of a column is `(states, event_type, name, opening)`. `states` says that the column has texts such as "open"
+# instead of numbers, and an `event_type` of None stands for all types. Openings exist because a series whose range ends
+# at the start of an interval includes the readings of that instant, but no others of the interval.
+#
+# A `Cell` has the count, the sum, the first time and the last of its values. Its `lows` and `highs` are `Extremes`: the
+# lowest or highest values, each with the shape of its event (`_needed` says why one is not enough). Its *run* has the
+# few readings that `increase` and `time_mean` need. `run_start` is unrelated to that, and gives the start of a row.
+
 from __future__ import annotations
 
 import math
@@ -149,6 +157,7 @@ def _add(
     _sift(readings, sieves)
     admitted = admit(content.columns, readings, left_out)
     _continue_nested(content, admitted)
+    # The formats up to `TIMED_VERSION` cannot store blanks.
     blanks = _all_blanks(content, readings, admitted, sieves) if version > TIMED_VERSION else {}
     by_interval = defaultdict(list)
     for reading in readings:
@@ -166,7 +175,8 @@ def _add(
                     column_blanks, (start_us + interval_us,)
                 )
             ]
-            # Most fields come in one event type, whose cell equals that of all types.
+            # Most fields come in only one event type. The column of that type and the column of all types then have the
+            # same inputs, so their cell is computed only once.
             field = key._replace(event_type=None)
             inputs = (cells.get(start_us), samples, interval_blanks)
             if field not in cell_cache or cell_cache[field][0] != inputs:
@@ -175,6 +185,7 @@ def _add(
             if sieve := sieves(key.name):
                 cell = cell._replace(gaps=_gaps(cells.get(start_us), cell, sieve))
             cells[start_us] = _shortened(key, cell, EXTREMES, left_out)
+    # Replace the row's list of blanks by those that no cell covers. The fields that have a column sort first.
     content.blanks.clear()
     for key in sorted(blanks, key=lambda key: key not in content.columns)[:BLANK_FIELDS]:
         if kept := _outer_blanks(blanks[key], content.columns.get(key, {}), interval_us):
@@ -224,8 +235,9 @@ def _gaps(old: Cell | None, new: Cell, sieve: Sieve) -> tuple[Span, ...]:
     """Return the ignored periods within a cell of which it holds no reading, so that a series need not drop it."""
 
     def may_hold(cell: Cell | None, period: Span) -> bool:
-        only = Sieve(periods=(period,))
-        return cell is not None and only.touches(cell.first_us, cell.last.clock_us, 0, 0, cell.gaps)
+        # This sieve has no limits on values, so the zeros, which stand for the cell's extremes, have no effect.
+        period_sieve = Sieve(periods=(period,))
+        return cell is not None and period_sieve.touches(cell.first_us, cell.last.clock_us, 0, 0, cell.gaps)
 
     # `may_hold` is true if the period overlaps the cell, and is not a known gap. The new readings were sifted, so the
     # merged cell has a reading of the period only if `old` has one.
@@ -233,7 +245,9 @@ def _gaps(old: Cell | None, new: Cell, sieve: Sieve) -> tuple[Span, ...]:
 
 
 def _readings(content: Content, decoded: Sequence[tuple[Row, Any]], left_out: set[str]) -> list[Reading]:
-    # A column's name is a JSON pointer or a dotted path. `a.b` can mean a nested field, or one key with a dot.
+    # A column is normally named by a JSON pointer, such as `/a/b`. But a series may ask for the *dotted path* `a.b`,
+    # which means both that nested field and a single key with a dot. Once an event has such a key, the path gets a
+    # column of its own, which collects both meanings.
     dotted = {key.name for key in content.columns if not key.name.startswith("/")}
     dotted.update(key for _, data in decoded for key in dotted_keys(data))
     # A dotted path can lead to a value only in the events that have its first step, or all of it, as a key.
@@ -244,16 +258,18 @@ def _readings(content: Content, decoded: Sequence[tuple[Row, Any]], left_out: se
     readings = []
     for event, data in decoded:
         reading = Reading(happened(event), event[POSITION], event[EVENT_TYPE], {}, {}, [])
-        steps = (
+        top_level_keys = (
             map(str, range(len(data))) if isinstance(data, list) else data if isinstance(data, dict) else ()
         )
-        fill(reading, data, [name for step in steps for name in by_first_step.get(step, ())], left_out)
+        fill(
+            reading, data, [name for step in top_level_keys for name in by_first_step.get(step, ())], left_out
+        )
         readings.append(reading)
     return readings
 
 
 def _continue_nested(content: Content, admitted: Collection[Key]) -> None:
-    """Begin the column of a new dotted path with what the path has meant so far, which is the nested field."""
+    """Begin each new dotted column, such as `a.b`, as a copy of `/a/b`, so that its series keeps earlier values."""
     columns = content.columns
     for states, _, name, _ in sorted(key for key in admitted if key.event_type is None):
         if name.startswith("/") or Key(states, None, name) in columns:

@@ -10,6 +10,9 @@ The reads of a task with a `ReadMemory` account work in the same way. If the acc
 read first runs under a small size limit, and waits for memory only if it exceeds that limit.
 """
 
+# An *account* belongs to a task, and reserves memory for each of its reads before the rows are loaded. A query reads a
+# *page* if one of its arguments is a `Bounds`, which has a range of positions, and limits on rows and bytes.
+
 from __future__ import annotations
 
 import asyncio
@@ -156,6 +159,7 @@ class StoreReaders:
     def _checked(self, query: Callable[..., T]) -> Callable[..., T]:
         """Wrap a query so that it refuses events that are known to be altered, and checks hashes for a copy."""
         known = [each for each in self._damage.known if each.store == self._name]
+        # This is set for a read whose events are copied elsewhere, where nobody could tell that one is altered.
         hashes = COPYING.get()
         return lambda connection, *arguments: read_checked(connection, query, arguments, known, hashes=hashes)
 
@@ -369,10 +373,12 @@ def _before_damage(bounds: Bounds, error: DatabaseCorrupt) -> Bounds | None:
     if not bounds.until_damage:
         return None
     first = error.facts.get("first_position", 0)
-    # A read of one stream is limited by versions, and would take lower bounds for the stream's end.
+    # Try to end the range just before the damage. A read of one stream cannot be shortened like that: it goes by
+    # versions, and would mistake the lowered `high` for the end of the stream.
     if "stream_id" not in error.facts and bounds.low < first <= bounds.high:
         return bounds._replace(high=first - 1)
-    # Even a read that ends before the damage may look at the following row, unless its limit is reached.
+    # Otherwise ask for fewer rows. This also helps if the range already ends before the damage, because SQLite looks at
+    # the row after the range unless the limit is reached first.
     return bounds._replace(limit=bounds.limit // 2) if bounds.limit > 1 else None
 
 
@@ -490,6 +496,7 @@ class ReadSetFetcher:
         return found
 
     def _fetched(self, done: Callable[[dict[str, ReadSet] | BaseException], None], outcome: Any) -> None:
+        # A tuple is the damage that `_fetch` has met on its thread. It is reported here, on the event loop.
         done(outcome[0].reported(outcome[1]) if isinstance(outcome, tuple) else outcome)
 
     async def first_match(self, search: Search) -> Hit | None:

@@ -4,6 +4,13 @@ The databases in use are not touched until `Importer.finish` installs the new on
 After a crash the transfer resumes: the events already received are kept, and all other tables are sent again.
 """
 
+# The chunks of a transfer arrive in this order, as do those of a backup:
+# - `Manifest` announces the transfer.
+# - `Events` bring most events, while the sender keeps working.
+# - `TransferState` names the log entry as of which all the rest is sent.
+# - `Events` bring the remaining events, and `Rows` the other tables. A `TableEnd` has the digest of each table.
+# - `End` has the digest of the whole.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
@@ -80,7 +87,7 @@ class Importer:
         self._verified: TransferState | None = None
         """The state that `verify` has accepted, so that `seal` need not verify it again."""
         self.on_step: Callable[[], bool] | None = None
-        """Called while SQLite works on what follows the events. It returns False, or raises to end that work."""
+        """SQLite's progress handler from the `TransferState` on. It returns False to continue, or raises to cancel."""
 
     @property
     def cursor(self) -> bytes:
@@ -265,6 +272,7 @@ class Importer:
     def verify(self) -> None:
         """Do the long part of `finish` while the old databases are still open. Fails like `feed`."""
         state = self._require_complete()
+        # If the verification fails or is cancelled, this stays false, so that `finish` refuses the copy.
         self._complete = False
         with self._converting_errors():
             self._verify(state)
@@ -298,6 +306,7 @@ class Importer:
         found = Verification()
         incoming = self._incoming
         for store in incoming.stores.values():
+            # Rebuild what is not sent, such as the index of tags, and remove the events that were deleted meanwhile.
             store.derive()
         for database in incoming.databases():
             database.put_identity(self._identity.cluster_id, self._identity.incarnation)

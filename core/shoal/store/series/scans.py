@@ -14,6 +14,9 @@ Sieves, increases and time means apply to one sensor. So if a series of an event
 for each stream, and the results are combined (`_series_of_streams`).
 """
 
+# A stream *continues* another if an override says so, as after a sensor was replaced. A *run* has the few readings of
+# an interval from which increases and time means are computed.
+
 from __future__ import annotations
 
 from collections.abc import Callable, Container, Mapping, Sequence
@@ -117,11 +120,13 @@ class LocalScans:
             # What the owner takes out of a chart is also taken out of the history that the chart shows.
             sieve = earlier_sieve.combined(sieve) if (earlier_sieve := index.sieve(name, path)) else sieve
             chain.append(HistoryPart(None, name, sieve))
+        # Below this level, overrides keep their earlier meaning: the previous value holds where readings are taken out.
         if self._context.leadership.feature_level < OVERRIDES_LEAVE_GAPS:
             chain = [
                 each._replace(sieve=each.sieve._replace(leaves_gaps=False)) if each.sieve else each
                 for each in chain
             ]
+        # Each stream ends where the next begins. That may lie after the query's range, so the search has no end.
         return await History.of(step, query._replace(until_us=None), chain)
 
     async def _measured(self, history: History, query: SeriesQuery) -> Series:
@@ -196,7 +201,8 @@ class LocalScans:
         selection = EventFilter(types, system=scope.system, since=query.since_us, until=query.until_us)
         view = partial(scan_view, context, scope, selection, query.stream_id)
         summarised = await self._summaries.series(view, query, self._limiter.take)
-        # The summaries suffice if they found anything: points, roll-ups that did not fit, or readings taken out.
+        # The summaries suffice if they found anything: points, roll-ups that did not fit, or readings taken out. An
+        # empty series still needs a scan, which explains it by counting the events and naming their other fields.
         if summarised is not None and (summarised.points or summarised.roll_up_us or summarised.ignored):
             return summarised
         async with self._limiter.take():
@@ -224,6 +230,7 @@ class LocalScans:
             histories = await self._each_history(query, scope)
         else:
             histories = [await self._history(query, scope)]
+        # `outline` makes the cheapest query for the same values, and `then` joins two results.
         return reduce(Series.then, [await each.before(query.outline()) for each in histories], NOTHING)
 
     async def lost(self, scope: Scope, stream_id: str | None, pattern: str | None) -> int:
@@ -283,6 +290,7 @@ class LocalScans:
                 stream = replace(stream, incomplete="damaged")
                 preceding = NOTHING
             stream = replace(stream, sampled=stream.sampled or preceding.sampled)
+            # There is at most one point. Without one, the field has no usable value, and is left out.
             for time_us, _, value in (each.last for each in preceding.points.values()):
                 usable = replace(
                     field, value=bool(value) if field.kind == "boolean" else value, epoch_us=time_us

@@ -59,6 +59,8 @@ class EventOutput:
         self._as_csv = as_csv
         self._bom = bom
         self._events: list[Event] = []
+        # The columns are known only after the last event, so the rows wait in a temporary file. If possible, that lies
+        # beside the output, on the disk that must have room for the table anyway.
         self._table = EventTable(_redirected_to())
         self._found = False
 
@@ -87,10 +89,12 @@ class EventOutput:
         if self._as_json:
             print_json(document | {"events": [event_fields(event) for event in self._events]})
         elif self._as_csv:
+            # The byte order mark, and the note that recommends it, are for Excel, and of no use on a terminal.
             to_file = not sys.stdout.isatty()
             notes = self._table.write(print_verbatim, bom=self._bom and to_file)
             for text in notes if to_file else ():
                 note(f"shoal: {text}")
+        # A script that has set --count needs no hint. But the default limit must never cut a result off in silence.
         if more is not None and (sys.stderr.isatty() or not self._count_given):
             note(more)
         if not self._found and not self._as_json:
@@ -131,6 +135,7 @@ async def live_events(
         # below waits for it.
         with suppress(StreamNotFound):
             page = await store.streams.read_page(stream_id, None, 1)
+            # The user has asked for the whole stream, and so should learn if its beginning is gone.
             if after == 0 and selection.since is None:
                 note_removed(page)
     async for item in store.streams.tail(selection, after, stream_id):

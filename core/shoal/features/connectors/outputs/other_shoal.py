@@ -6,6 +6,15 @@ batch should get a receipt, and reads `first_receipts` after `connect` and `last
 that a restored or rolled-back target refuses them.
 """
 
+# A receipt records how far this output has come: a position, and a *round*, which rises whenever the output goes back
+# to earlier events. The `ledger` has the current round, and the output's name at the target, its *sender*.
+#
+# The class of an exception tells the engine what has happened:
+# - `Outage`: the target is expected to recover by itself.
+# - `WrongSetup`: an operator must correct something.
+# - `Refused`: the batch is to blame. It is halved until the bad event is found, which is then parked.
+# - `Suspect`: a rule of the target may refuse some events or all. So they are parked only if others are accepted.
+
 from __future__ import annotations
 
 import asyncio
@@ -105,7 +114,11 @@ class OtherShoal:
         denied = {each.position: why for each in events if (why := self._denied.get(each.stream_id))}
         if denied and len(denied) == len(events):
             raise Suspect(denied[events[0].position], denied)
-        claim = self._claim(it.sender, Progress(it.round, events[-1].position)) if (it := self.ledger) else {}
+        claim = (
+            self._claim(ledger.sender, Progress(ledger.round, events[-1].position))
+            if (ledger := self.ledger)
+            else {}
+        )
         try:
             refused, _, saved = await self._post(events, claim)
             self.last_receipt = saved or self.last_receipt
@@ -162,6 +175,7 @@ class OtherShoal:
             failure = _failure(
                 response.status, raw, from_shoal=response.content_type.endswith("problem+json")
             )
+            # An empty batch has no event to blame, and a shoal node would have accepted it.
             raise (
                 WrongSetup(f"{_NOT_SHOAL} ({failure})")
                 if isinstance(failure, Refused) and not events
@@ -185,7 +199,7 @@ def _failure(status: int, body: bytes, *, from_shoal: bool) -> Exception:
     `Refused` makes the output park events, so it is returned only if the error is about the batch's content.
     """
     error = error_of(status, body)
-    # Without a code, the detail quotes a cut of the body, which may end inside a secret.
+    # Unless the body is one of shoal's errors, `error.detail` quotes its beginning, which may end inside a secret.
     detail = (
         error.detail if from_shoal and b'"code"' in body else f"a server or proxy responded with {status}"
     )
