@@ -13,6 +13,16 @@ starting node listens for a while, the *roll call*, before it tries to lead. Thr
 A node that is stranded or behind keeps running, and sets `must_reopen` once NATS has what it needs.
 """
 
+# Another node is *listed* while its last status is recent. A node *claims a term* by writing to the log that it leads.
+#
+# The *driver* reads and writes the log, which NATS calls a *stream*. This module uses these of its attributes:
+# - `lost` says why this node is stranded, or is "". The driver has then stopped.
+# - `is_missing` is true in that case, and already while the stream only seems to lack this node's latest entries.
+# - `has_hole` says that the stream lacks this node's next entry, although it has earlier ones.
+# - `stream_end` is the last entry that the stream is known to have.
+# - `is_full` says that NATS refuses appends for lack of space, so that no term can be claimed.
+# - `serves` says that this node leads and accepts proposals.
+
 from __future__ import annotations
 
 import asyncio
@@ -109,6 +119,7 @@ class JetStreamNode(Others):
         """
         self.peer_http: Callable[[], asyncio.Protocol] = asyncio.Protocol
         """Creates the HTTP protocol for requests that other nodes forward."""
+        # Other nodes reach this process at a NATS subject that ends in this random address.
         address = node.dependencies.entropy(8).hex()
         self.peers = Peers(connection, address, node.clock, status=self._status, accept=self._accept)
         self._copies = Copies(node, connection, driver.record_copy, lambda: driver.is_full)
@@ -149,6 +160,7 @@ class JetStreamNode(Others):
         async with AsyncExitStack() as undo:
             connection = await connect(config, config.node_id or "node")
             undo.push_async_callback(connection.close)
+            # The state is None if this node has used a stream before, and that stream is missing.
             state = await open_stream(config, connection)
             checks = ServerChecks(connection)
             lost = ""
@@ -160,8 +172,9 @@ class JetStreamNode(Others):
                 except LogLost as error:
                     lost = error.detail
             open_log = partial(JetStreamDriver.open, connection, state, lost=lost)
-            connected = partial(cls, connection=connection, checks=checks, unusable=unusable)
-            node = await Node.open(config, dependencies=dependencies, consensus=open_log, others=connected)
+            # The node and this object need each other, so the node gets a factory. `node.others()` returns its result.
+            make_self = partial(cls, connection=connection, checks=checks, unusable=unusable)
+            node = await Node.open(config, dependencies=dependencies, consensus=open_log, others=make_self)
             undo.push_async_callback(node.close)
             opened = cast("JetStreamNode", node.others())
             # If the cache was empty, the stream has now been created.
@@ -244,9 +257,9 @@ class JetStreamNode(Others):
         while True:
             self.peers.tick()
             self._heed_others()
-            if (conflict := self._loss() or self._conflict()) and conflict != logged:
-                _log.error("%s", conflict)
-            logged = conflict
+            if (problem := self._loss() or self._conflict()) and problem != logged:
+                _log.error("%s", problem)
+            logged = problem
             self._expire_tokens()
             # The target also drops, when a node that was ahead of the log has left.
             highest_index = max(
@@ -289,8 +302,10 @@ class JetStreamNode(Others):
         others = self.peers.listed()
         if self._is_calling_roll():  # a node's silence means nothing while it may still be reconnecting
             others = {each.node_id: each for each in (self._ahead, self._stranded) if each} | others
+        # `lost` is None only in the status of an earlier release. Such a node exits when it finds its entries missing,
+        # instead of staying listed. So it is remembered for as long as it is ahead of the stream.
         if (ahead := self._ahead) and ahead.lost is None and ahead.applied_index > self._driver.stream_end:
-            others = {ahead.node_id: ahead} | others  # a node of an earlier release cannot stay to object
+            others = {ahead.node_id: ahead} | others
         self._ahead = furthest(others.values())
         self._stranded = furthest(each for each in others.values() if each.lost)
         required = 0 if self._ahead is None else self._ahead.applied_index
@@ -354,6 +369,8 @@ class JetStreamNode(Others):
         await self._tokens.run(catch_up=True)
 
     def _can_read_tokens(self) -> bool:
+        # Usually a leader confirms that this node has read every change of the tokens. In the other two cases there may
+        # be no leader until the operator acts, so the end of the full log, or else the cache, counts as current.
         return self._driver.leader is not None or self._driver.is_full or self._is_last_resort()
 
     def _expire_tokens(self) -> None:

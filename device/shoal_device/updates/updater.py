@@ -11,6 +11,9 @@
 store and the network.
 """
 
+# A `FailedCheck` has `own_fault` if the firmware itself is to blame. Its bundle is then banned, so that it is not tried
+# again and again.
+
 from __future__ import annotations
 
 import asyncio
@@ -186,6 +189,7 @@ class Updater:
     async def _evaluate_trial(self, system: SystemStatus, uptime_s: float) -> None:
         pending = self._steps.record.pending
         store = system.services.get("store")
+        # `contacts` says what the board could reach before the update, and the new firmware is measured against that.
         old_connectivity = Connectivity() if pending is None else pending.contacts
         objection = await self._gate.examine(system, old_connectivity) or await self._examine_engine()
         # This names the service whose log is recorded with a failed trial.
@@ -230,6 +234,7 @@ class Updater:
         return self._app.examine(self._app_before) if installed and self._app_before != "stopped" else None
 
     async def _why_unreadable(self, firmware: Firmware | None) -> str | None:
+        """Return why `firmware` is too old for the store's confirmed feature level, or None if it is not."""
         return await self._gate.why_unreadable(firmware, self.status().running)
 
     async def _confirm(self) -> None:
@@ -245,6 +250,7 @@ class Updater:
             await self._request_restart("")
 
     async def _restart(self, system: SystemStatus) -> None:
+        # `install` has checked this too, but a higher feature level may have been confirmed since.
         if reason := await self._why_unreadable(self.status().pending):
             await asyncio.to_thread(self._steps.discard, reason)
             raise InvalidRequest(reason)
@@ -253,5 +259,7 @@ class Updater:
         await self._request_restart(await asyncio.to_thread(self._steps.prepare_restart, contacts, app))
 
     async def _request_restart(self, argument: str) -> None:
+        # Init watches this file, and passes `argument` to the `reboot` system call. A boot loader may need it to try
+        # the other slot once. It is "" for an ordinary restart.
         await asyncio.to_thread(write_durably, self._paths.reboot_request, argument.encode())
         self._restarting = True

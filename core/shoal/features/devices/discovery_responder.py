@@ -40,6 +40,8 @@ class Responder:
     def __init__(self, registry: Registry, config: Config, urls: Sequence[str]) -> None:
         self._registry = registry
         self._config = config
+        # Only an IPv6 URL has a bracket, so `min` prefers the others. Probes use IPv4, so the IPv6 wildcard "::"
+        # becomes that of IPv4.
         self._url = urlsplit(min(urls, key=lambda url: "[" in url))
         self._host = _ANY if self._url.hostname == "::" else str(self._url.hostname)
         self._devices: Mapping[str, Device] = {}
@@ -95,8 +97,9 @@ class Responder:
         from shoal.peers.addresses import interface_addresses
 
         if not self._sockets:
-            # On loopback there are two sockets: the first joins the multicast group, and the last sends the responses.
-            # Otherwise one socket does both.
+            # A node on loopback does not bind `_ANY`, which would open the port to the network. But a socket with the
+            # loopback address gets no multicast, so such a node needs two: the first receives the group's probes, and
+            # the last sends the responses. Otherwise one socket does both.
             for address in (wire.GROUP, self._host) if is_loopback(self._host) else (_ANY,):
                 self._open(address)
         for address in await asyncio.to_thread(interface_addresses) if self._host == _ANY else [self._host]:

@@ -64,5 +64,7 @@ class BackupRuns:
             run.ends_ms = 0
             raise
         run.share = 1
-        if not is_own:  # the client reads the file back twice before it reports it
+        # A client reads the file back twice before it reports the backup, so allow twice the time of the writing. The
+        # node's own run needs no `ends_ms`, because the backup job sets `own` to None when its attempt has ended.
+        if not is_own:
             run.ends_ms = run.moved_ms + 2 * (run.moved_ms - run.began_ms)

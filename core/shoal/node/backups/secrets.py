@@ -7,6 +7,13 @@ if possible, and otherwise from the newest secrets that the backup carries. The 
 versions, so a revoked device stays revoked. `missing_secrets` names what is still lacking.
 """
 
+# A *private document* is a record that a feature keeps in a store. It has two JSON values: `content`, which backups
+# include, and `secrets`, which they leave out. Three kinds matter here:
+# - A *collection* maps keys to alarms or connectors, whose URLs are *masked* with `***`. Its secrets map the same keys
+#   to the full URLs: a list for an alarm, and one URL for a connector.
+# - The *registry* maps names to microcontrollers, and its secrets map those names to their keys.
+# - A *session* describes an MQTT input's session at its broker. Its secret is the client id.
+
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping, Sequence
@@ -148,9 +155,10 @@ def _with_sessions(restored: Documents, own: Documents, own_input: str) -> Itera
         session = decode(restored[name].content)
         client_id = encode(session.get(_CARRIED_ID, ""))
         if name in own and (own_id := own[name].secrets):
-            later = decode(own[name].content)
-            if later["input_id"] == session["input_id"] or name == f"inputs/{own_input}/session":
-                session = later | {"input_id": session["input_id"]}
+            own_session = decode(own[name].content)
+            if own_session["input_id"] == session["input_id"] or name == f"inputs/{own_input}/session":
+                # An input ignores a session with another `input_id`, so the restored input's id must stay.
+                session = own_session | {"input_id": session["input_id"]}
                 client_id = own_id
         yield name, Document(restored[name].version, encode(session), client_id)
 

@@ -48,6 +48,7 @@ class Settler(Protocol):
         """Whether the leases may have ended, through a reset or for lack of a timely ack or extension."""
 
     async def next_batch(self, most: int, busy_streams: Sequence[str] = ()) -> Sequence[Delivered]: ...
+    # This returns False if the ack must not wait for a batch. The caller then sends it with `ack`.
     def queue_ack(self, event: Delivered) -> bool: ...
     async def ack(self, event: Delivered) -> None: ...
     async def nack(self, event: Delivered, *, reason: str) -> None: ...
@@ -95,6 +96,7 @@ class Pool:
     spends `max_work_ms` on one event, it is *stuck*, and the leases of its lane are no longer extended.
     """
 
+    # A subclass in `shoal.sync` turns this off, because its handlers are plain functions.
     _awaits_handler = True
 
     def __init__(
@@ -114,6 +116,7 @@ class Pool:
         self._identity = {"store_id": store_id, "subscription_id": settler.name}
         self._lanes: dict[str, Lane] = {}
         """The lanes by stream id. The one lane of a single worker has the key ""."""
+        # These are the keys of the lanes that wait for a worker.
         self._untaken: deque[str] = deque()
         self._workers: set[asyncio.Task[None]] = set()
         self._worker_ended = asyncio.Event()
@@ -122,6 +125,7 @@ class Pool:
         self._cancellations = self._task.cancelling()
         """The task's count of cancellations at the start. A higher count means that `run` itself is being cancelled."""
         self._has_ended = False
+        # These leases have expired, or may have. Their events are skipped, because the store delivers them again.
         self._lost: set[str] = set()
         if telemetry.enabled(telemetry.EMITTER_POOL_CREATED):
             measured = {"system_time": telemetry.system_time()}
@@ -193,6 +197,7 @@ class Pool:
             supplying = asyncio.create_task(self._supply(), name=f"supply {self._settler.name}")
             supplying.add_done_callback(self._on_end)
         try:
+            # After a failure, wait only while some worker is not stuck, because the stuck ones may never end.
             while self._workers and (self._failure is None or self._stuck < len(self._workers)):
                 await asyncio.wait(self._workers, timeout=due_s - loop.time())
                 if loop.time() >= due_s:
@@ -203,14 +208,15 @@ class Pool:
                 await cancel_and_wait(supplying)
 
     async def _supply(self) -> None:
-        """Fetch events for idle workers. Without one, nothing is pulled, so that a standby can take over."""
+        """Fetch events for idle workers."""
+        # Nothing is pulled while all workers are busy. So if all are stuck, another consumer can take over.
         workers = self._options.pool_size
         # Fetch nothing while the workers are brisk (see `BRISK_EVENTS`). At the start, they are assumed to be.
-        before = self._held + BRISK_EVENTS
+        held_before = self._held + BRISK_EVENTS
         # This says whether the largest batch (see `_room`) can have an event for every worker.
         fills_workers = self._options.max_in_flight - workers + 1 >= workers
-        while fills_workers and before - self._held >= BRISK_EVENTS:
-            before = self._held
+        while fills_workers and held_before - self._held >= BRISK_EVENTS:
+            held_before = self._held
             await asyncio.sleep(POLL_S)
         while self._failure is None and not self._settler.is_stopped:
             self._worker_ended.clear()
@@ -226,6 +232,7 @@ class Pool:
 
     @property
     def _held(self) -> int:
+        """The number of fetched events that still wait for a handler."""
         return sum(len(lane.events) for lane in self._lanes.values())
 
     @property
@@ -264,6 +271,7 @@ class Pool:
         lanes = self._lanes.values()
         if self._options.pool_size > 1:  # Such a pool may never be idle, which is when `run` clears the set.
             self._lost.intersection_update(lease for lane in lanes for lease in lane.leases())
+        # With every worker stuck, nobody will take the other lanes either, so their leases must expire too.
         if self._stuck >= self._options.pool_size:
             return
         kept = [lease for lane in lanes if not lane.is_stuck for lease in lane.leases()]

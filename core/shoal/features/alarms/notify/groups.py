@@ -25,6 +25,7 @@ def room_for(url: str) -> int:
     """Return how long a message to this URL may be, or 0 if a program reads it, which gets no groups."""
     if (room := scheme_of(url).room) is not None:
         return room
+    # The scheme does not say who reads a webhook. Composing a dummy message shows whether the URL is a chat service's.
     sample = Notification("", "test", "", "", "", "", "", "", "")
     return MAX_CHARACTERS if compose(url, sample).is_for_people else 0
 
@@ -51,6 +52,7 @@ def combine(waiting: Sequence[Notification], room: int, when: _When = lambda _: 
     message = _lines(groups, room - len(heading) - 1, when)
     return replace(
         groups[0][-1],
+        # The id depends only on those of the parts, so a message that is sent again has the same one.
         id=str(uuid5(NAMESPACE_OID, " ".join(each.id for each in waiting))),
         subject="",
         message=message,
@@ -78,7 +80,9 @@ def _by_subject(waiting: Sequence[Notification]) -> list[list[Notification]]:
 
 
 def _lines(groups: Sequence[Sequence[Notification]], room: int, when: _When) -> str:
-    """List all notifications if they fit, at least without remedies, and otherwise the latest of many subjects."""
+    """Return the lines of a message, within `room` characters."""
+    # The first form that fits is used: all notifications in full, all without their remedies, or only the latest one of
+    # as many subjects as possible, shortened and followed by a count of the rest.
     brief = [[_without_remedy(each) for each in group] for group in groups]
     for form in (groups, brief):
         if len(whole := "\n".join(each.text + when(each) for group in form for each in group)) <= room:
@@ -107,6 +111,8 @@ def _shortened(notification: Notification, characters: int) -> str:
     """Shorten the text, but keep the part of the id that tells its stream from others with the same title."""
     text = notification.text
     line = shorten(notification.text, characters)
+    # That part follows the title in parentheses, as in "Temperature (barn)". It differs from other parentheses in that
+    # it occurs in the subject, which is the stream's id.
     for part in (found[0] for found in re.finditer(r" \([^()]+\)", text)):
         if part[2:-1] in notification.subject and part not in line:
             return shorten(text.replace(part, ""), max(_SHORTEST_LINE // 2, characters - len(part))) + part

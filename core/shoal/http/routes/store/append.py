@@ -191,8 +191,10 @@ async def append(call: Call, query: AppendQuery) -> web.StreamResponse:
     stream_id = call.stream_id
     raw = await call.body()
     content_type = call.request.headers.get("Content-Type")
+    # A large body is parsed in a thread, which needs its own id generator, because the shared one is not thread-safe.
     ids = context.event_ids(in_thread=len(raw) > LARGE_BYTES)
     events, body = await context.bodies.parse(_events, raw, content_type, context.limits, ids)
+    # Free the body's memory before waiting for the commit.
     del raw
     store = call.store
     path = call.request.raw_path.partition("?")[0]
@@ -219,6 +221,7 @@ async def append_json(
     events, body = _events(raw, JSON, context.limits, context.ids)
     status, headers, result = await _submit(store, stream_id, query, events, body, None, path)
     context.requests[status] += 1
+    # `echo` has the header that repeats the request's id, if the client has sent one.
     return direct_response.encode(status, headers | echo, _encode(result))
 
 
@@ -235,6 +238,7 @@ def _submit(
     expected = preconditions.single_expected_version(
         query.expected_version, body.expected_version, expected_by_header
     )
+    # The store takes one value for each write, and this append has only one.
     reuse_ids = (_given_once("reuse_ids", query.reuse_ids, body.reuse_ids),)
     skip_known = bool(_given_once("skip_known", query.skip_known, body.skip_known))
     write = Write(stream_id, expected, events)
@@ -309,8 +313,9 @@ def _events(
     try:
         sent, pointer = _read_events(raw, content_type, limits)
     except InvalidRequest as error:
+        # Add an example to the error, unless the body already looks like a list of events or an object with `events`.
         if b"event_type" in raw and (b'"events"' in raw or not raw.lstrip().startswith(b"{")):
-            raise  # the sender knows the form of the body
+            raise
         raise type(error)(f"{error.detail}. {_RIGHT_BODY}", **error.facts) from error
     events = propose_all(sent.events, limits, ids, pointer)
     sent.events.clear()  # they refer to `raw`, which could otherwise not be freed
@@ -327,6 +332,7 @@ def _writes(
     reuse_ids = [write.reuse_ids for write in _parts(sent)]
     if sent.condition is None:
         return writes, None, reuse_ids, sent.skip_known
+    # A condition tests the events of all streams, so its result would reveal some that a limited token may not see.
     access.check_unlimited("a condition")
     query = sent.condition.query.as_query(limits, "/condition/query")
     return writes, Condition(query, sent.condition.after), reuse_ids, sent.skip_known
@@ -422,6 +428,7 @@ def _propose(sent: SentEvent | SentValue, new_id: bytes, limits: Limits) -> Prop
     if sent.data is UNSET:
         _refuse_data("an event needs either `data` or `data_base64`")
     metadata = None if sent.metadata is UNSET else bodies.sent_metadata(sent.metadata)
+    # Each None is the content type of the payload before it, and means JSON.
     return propose(
         sent.event_type,
         bytes(sent.data),

@@ -121,6 +121,8 @@ class CausationGraph(_Outcome, frozen=True):
 
 _PAGE: Final = Response("A page of events", RelatedEvents)
 
+# Handlers pass `consistency="local"`, because the server has already waited for the consistency that a `ReadQuery` asks
+# for.
 ROUTES: Final = RouteTable(problems=_PROBLEMS)
 
 
@@ -195,6 +197,8 @@ async def chain(call: Call, query: ChainRead) -> web.StreamResponse:
 async def graph(call: Call, query: GraphRead) -> web.StreamResponse:
     """Respond with an event's causation graph, as structured data or as DOT or Mermaid source."""
     if query.format == "json":
+        # The server has chosen among all of `_GRAPH_MEDIA`. Choose again among `PLAIN`, which is JSON and CBOR, because
+        # the text types suit only diagrams.
         call.media = negotiation.response_type(call.request.headers.get("Accept"))
     found = await _causation(call, query.stream).build_graph(
         call.ids["event_id"], query.stream, limit=query.limit, consistency="local"

@@ -28,6 +28,7 @@ S = TypeVar("S", bound=State)
 
 def apply(state: State, event: Event, label: str = "version") -> None:
     """Apply an event. Raises TypeError if the state's method seems to have left the state unchanged."""
+    # `label` is what error messages call the event's version, such as "the provisional version".
     try:
         result = state.apply(event)
     except Exception as error:
@@ -57,7 +58,10 @@ def _listed_fields(cls: type) -> str:
 
 
 def _paths(hint: Any, prefix: str, outer: tuple[Any, ...]) -> Iterator[str]:
-    """Yield the dotted names of all fields within a type. A snapshot would fill a new one with its default."""
+    """Yield the dotted names of all fields within a type."""
+    # The kind includes these names, so that adding a field invalidates old snapshots. They would otherwise give that
+    # field its default, instead of the value that the events lead to. `outer` has the enclosing classes, so that a
+    # recursive type ends.
     for argument in get_args(hint):
         yield from _paths(argument, prefix, outer)
     cls = get_origin(hint) or hint
@@ -96,9 +100,12 @@ def differences(value: Any, copy: Any, path: str, seen: set[int]) -> Iterator[st
     `float`, and an object that was shared by two fields. `seen` collects the ids of the mutable objects.
     """
     if type(value) is not type(copy):
+        # An equal number is accepted in place of an int. For example, `total: float = 0` is read back as 0.0.
         if not (int in {type(value), type(copy)} and value == copy):
             yield f"{path} is a {type(value).__name__}, but would be read back as a {type(copy).__name__}"
         return
+    # Sharing matters only for mutable objects, and most of those are unhashable. A dataclass or Struct (a *record*)
+    # with `eq=False` is hashable all the same. It compares by identity, so it shows by differing from its copy.
     if not isinstance(value, Hashable) or (is_record(value) and value != copy):
         if id(value) in seen:
             yield f"{path} is shared with another field, but would be read back as a copy"
