@@ -75,6 +75,10 @@ include-name = "PATCH /v1/overrides"  # a text must be visible, and a key must b
 checks.positive_data_acceptance.enabled = false
 
 [[operations]]
+include-name = "PUT /v1/alarms/{name}/mute"  # JSON Schema takes 1.0 for an integer, which every route refuses
+checks.positive_data_acceptance.enabled = false
+
+[[operations]]
 include-path-regex = "^/v1/tokens"  # a node without tokens refuses them
 checks.positive_data_acceptance.enabled = false
 
