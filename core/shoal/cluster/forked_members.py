@@ -57,25 +57,32 @@ class ForkedMembers:
 
     def _is_kin(self, announced: Announcement) -> bool:
         """Return whether a node that does not list this one may have been rolled back to before this one joined."""
-        # The conditions exclude two cases that `shoal.cluster.admission` handles. The first is a forced recovery, which
-        # replaces the random value that `mark_of` returns (unrelated to `announced.mark`). The second is an old copy of
-        # a cluster's only voter, whose quorum is 1.
+        # `mark_of` returns the *history mark*, a random value in the cluster's configuration. A rollback or a fork
+        # keeps it, so equal marks show a common past. `shoal cluster recover`, with which a survivor continues after
+        # the quorum is lost, replaces it. Such a sender has left this node behind on purpose, which
+        # `shoal.cluster.admission` treats as a removal.
+        #
+        # A quorum of 1 means that the sender's data is from a time when the cluster had only one voter. That case is
+        # also left to `shoal.cluster.admission`. No member can be added without the only voter, so the newer list of
+        # members in a hello shows that voter that its data is an old copy, and it then refuses all peers.
         return (
             mark_of(announced.latest) == mark_of(self._driver.configuration) and announced.latest.quorum > 1
         )
 
     def _proves_fork(self, announced: Announcement) -> bool:
         core = self._driver.core
-        # This is the (index, term) of the last entry that the sender knows to be committed.
-        mark = announced.mark
+        # This is the (index, term) of the last entry that the sender knows to be committed. It is not a history mark.
+        last_entry = announced.mark
         if self._driver.own.incarnation in announced.proofs:
             return True
-        if mark is None:
+        if last_entry is None:
             return False
         # A leader has written every entry of its term. If this node leads and lacks one, it was rolled back without a
         # restart, as when a virtual machine returns to a snapshot that includes its RAM.
-        has_forgotten = core.role == "leader" and mark[1] == core.term and mark[0] > core.log.last_index
-        return has_forgotten or self._forks.contradicts(mark)
+        has_forgotten = (
+            core.role == "leader" and last_entry[1] == core.term and last_entry[0] > core.log.last_index
+        )
+        return has_forgotten or self._forks.contradicts(last_entry)
 
     def contradicted_by(self, leader: str) -> None:
         """Record that a leader has sent entries that contradict the committed ones here."""
@@ -118,8 +125,11 @@ class ForkedMembers:
         return self._members.own_id in self.sides()[0]
 
     async def settle(self) -> None:
-        """On the leader, begin a new history if this node or one of its followers knows of a fork."""
-        # A member that has acknowledged nothing may itself be on the other side.
+        """On the leader, retire the other side and begin a new history, if this node or a follower knows of a fork."""
+        # One change of the configuration does both. Retiring keeps the forked members out. The new history id makes
+        # the stores refuse positions that clients have saved, which may refer to the other side's events.
+        #
+        # The proofs of a member that has acknowledged nothing are left out, because it may itself be on the other side.
         followers = [name for name, (matched, _) in self._driver.core.followers().items() if matched]
         hellos = (seen.hello for name in followers if (seen := self._members.discovered.get(name)))
         announced = filter(None, (decode_announcement(hello.members) for hello in hellos))

@@ -62,9 +62,8 @@ class Fields(NamedTuple):
 class SeriesQuery(NamedTuple):
     """A request for a series of at most `points` intervals. At least one of `event_type` and `stream_id` is given.
 
-    `every` replaces `points` by intervals of the calendar. `looks_back` marks a search for the values next to
-    another range, in which a roll-up also counts if it began before `since_us`. `whole` is the span that the intervals
-    divide, if the query reads only a part of it.
+    `every` replaces `points` by intervals of the calendar. `whole` is the span that the intervals divide, if the query
+    reads only a part of it.
     """
 
     event_type: str | None
@@ -78,6 +77,9 @@ class SeriesQuery(NamedTuple):
     every: Every | None = None
     # This adds how much a counter has grown in each interval.
     increase: bool = False
+    # An increase or a time mean also depends on the readings just outside its range. This is set in the extra queries
+    # that search for those, on either side. A roll-up whose first reading is before `since_us` then counts, because it
+    # may have the nearest reading. Other queries leave it out, so that two adjacent ranges do not both count it.
     looks_back: bool = False
     whole: Span | None = None
     # This adds the mean in which each value counts for as long as it has held.
@@ -158,11 +160,10 @@ class Series(NamedTuple):
     lists the numeric fields of the last event, or without one those of a roll-up.
 
     If an exact series needs them, `runs` has the readings of each interval, from which `increases` and `time_means`
-    come. The increases were measured during `covered`. `first_us` is the time of the first value. `gaps_from_us`
-    has the first blank after each point, and after the value before the range.
+    come. The increases were measured during `covered`. `first_us` is the time of the first value.
 
-    `rolled_up_until_us` and `roll_up_us` are set if roll-ups did not fit into the intervals. `lost` counts the lost
-    events whose placeholders were rolled up within the range, and `ignored` the readings that were taken out.
+    `lost` counts the lost events whose placeholders were rolled up within the range, and `ignored` the readings that
+    were taken out.
 
     Many roll-ups are read in steps. `rest_us` is then the time at which the next step begins.
     """
@@ -176,7 +177,10 @@ class Series(NamedTuple):
     # A *run* is an interval's readings in time order, reduced to the few that `increase` and `time_mean` need.
     runs: Mapping[int, Run] = MappingProxyType({})
     increases: Mapping[int, float] = MappingProxyType({})
-    # These are the time at which the roll-ups end, and the length of the longest one that did not fit.
+    # A roll-up summarises the removed readings of a period, and cannot be split. It does not *fit* if it is longer than
+    # an interval, or crosses the edge of one or of the range, as a day's roll-up does in a series of hours. Only then
+    # are these two set, to tell the user that the series is coarser than requested. They are the time at which the
+    # roll-ups end, and the length of the longest one that did not fit.
     rolled_up_until_us: int | None = None
     roll_up_us: int | None = None
     lost: int = 0
@@ -185,6 +189,9 @@ class Series(NamedTuple):
     covered: Span | None = None
     first_us: int | None = None
     ignored: int = 0
+    # At these times a value stopped holding, so a chart ends its line there instead of drawing it to the next point.
+    # Each is the first *blank* (a reading such as null) after a point's last value, or after the value before the
+    # range. They are computed only together with `time_means`.
     gaps_from_us: tuple[int, ...] = ()
 
     def readings(self) -> list[tuple[int, Run]]:
@@ -199,15 +206,20 @@ class Series(NamedTuple):
             points[start_us] = self.points[start_us].merged(later.points[start_us])
         for start_us in self.runs.keys() & later.runs.keys():
             runs[start_us] = joined((self.runs[start_us], later.runs[start_us]))
-        coarse = max(self, later, key=lambda each: (each.roll_up_us or 0, each.rolled_up_until_us or 0))
+        # A series reports only its longest roll-up that did not fit, so both fields about that come from the step that
+        # has it. In a tie, the step whose roll-ups end later is taken.
+        coarser_step = max(self, later, key=lambda each: (each.roll_up_us or 0, each.rolled_up_until_us or 0))
+        # The fields that are not named below come from `later`. Its `rest_us` says where to continue, and all steps
+        # have the same `interval_us` and `span`. `increases`, `covered`, `time_means` and `gaps_from_us` need no
+        # merging, because they are computed from `runs` after the last step.
         return later._replace(
             points=points,
             runs=runs,
             sampled=self.sampled or later.sampled,
             events_without_value=0 if points else self.events_without_value + later.events_without_value,
             numeric_fields=() if points else later.numeric_fields or self.numeric_fields,
-            rolled_up_until_us=coarse.rolled_up_until_us,
-            roll_up_us=coarse.roll_up_us,
+            rolled_up_until_us=coarser_step.rolled_up_until_us,
+            roll_up_us=coarser_step.roll_up_us,
             lost=self.lost + later.lost,
             ignored=self.ignored + later.ignored,
             first_us=later.first_us if self.first_us is None else self.first_us,

@@ -3,8 +3,8 @@
 A restore runs without the features that write these documents, so this module knows the few fields that it needs.
 
 A restored document has masked URLs. Each is replaced by a known full URL that has the same mask, from the target node
-if possible, and otherwise from the newest secrets that the backup carries. The device registry is the newest of its
-versions, so a revoked device stays revoked. `missing_secrets` names what is still lacking.
+if possible, and otherwise from the newest encrypted file of secrets beside the backups. The device registry is the
+newest of its versions, so a revoked device stays revoked. `missing_secrets` names what is still lacking.
 """
 
 # A *private document* is a record that a feature keeps in a store. It has two JSON values: `content`, which backups
@@ -12,7 +12,10 @@ versions, so a revoked device stays revoked. `missing_secrets` names what is sti
 # - A *collection* maps keys to alarms or connectors, whose URLs are *masked* with `***`. Its secrets map the same keys
 #   to the full URLs: a list for an alarm, and one URL for a connector.
 # - The *registry* maps names to microcontrollers, and its secrets map those names to their keys.
-# - A *session* describes an MQTT input's session at its broker. Its secret is the client id.
+# - A *session* describes an MQTT input's session at its broker. It has the client id twice. The input connects only
+#   with the id in `secrets`, so that a restored copy cannot take the session, and its messages, from the original.
+#   A node that replaces the original does need the id, so `content` has a spare, which is backed up. `_with_sessions`
+#   puts the spare into `secrets` for a replacement, and `without_sessions` removes it for a copy.
 
 from __future__ import annotations
 
@@ -27,7 +30,7 @@ from shoal.outbound.urls import hide_secrets, lacks_secrets
 from shoal.security.tokens import Token
 
 _CARRIED_ID: Final = "carried_id"
-"""The field in which an MQTT session repeats its client id. The id itself is a secret, which backups leave out."""
+"""The field of a session's `content` that has the spare client id."""
 
 
 class Document(NamedTuple):
@@ -53,11 +56,11 @@ class StoreSecrets(msgspec.Struct, frozen=True):
 
 
 class Secrets(msgspec.Struct, frozen=True):
-    """All that a node's backups leave out.
+    """The tokens, URLs and keys that a node's backups leave out, and that an encrypted file beside them holds."""
 
-    `histories` ends with the node's own. Its tokens supersede those of the others, which it has had or imported.
-    """
-
+    # These are the ids of all histories whose tokens the node has had, with its present history last. If node B was
+    # restored from A's backups and took over A's tokens, they are (A, B). A later restore of A's backups then adds only
+    # the tokens that B still has, so that one that B has revoked does not return.
     histories: tuple[str, ...] = ()
     tokens: tuple[Token, ...] = ()
     stores: dict[str, StoreSecrets] = {}
@@ -92,6 +95,7 @@ def with_secrets(
     `is_related` says that the target and the backup have a history in common, so that their device registries are
     versions of the same one. `own_input` names the input whose broker runs on the target.
     """
+    # Despite its name, `_CARRIED_ID` is not part of `carried`. It is in the `restored` documents themselves.
     found = dict(_with_urls(restored, [secrets_in(own), *carried])) | dict(
         _with_sessions(restored, own, own_input)
     )

@@ -6,6 +6,19 @@ of other streams for the idle ones. Waiting events with a lease in `_lost` are s
 loop, but `shoal.sync` runs `_drain` on the caller's thread.
 """
 
+# The *fetch policy* prefers large batches, which cost the node less, but must not let one slow stream leave the other
+# workers idle. That could happen because each fetched event takes one of only `max_in_flight` leases, and a whole batch
+# may belong to one stream. A single worker simply asks for `max_in_flight` events. Several workers follow these rules:
+#
+# 1. A fetch leaves a lease for each of the other workers, but always asks for at least one event (`_room`).
+# 2. When all workers are idle, `run` asks for three quarters of `max_in_flight`, and keeps the rest for other streams.
+#    It asks for one event per worker if that is more, as far as rule 1 allows.
+# 3. While the workers get through that batch briskly (`BRISK_EVENTS`), `_supply` fetches nothing, because `run` will
+#    soon fetch another large one. It does not wait like this if rule 1 makes a batch too small to occupy all workers.
+# 4. After that, whenever some workers are idle, `_supply` asks for events of the streams that have no lane. It asks for
+#    only one worker's share of `_room` at a time, because these events may again all belong to one slow stream.
+# 5. Nothing is fetched while all workers are busy. So if all are stuck, another consumer can take over.
+
 from __future__ import annotations
 
 import asyncio
@@ -73,8 +86,10 @@ class Lane:
         """Add events from a node that ignores `busy_streams`. A redelivery takes the place of its earlier delivery."""
         waiting = {event.position: event for event in self.events}
         for event in events:
+            # After a reset of the subscription, attempts count from 1 again, and the current event must be handled once
+            # more. So it can be in `waiting` too, and a further delivery then replaces that one, not `current`.
             running = None if event.position in waiting else self.current
-            # The handler is already working on this event, so it only takes over the new lease.
+            # A later attempt at the event that the handler is working on needs no second call, only the new lease.
             if running and running.position == event.position and running.attempt < event.attempt:
                 self.current = event
             else:
@@ -136,7 +151,8 @@ class Pool:
         """Process events until the consumer is stopped. After an error, the workers that are not stuck finish first."""
         workers = self._options.pool_size
         most = self._options.max_in_flight
-        if workers > 1:  # Leave room for other streams, in case the whole batch waits behind one handler.
+        # These are rules 1 and 2 of the fetch policy.
+        if workers > 1:
             most = min(self._room, max(workers, most * 3 // 4))
         try:
             while not self._settler.is_stopped:
@@ -173,17 +189,24 @@ class Pool:
             self._workers.add(worker)
 
     def _on_end(self, task: asyncio.Task[None]) -> None:
+        """Handle the end of a worker or of `_supply`, and keep the first failure for `run` to raise."""
         failure = None if task.cancelled() else task.exception()
+        # `_supply` is cancelled after each batch, which is no failure. The pool cancels workers only when `run` ends,
+        # so before that, other code must have done it, such as a handler that cancels its own task.
         if task.cancelled() and task in self._workers:
             failure = RuntimeError("a worker's task was cancelled; to end `run`, call `stop` or cancel `run`")
         self._workers.discard(task)
         self._worker_ended.set()
+        # If `run` already has a reason to end, a further failure must not replace it, and no worker is started here.
         if self._failure is not None or self._is_ending:
             return
         self._failure = failure
         if failure is None:
+            # This callback runs a little after the worker has returned. A lane that was added in between may have got
+            # no worker, because this one still counted towards `pool_size`.
             self._start_workers()
         elif self._workers:
+            # `run` raises the failure only after the other workers have finished, which may take long, so log it now.
             _log.warning("subscription %r: `run` ends after its handlers: %r", self._settler.name, failure)
 
     async def _supervise(self) -> None:
@@ -208,12 +231,11 @@ class Pool:
                 await cancel_and_wait(supplying)
 
     async def _supply(self) -> None:
-        """Fetch events for idle workers."""
-        # Nothing is pulled while all workers are busy. So if all are stuck, another consumer can take over.
+        """Fetch events for idle workers, by rules 3 to 5 of the fetch policy."""
         workers = self._options.pool_size
-        # Fetch nothing while the workers are brisk (see `BRISK_EVENTS`). At the start, they are assumed to be.
+        # This start value makes the workers count as brisk until their pace has been measured once.
         held_before = self._held + BRISK_EVENTS
-        # This says whether the largest batch (see `_room`) can have an event for every worker.
+        # The left side is `_room` with no events held, which is the largest batch that rule 1 allows.
         fills_workers = self._options.max_in_flight - workers + 1 >= workers
         while fills_workers and held_before - self._held >= BRISK_EVENTS:
             held_before = self._held
@@ -238,6 +260,7 @@ class Pool:
     @property
     def _room(self) -> int:
         """The largest batch that leaves a lease for every other worker, even if all of it waits for one handler."""
+        # The waiting events have `_held` leases, and `pool_size - 1` more are left for the other workers.
         return max(1, self._options.max_in_flight - self._held - self._options.pool_size + 1)
 
     @property

@@ -10,6 +10,13 @@ would store them again. `repeat_warnings` looks for such *repeats* in each strea
 On their way, the rows also pass an `ImportCheck`, which warns of conflicts with retention limits and roll-ups.
 """
 
+# An import derives its event ids from the file, and the node skips a row whose id it has. There are two kinds of id:
+# - A *chained id* (`with_chained_ids`) is a hash of the row and of all rows before it, so it matches only if the file
+#   begins as it did in the earlier import.
+# - A *row id* (`RowIds`) is a hash of the row's own time and content, so it also matches in files that only overlap.
+# Tables with a time column get row ids, and other files get chained ids. Older releases gave chained ids to those
+# tables too, so the import recognises their rows by either kind.
+
 from __future__ import annotations
 
 import asyncio
@@ -196,8 +203,11 @@ def _compare(
     *,
     are_timed: bool,
 ) -> None:
-    # The import stores the rows before a faulty line, and then reports that line.
+    """Pass the rows to `repeats`, with the ids that the import would give them."""
+    # A faulty line only ends the comparison, because the import stores the rows before it, and then reports that line.
     with closing(RowIds(pages[0][0].stream_id)) as row_ids, suppress(InvalidRequest):
+        # If a row is stored under a chained id, `RowIds` returns that id instead of a row id, as it does in the import.
+        # Here it knows only the events given to `remember`. Without them, such a row could be taken for a repeat.
         row_ids.remember(chain.from_iterable(pages))
         for number, row in enumerate(rows):
             work.advance(1)
@@ -205,13 +215,15 @@ def _compare(
                 stored = look_up(row.event)
                 row_ids.remember(stored)
                 repeats.add(stored)
+            # `follow` must see every row. It returns whether some stored event has this row's values.
             if repeats.follow(row):
-                # A stored event has this row's values. The import recognises the row by either of two ids: the one from
-                # `with_chained_ids`, or in a table with times the one from `RowIds`.
-                # `misread` is the row with the wrong time that an older release gave it. If it is set, it carries the
-                # chained id.
+                # `misread` is set if older releases parsed the row's time wrongly, and is the event as they stored it.
+                # Their id is a hash of that event, so `with_chained_ids` puts it there and not on `row.event`.
                 chained_id = (row.misread or row.event).event_id
                 event = row_ids.with_id(row.event) if are_timed else row.event
+                # `compare` notes a repeat if a stored event also has the row's time, or if both end the same sequence
+                # of values and other options could explain their times. A stored event with one of these two ids is
+                # never reported, because the import recognises it.
                 repeats.compare(row._replace(event=event), (chained_id, event.event_id))
 
 
@@ -226,6 +238,9 @@ async def _first_new(store: Store, found: list[Repeat]) -> Repeat | None:
         try:
             await Appender(reuses_ids=False).append(store, stored.stream_id, MAX_VERSION, [record.event])
         except (WrongExpectedVersion, EventDeleted):
+            # WrongExpectedVersion means that the id is new. EventDeleted means that its event was deleted with an
+            # earlier stream of this name. The import does not skip such a row: it stores the row with --reuse-ids, and
+            # otherwise fails and suggests that option.
             return found[at]
         except EventIdReused:  # the import refuses this row, and says so
             return None
