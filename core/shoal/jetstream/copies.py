@@ -265,7 +265,10 @@ class Copies:
             # The next leader will copy the databases, and the driver reports a missing log.
             self._failure = ""
         except (ShoalError, OSError, apsw.Error) as error:
-            self._retry_at_s = self._now_s() + max(PAUSE_FACTOR * (self._now_s() - began_s), RETRY_S)
+            # Attempts that keep failing must not keep the disk busy. But a first failure is usually a restart of NATS,
+            # and its duration was then spent waiting for a timeout.
+            pause_s = PAUSE_FACTOR * (self._now_s() - began_s) if self._failure else 0
+            self._retry_at_s = self._now_s() + max(pause_s, RETRY_S)
             failure = f"the log keeps growing, because copying the databases failed: {error}"
             if not self._failure:
                 _log.warning("%s", failure)

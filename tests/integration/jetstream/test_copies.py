@@ -207,6 +207,26 @@ async def test_a_copy_that_reads_back_wrong_is_not_recorded(
         assert (await stream_state(log.connection)).first_seq == 1
 
 
+async def test_only_a_repeated_failure_delays_the_next_copy_by_its_duration(log, monkeypatch):
+    now_s, attempts_s = 0, []
+
+    async def time_out():
+        nonlocal now_s
+        attempts_s.append(now_s)
+        now_s += 15
+        raise Unavailable("NATS did not acknowledge a message")
+
+    async with log.node("a", copy_after_bytes=1) as leader:
+        await append(leader)
+        copies = log.copies(leader)
+        monkeypatch.setattr(copies, "make", time_out)
+        monkeypatch.setattr(copies, "_now_s", lambda: now_s)
+        while now_s < 100:
+            await copies._try_to_poll(needs_room=False)
+            now_s += 5
+    assert attempts_s == [0, 20, 95]
+
+
 async def test_a_damaged_cache_is_reported_and_never_replaces_the_log(
     log: Log, monkeypatch: pytest.MonkeyPatch
 ) -> None:
