@@ -82,7 +82,7 @@ class Pager:
         """Whether the last commit shortened the database so that this page is no longer part of it."""
         return 0 < self._wal.page_count < number
 
-    def map_page_of(self, number: int) -> int:
+    def _map_page_of(self, number: int) -> int:
         """Return the number of the pointer-map page that describes a page. Only files with auto-vacuum have those."""
         # The first map page is page 2. Each has five bytes for each of the pages between itself and the next one.
         span = self.page_bytes // 5 + 1
@@ -91,7 +91,7 @@ class Pager:
 
     def map_entry(self, number: int) -> tuple[int, int]:
         """Return the type and the parent of a page according to the pointer map. The type is 0 if it is unknown."""
-        holder = self.map_page_of(number)
+        holder = self._map_page_of(number)
         if not 2 <= holder < number <= self.page_count:
             return 0, 0
         if self._map[0] != holder:

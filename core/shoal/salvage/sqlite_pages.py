@@ -175,8 +175,10 @@ class SqliteFile:
                 for _ in self.walk(tree):
                     pass
         walk = self._start((), schema_shape())
+        # The places of the pointer map are read too, because it may be only a guess that the file has one. A real page
+        # of that map yields no rows: it has none of these types, or lists no cells.
         for number in range(2, self.page_count + 1):
-            if self._reached[number] or (self._auto_vacuum and self._pager.map_page_of(number) == number):
+            if self._reached[number]:
                 continue
             data = self._pager.page(number)
             if data is not None and data[0] in (INDEX_INNER, INDEX_LEAF, TABLE_LEAF):

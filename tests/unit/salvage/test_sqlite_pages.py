@@ -185,6 +185,14 @@ def test_the_pointer_map_tells_tables_of_the_same_shape_apart(sample: Sample) ->
     assert {each.trees for each in orphans} == {("tag",)}
 
 
+def test_rows_are_found_where_a_wrongly_guessed_layout_has_its_pointer_map(tmp_path: Path) -> None:
+    content = Sample(tmp_path / "db", auto_vacuum=0).content
+    # The schema is cut off, and the last roots lie one page later, as they would in a file with a pointer map.
+    with reading(content[: 3 * PAGE] + content[2 * PAGE : 5 * PAGE]) as db:
+        assert [type(item) for item in db.walk("meta")] == [Gap]
+        assert ("real", 0.5) in {each.values for each in db.strays() if "meta" in each.trees}
+
+
 def test_a_broken_overflow_chain_leaves_the_first_values_of_its_row(sample: Sample) -> None:
     row, extents = next((row, extents) for row, extents in sample.state.rows["event"] if len(extents) == 3)
     with reading(sample.content, errors={extents[1][0] // PAGE}) as db:
