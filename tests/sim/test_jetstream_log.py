@@ -151,7 +151,8 @@ class World:
             assert index == -1 or index >= acknowledged, "a read is stale"
 
         self.waiting[number] = node
-        if self.random.random() < 0.4:
+        # The last requests are always appends, because `run` expects one to succeed then.
+        if self.random.random() < 0.4 or now >= FAULTS_MS + 8_800:
             node.log.propose(RecordKind.ENTRY, payload, proposed, now)
         else:
             node.log.read(answered, now, confirmed=self.random.random() < 0.5)

@@ -178,7 +178,8 @@ class Simulation:
         self.trace.append(f"ack {consumer} {[event.position for event in chosen]}")
         checkpoint = await self._over_link(lambda: self._subscriptions.ack_leases(NAME, leases))
         if checkpoint is not None and self.options["ack_durability"] == "durable":
-            # The ack of an event that was parked meanwhile is ignored.
+            # The ack of an event that was parked meanwhile is ignored. This very ack may have flushed that parking.
+            await self._note_parked()
             self.acked.update({event.position for event in chosen} - self.parked)
 
     async def _nack(self) -> None:
@@ -259,8 +260,7 @@ class Simulation:
         lazily = self.options["ack_durability"] == "lazy" and action == "kill_node"
         assert subscription.checkpoint >= self.checkpoint or lazily, "the checkpoint went back"
         self.checkpoint = subscription.checkpoint
-        parked = {event.position for event in await self._subscriptions.parked(NAME, count=1_000)}
-        self.parked |= parked
+        await self._note_parked()
         for position in self.expected:
             if position <= self.checkpoint and position not in self.optional:
                 assert position in self.settled or position in self.parked, f"{position} was skipped"
@@ -270,6 +270,9 @@ class Simulation:
             room = delivery.options.max_in_flight + AHEAD_ITEMS - delivery.in_flight - delivery.waiting
             assert delivery.capacity() <= max(1, room), "the capacity leaves out events that are in memory"
             assert delivery.waiting >= 0
+
+    async def _note_parked(self) -> None:
+        self.parked.update(event.position for event in await self._subscriptions.parked(NAME, count=1_000))
 
     def _current_delivery(self) -> Any:
         dispatcher = self._subscriptions._dispatchers.get(NAME)
