@@ -162,7 +162,7 @@ class HttpTransport:
         self.appended = deque[int](maxlen=4_096)
         """The positions of this client's recent appends. Like `seen_position`, they belong to `latest_history`."""
         # Its method `admit` raises if an address leads to another cluster. It remembers what it has found there, and
-        # asks anew only with `again`, which is for cases in which another node may have taken the address.
+        # repeats the check only with `again`, which is for when another node may have taken the address.
         self.members = MemberDiscovery(
             self.nodes, self._cluster, options.clock.monotonic_ms, tls=all_tls(urls)
         )

@@ -64,9 +64,11 @@ class Namesakes:
             index = await store.descriptions.index()
             # This maps each created stream to True and each deleted one to False. It is None if they are unknown.
             changes = store.take_stream_changes()
+            known = self.titles
+            has_same_descriptions = index is self._index
             # The store hands out each change only once. So `_index` is None until this refresh has succeeded, which
             # makes the next one start over after a failure.
-            known, has_same_descriptions, self._index = self.titles, index is self._index, None
+            self._index = None
             # New descriptions can change any title. To start over, forget all titles and treat each stream as new.
             if changes is None or not has_same_descriptions:
                 known, changes = {}, dict.fromkeys(await _listed(store, index), True)

@@ -47,7 +47,7 @@ class Deletion(msgspec.Struct, frozen=True, gc=False):
 
     def before_known(self, visible_from: int) -> int:
         """Return the store's count of removed ids from just before this stream's oldest remembered id was removed."""
-        # A delete counts all the stream's remembered ids anew, so they are the last ones before `self.total`.
+        # A delete recounts all the stream's remembered ids, so they are the last ones before `self.total`.
         return self.total - (visible_from - self.known_from) if self.uncounted is None else self.uncounted
 
 

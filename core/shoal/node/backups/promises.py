@@ -86,7 +86,7 @@ class Promises:
         is_unchanged = (0 < before_ms <= every_ms) if is_remote else (before_ms == every_ms)
         if is_unchanged:
             return self.known
-        # The backups have been arranged anew, so those of absent members are no longer expected. Their remote promises
+        # The backups have been reconfigured, so those of absent members are no longer expected. Their remote promises
         # stay if this change is about local backups, because a member's own disk is no substitute for another machine.
         kept = [each for each in self.known if self.is_present(each) or (each.is_remote and not is_remote)]
         new = Promise(member.node_id, member.incarnation, is_remote, every_ms)

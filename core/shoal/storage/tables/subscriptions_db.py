@@ -144,7 +144,7 @@ class SubscriptionsDb:
         rows = self._db.connection.execute(sql, (name, _encode_json(positions).decode())).fetchall()
         self._db.connection.executemany(
             "UPDATE parked SET replaying = 1, digest = ? WHERE subscription = ? AND position = ?",
-            # The digest covers all of `PARKED_COLUMNS`, so it is computed anew with the last one, `replaying`, as 1.
+            # The digest covers all of `PARKED_COLUMNS`, so it is recomputed with the last one, `replaying`, as 1.
             [(row_digest((name, position, *rest, 1)), name, position) for _, position, *rest, _ in rows],
         )
 

@@ -34,7 +34,7 @@ class LeaseExtensions:
             now_ms = self._now_ms()
             known = self._of(state)
             for position in change.extended:
-                # Inserting the position anew keeps the dict ordered by time, so the slice below drops the oldest.
+                # Reinserting the position keeps the dict ordered by time, so the slice below drops the oldest.
                 known.pop(position, None)
                 known[position] = now_ms
             # A lease lasts for one timeout. The second covers a lease that ran out while no leader could extend it.

@@ -67,7 +67,7 @@ def _is_recent(marker: Path, now_s: float) -> bool:
 
 def _mark(marker: Path, now_s: float) -> None:
     try:
-        # The file is created anew and exclusively, so that a link which another user has put there is not followed.
+        # A new file is created exclusively, so that a link which another user has put there is not followed.
         marker.unlink(missing_ok=True)
         marker.touch(0o600, exist_ok=False)
         os.utime(marker, (now_s, now_s))

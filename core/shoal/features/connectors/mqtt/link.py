@@ -145,7 +145,7 @@ class Link:
 
     def _on_readable(self) -> None:
         """Wake `receive`, or stop watching the socket if `receive` is not waiting."""
-        # The socket stays watched between calls of `receive`, because registering it anew costs eight system calls.
+        # The socket stays watched between calls of `receive`, because registering it again costs eight system calls.
         # But data that nobody reads would make the event loop call this method without end.
         if self._readable is None or self._readable.done():
             self._stop_reading()
