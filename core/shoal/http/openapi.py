@@ -18,6 +18,7 @@ from shoal.http.protocol.preconditions import MATCH, NONE_MATCH, READS
 from shoal.http.protocol.problems import PROBLEM_TYPE, STATUS, Problem
 from shoal.http.protocol.routing import Response, Route
 from shoal.model.capabilities import ACTIVE_CONSUMER, KEPT_SNAPSHOTS, PULL_ID
+from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.receipts import PROGRESS, PROGRESS_FORM, RECEIPTS
 from shoal.types import MAX_VERSION, Limits
 
@@ -120,7 +121,7 @@ def document(routes: Sequence[Route[Any]], limits: Limits, *described: Operation
                 "version": shoal.__version__,
                 "description": "An event store for small boards. Paths directly below `/v1` refer to the store `main`; "
                 "the same paths below `/v1/stores/{store}` refer to any store. HEAD is supported wherever GET is, "
-                "and changes nothing.",
+                "and changes nothing. For names and ids, `maxLength` counts bytes of UTF-8.",
                 "license": {"name": "Apache-2.0", "identifier": "Apache-2.0"},
             },
             # The empty alternative makes the token optional, because a node may run without tokens.
@@ -255,9 +256,12 @@ def _body_schema(media: str, schema: dict[str, Any]) -> dict[str, Any]:
 
 def _path_parameters(route: Route[Any], path: str, limits: Limits) -> list[dict[str, Any]]:
     segment = {"type": "string", "minLength": 1, "not": {"enum": [".", ".."]}}
+    # Clients may read and scavenge a system stream, but not write to it.
+    allows_system = route.method in READS or path.endswith("/scavenge")
+    writable = {} if allows_system else {"pattern": f"^[^{SYSTEM_PREFIX}]"}
     schemas: dict[str, Mapping[str, Any]] = {
         "store": {"type": "string", "pattern": "^[A-Za-z0-9_][A-Za-z0-9_.\\-]{0,63}$"},
-        "stream_id": {**segment, "maxLength": limits.stream_id_bytes},
+        "stream_id": {**segment, **writable, "maxLength": limits.stream_id_bytes},
         "event_id": {"type": "string", "minLength": 1, "maxLength": limits.event_id_bytes},
         "id": {"type": "string", "minLength": 1},
         "version": {"type": "integer", "minimum": 0, "maximum": MAX_VERSION},

@@ -12,20 +12,35 @@ import pytest
 from tests.support.fixtures.http_node import running_node
 from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
+# The node's limits count bytes, but `maxLength` can only count characters. A refusal is therefore correct if a
+# parameter of the reported size exceeds the limit in bytes alone.
+HOOKS = """
+import re
+from urllib.parse import unquote_plus
+
+import cbor2
+import schemathesis
+
+schemathesis.serializer("application/cbor")(lambda _context, value: cbor2.dumps(value))
+
+
+@schemathesis.hook
+def filter_failure(context, failure, case, response):
+    sizes = re.search(rb"has ([0-9]+) bytes, but at most ([0-9]+)", response.content)
+    if sizes is None or type(failure).__name__ != "RejectedPositiveData":
+        return True
+    size, limit = map(int, sizes.groups())
+    texts = map(unquote_plus, re.split("[/?&=,]", response.request.url))
+    return not any(len(text) <= limit and len(text.encode()) == size for text in texts)
+"""
+
 # Three parameters have fixed values. A random `wait_for` would make a read wait a long time and then fail with 503. A
 # random `after` or `history` would be refused before any other check could run. Some requests match the schema but are
 # still refused. They have an expected version given twice, both `data` and `data_base64`, a selector of the wrong type,
 # a retention policy without a limit, or 1.0 for an integer. Or they ask for an incremental backup whose base does not
 # exist.
-HOOKS = """
-import cbor2
-import schemathesis
-
-schemathesis.serializer("application/cbor")(lambda _context, value: cbor2.dumps(value))
-"""
-
 CONFIG = """
-hooks = "cbor_hooks"
+hooks = "node_hooks"
 
 [parameters]
 "query.wait_for" = 0
@@ -112,7 +127,7 @@ async def test_the_node_behaves_as_its_openapi_document_describes(tmp_path: Path
     command = Path(sys.executable).with_name("schemathesis")
     async with running_node(tmp_path / "data") as node:
         history = (await node.call("GET", "/v1/events")).headers["Shoal-History"]
-        (tmp_path / "cbor_hooks.py").write_text(HOOKS)
+        (tmp_path / "node_hooks.py").write_text(HOOKS)
         config.write_text(CONFIG.replace("{history}", history))
         process = await asyncio.create_subprocess_exec(
             *(str(command), "--config-file", str(config), "run", f"{node.url}/openapi.json"),

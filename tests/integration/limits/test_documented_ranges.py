@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from uuid import uuid4
 
 import pytest
@@ -146,3 +147,26 @@ async def test_the_paths_of_influxdb_respond_as_documented(
     content = document["paths"][path][method]["responses"][str(status)].get("content")
     fields = content["application/json"]["schema"]["required"] if content else []
     assert set(reply.json if reply.body else ()) == set(fields)
+
+
+@pytest.mark.parametrize(
+    ("method", "rest", "body"),
+    [
+        ("GET", "", None),
+        ("POST", "", [EVENT]),
+        ("DELETE", "", None),
+        ("POST", "/scavenge", {"before_version": 1}),
+        ("GET", "/snapshots", None),
+        ("DELETE", "/snapshots", None),
+        ("PUT", "/snapshots/{version}", {"data": 1}),
+        ("DELETE", "/snapshots/{version}", None),
+    ],
+)
+async def test_the_document_says_which_routes_refuse_a_system_stream(server, document, method, rest, body):
+    operation = document["paths"]["/v1/streams/{stream_id}" + rest][method.lower()]
+    (schema,) = (each["schema"] for each in operation["parameters"] if each["name"] == "stream_id")
+    response = await server.call(method, "/v1/streams/$own" + rest.format(version=0), body)
+    if re.search(schema.get("pattern", ""), "$own"):
+        assert response.status in {200, 404}, response.body
+    else:
+        assert (response.status, response.json["pointer"]) == (400, "stream_id"), response.body
