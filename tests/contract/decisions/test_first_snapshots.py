@@ -87,7 +87,8 @@ async def test_a_snapshot_that_fails_is_logged_and_saved_by_the_next_decision(st
         assert await asyncio.gather(*(book(store, 1, state=state, stream_id=each) for each in "ab")) == [0, 0]
         with pytest.raises(OverdrawnError):
             await book(store, -2, state=state)
-    assert sorted(caplog.messages) == [
+    # The node is shared, so it may also warn about the subscriptions of earlier tests.
+    assert sorted(text for name, _, text in caplog.record_tuples if name == "shoal.decisions") == [
         f"the snapshot of Account in stream {each!r} was not updated: no leader" for each in "ab"
     ]
     await book(store, 1, state=state)
