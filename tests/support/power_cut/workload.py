@@ -90,10 +90,20 @@ class Workload:
         """Runs some rounds, and checks every response against the model."""
         # The model has one state for each request, and the record of a loss would be a second write.
         store.streams.losses._counts = lambda *_: {}
+        follow_up = store.streams.on_hard_delete
+
+        # The model needs the order of the log, and a later command may respond before a hard delete has finished.
+        async def note_hard_delete(stream_id: str) -> None:
+            self.model.deleted(stream_id, hard=True)
+            if follow_up is not None:
+                await follow_up(stream_id)
+
+        store.streams.on_hard_delete = note_hard_delete
         for _ in range(rounds):
             count = self.rng.choice((1, 1, 2, 5))
             await asyncio.gather(*(self._command(store) for _ in range(count)))
             await self._read_back(store)
+        store.streams.on_hard_delete = follow_up
 
     async def poll(self, store: Store) -> None:
         """Checks through the public API that the store's contents match the model."""
