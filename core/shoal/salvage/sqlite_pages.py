@@ -62,6 +62,7 @@ _MOST_LEVELS: Final = 20
 _FIRST_MAPPED_PAGE: Final = 3
 """In a file with a pointer map, page 2 is that map, and this page is always the root of a tree."""
 _KINDS: Final = (INDEX_INNER, TABLE_INNER, INDEX_LEAF, TABLE_LEAF)
+_KINDS_WITH_ROWS: Final = (INDEX_INNER, INDEX_LEAF, TABLE_LEAF)
 _RANKS: Final = {type(None): 0, int: 1, float: 1, str: 2, bytes: 3}
 """The order in which SQLite sorts values of different types."""
 
@@ -181,8 +182,8 @@ class SqliteFile:
             if self._reached[number]:
                 continue
             data = self._pager.page(number)
-            if data is not None and data[0] in (INDEX_INNER, INDEX_LEAF, TABLE_LEAF):
-                yield from self._stray_rows(walk, number, data)
+            if data is not None and (kind := _stray_kind(data)) in _KINDS_WITH_ROWS:
+                yield from self._stray_rows(walk, number, data, kind)
 
     def other_versions(self, table: str) -> Iterator[Values]:
         """Yield what looks like rows of a table in older and newer states, such as those after damage to the log."""
@@ -388,13 +389,13 @@ class SqliteFile:
 
     # -- pages outside the trees -----------------------------------------------------------------
 
-    def _stray_rows(self, walk: _Walk, number: int, data: bytes) -> Iterator[Found]:
-        page = parse_page(data, data[0])
+    def _stray_rows(self, walk: _Walk, number: int, data: bytes, kind: int) -> Iterator[Found]:
+        page = parse_page(data, kind)
         cells = [cell for cell in page.cells if cell]
         fitting = {
             name: sum(map(tree.shape.fits, cells))
             for name, tree in self._known.items()
-            if data[0] in (tree.shape.inner, tree.shape.leaf)
+            if kind in (tree.shape.inner, tree.shape.leaf)
         }
         most = max(fitting.values(), default=0)
         if not most:
@@ -408,7 +409,7 @@ class SqliteFile:
             values, whole = self._values(walk, cell)
             if whole:
                 yield Found(values, number, origin, walk.trees)
-        if not page.sound and data[0] == walk.shape.leaf and origin is Origin.ORPHAN:
+        if not page.sound and kind == walk.shape.leaf and origin is Origin.ORPHAN:
             yield from self._unlisted(walk, number, data, page, origin)
 
     def _root_above(self, number: int) -> int:
@@ -419,6 +420,15 @@ class SqliteFile:
                 break
             number = parent
         return number
+
+
+def _stray_kind(data: bytes) -> int:
+    """Return the stated type of a page, unless the page is sound only with a type that differs in one bit."""
+    stated = data[0]
+    for kind in _KINDS_WITH_ROWS:
+        if (kind ^ stated).bit_count() == 1 and parse_page(data, kind).sound:
+            return stated if stated in _KINDS and parse_page(data, stated).sound else kind
+    return stated
 
 
 def _is_foreign(page: Page, shape: Shape) -> bool:

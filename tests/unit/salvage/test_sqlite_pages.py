@@ -177,6 +177,14 @@ def test_leaves_below_a_zeroed_root_are_orphans_and_deleted_rows_are_not(sample:
     assert any(each.origin is Origin.FREE and 200 < each.values[0] <= 300 for each in strays)
 
 
+@pytest.mark.parametrize("bit", [2, 3])
+def test_an_orphan_leaf_is_found_despite_a_flipped_bit_of_its_type(sample: Sample, bit: int) -> None:
+    content = changed(sample.content, sample.leaf, bytes([sample.content[sample.leaf] ^ 1 << bit]))
+    with reading(changed(content, sample.root, bytes(PAGE))) as db:
+        strays = [each for each in db.strays() if each.trees == ("event",)]
+    assert sorted(each.values for each in strays if each.origin is Origin.ORPHAN) == sample.events
+
+
 def test_the_pointer_map_tells_tables_of_the_same_shape_apart(sample: Sample) -> None:
     with reading(
         changed(sample.content, sample.state.blocks["tag", "internal"][0] * PAGE, bytes(PAGE))
