@@ -14,7 +14,7 @@ from collections.abc import Callable
 
 from shoal.raft.membership import has_quorum
 from shoal.raft.messages import AskVote, TimeoutNow, Vote
-from shoal.raft.state import State
+from shoal.raft.state import TIMEOUT_MS_MAX, State
 
 LOST_MS = 100
 """The maximum random delay before a member campaigns, once it knows that the leader's process has ended."""
@@ -39,6 +39,10 @@ class Election:
         state = self._state
         state.leader = None
         self.transfer = transfer
+        if state.role == "candidate":
+            # A quorum granted the pre-vote, but its votes did not arrive in time. Disks or links may have become slower
+            # than the timeout, and there is no leader to set a longer one.
+            state.timeout_ms = min(2 * state.timeout_ms, TIMEOUT_MS_MAX)
         # This restarts the election timer, so that the node tries again if no leader emerges.
         state.wait_for_leader()
         # `votes` says that this node is a voter and does not abstain.

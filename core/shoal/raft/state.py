@@ -71,7 +71,7 @@ class State:
         self.leader: str | None = None
         self.leader_contact_ms = -NEVER_MS
         self.timeout_ms = TIMEOUT_MS_FIRST
-        """The cluster's election timeout."""
+        """The election timeout. The leader sets it for the cluster, and a failed campaign doubles it."""
         self.preferred_timeout_ms = TIMEOUT_MS_FIRST
         """The election timeout that this member needs, given its disk and network latency."""
         self.election_ms = NEVER_MS

@@ -2,6 +2,9 @@
 
 from __future__ import annotations
 
+from collections import defaultdict
+from functools import partial
+
 import pytest
 
 from shoal.raft.errors import ProtocolViolation
@@ -394,3 +397,47 @@ def test_a_sole_voter_leads_at_once() -> None:
     assert cluster["A"].deadline_ms() == 0
     cluster.elect("A")
     assert cluster["A"].serves
+
+
+@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize(("sync_ms", "delay_ms"), [(700, 10), (10, 400), (1_500, 400)])
+def test_a_leader_is_elected_after_disks_or_links_became_slower_than_the_timeout(sync_ms, delay_ms, seed):
+    cluster = led_by_a(seed=seed)
+    for name in "ABC":
+        cluster[name].set_preferred_timeout(300)
+    cluster.run(3_000)
+    cluster.crash("A")
+    cluster.slow |= {"B", "C"}
+    due = defaultdict(list)
+    writes = {}
+    while not any(cluster[name].serves for name in "BC"):
+        assert cluster.now_ms < 60_000, "no leader"
+        cluster.wait(10)
+        for action in due.pop(cluster.now_ms, ()):
+            action()
+        for name in "BC":
+            if cluster[name].deadline_ms() <= cluster.now_ms:
+                cluster.due(name)
+            write = cluster.boards[name].pending
+            if write is not None and write is not writes.get(name):
+                writes[name] = write
+                due[cluster.now_ms + sync_ms].append(partial(cluster.persist, name))
+        due[cluster.now_ms + delay_ms] += [partial(cluster.step, sent) for sent in cluster.take()]
+
+
+def test_only_a_real_election_that_times_out_doubles_the_timeout_until_a_leader_sets_it():
+    cluster = Cluster()
+    for _ in range(3):
+        cluster.take()
+        cluster.due("A")
+    timeouts = []
+    for _ in range(5):
+        timeouts.append(cluster["A"].timeout_ms)
+        cluster.deliver(rounds=2)
+        assert cluster["A"].role == "candidate"
+        cluster.take()
+        cluster.due("A")
+    assert timeouts == [1_000, 2_000, 4_000, 5_000, 5_000]
+    cluster.deliver()
+    cluster.run(7_000)
+    assert [cluster[name].timeout_ms for name in "ABC"] == [1_000] * 3
