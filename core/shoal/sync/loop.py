@@ -22,7 +22,14 @@ from shoal.base.caller_warnings import blocked_caller, find_caller
 from shoal.base.processes import inherited_error, notice_fork, own
 from shoal.errors import ShuttingDown
 from shoal.sync.mailbox import Mailbox, new_mailbox
-from shoal.system.own_threads import run_in_thread, start_thread, unpatched, work_for, works_for
+from shoal.system.own_threads import (
+    join_gevent_threads,
+    run_in_thread,
+    start_thread,
+    unpatched,
+    work_for,
+    works_for,
+)
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -249,6 +256,8 @@ _threads: WeakSet[LoopThread] = WeakSet()
 
 def _stop_all() -> None:
     with ExitStack() as stack:  # stops every thread even if one `stop` fails
+        # Callbacks run in reverse order, so this one is the last.
+        stack.callback(join_gevent_threads)
         for thread in list(_threads):
             stack.callback(thread.stop)
 

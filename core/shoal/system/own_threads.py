@@ -8,8 +8,10 @@ from __future__ import annotations
 
 import _thread
 import asyncio
+import os
 import sys
 import threading
+import time
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -19,7 +21,12 @@ from shoal.base.futures import fail, resolve
 
 T = TypeVar("T")
 
+EXIT_WAIT_S = 5
+"""How long `join_gevent_threads` waits at most, because a lookup of a host name may hang."""
+
 _current = threading.local()
+_gevent_threads: dict[_thread.LockType, int] = {}
+"""For each thread that runs under gevent, a lock that is held until the thread ends, and the id of its process."""
 
 
 def work_for(loop: asyncio.AbstractEventLoop) -> None:
@@ -52,14 +59,38 @@ def start_thread(work: Callable[[], None], name: str) -> threading.Thread | None
         thread.start()
         return thread
 
+    running = unpatched("allocate_lock")()
+    running.acquire()
+
+    def end() -> None:
+        del _gevent_threads[running]
+        running.release()
+
     def run() -> None:
         try:
             work()
         finally:
             gevent.get_hub().destroy(destroy_loop=True)  # each thread has a hub, which holds open files
+            end()
 
-    unpatched("start_new_thread")(run, ())
+    _gevent_threads[running] = os.getpid()
+    try:
+        unpatched("start_new_thread")(run, ())
+    except RuntimeError:
+        end()
+        raise
     return None
+
+
+def join_gevent_threads() -> None:
+    """Wait for the threads that this process has started under gevent. To be called before the interpreter ends.
+
+    Python ends a remaining thread by unwinding its stack, which crashes the process if the thread is in a greenlet.
+    """
+    deadline_s = time.monotonic() + EXIT_WAIT_S
+    for running, pid in _gevent_threads.copy().items():
+        if pid == os.getpid():
+            running.acquire(timeout=max(0, deadline_s - time.monotonic()))
 
 
 def run_in_thread(loop: asyncio.AbstractEventLoop, job: Callable[[], T]) -> asyncio.Future[T]:

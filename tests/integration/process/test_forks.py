@@ -319,3 +319,21 @@ while len(os.listdir("/proc/self/fd")) > files + 10:
     async with running_node(tmp_path / "board") as node:
         url = node.url.replace("127.0.0.1", "localhost")
         assert await outcome(script, tmp_path / "own", url, first=patch) == "0 0 None\n" * 2
+
+
+@pytest.mark.slow
+async def test_under_gevent_no_thread_still_runs_greenlets_when_the_interpreter_ends(tmp_path: Path) -> None:
+    """Python would end such a thread by force, which crashes the process in about one of twenty exits."""
+    script = """
+destroy = gevent.hub.Hub.destroy
+
+def destroy_slowly(hub, **options):
+    time.sleep(0.5)
+    destroy(hub, **options)
+    os.write(1, b"destroyed")
+
+gevent.hub.Hub.destroy = destroy_slowly
+shoal.sync.connect(url).close()
+"""
+    patch = "import gevent.monkey; gevent.monkey.patch_all()"
+    assert await outcome(script, tmp_path, "http://127.0.0.1:1", first=patch) == "destroyed"
