@@ -198,6 +198,8 @@ def nothing_blocks_the_loop() -> Iterator[BlockBuster]:
         # coverage.py briefly takes a lock of its own while it traces shoal's code.
         for name in ("threading.Lock.acquire", "threading.Lock.acquire_lock"):
             blockbuster.functions[name].can_block_in("coverage/collector.py", {"lock_data"})
+            # blockbuster allows an import, and waiting for another thread's import of the same module takes no longer.
+            blockbuster.functions[name].can_block_in("<frozen importlib._bootstrap>", {"acquire"})
         yield blockbuster
 
 
