@@ -177,7 +177,7 @@ class SqliteFile:
                     pass
         walk = self._start((), schema_shape())
         # The places of the pointer map are read too, because it may be only a guess that the file has one. A real page
-        # of that map yields no rows: it has none of these types, or lists no cells.
+        # of that map yields no rows: it has no type of a page with rows, or lists no cells.
         for number in range(2, self.page_count + 1):
             if self._reached[number]:
                 continue
