@@ -176,12 +176,22 @@ class _StoreJudge:
         self.end_is_lost = self.safe_index < case.past.last_index
         self.stale = any(listed.name in name for name in case.harm.stale)
         unindexed = self.hits.positions if self.hits.trees >= {"event_by_stream", "event_by_id"} else set()
+        deletions = {row[0] for row in self.hits.rows.get("deletion", ())}
+        unrecorded = {row[1] for row in self.hits.rows.get("stream", ()) if row[0] in deletions}
         self.placeless = {
             _key(life.event)
             for position, life in self.lives.items()
-            if life.born > self.safe_index or (position in unindexed and life.born > case.backup_index)
+            if life.born > self.safe_index
+            or (position in unindexed and life.born > case.backup_index)
+            or (
+                life.event.stream_id in unrecorded
+                and case.backup_index < (life.died or 0) <= self.hits.applied_index
+            )
         }
-        """The events whose entry, or whose row and indexes, were hit, so that a position can only be estimated."""
+        """The events whose position can only be estimated.
+
+        Damage has hit their entry, or their row and indexes, or both records of their removal.
+        """
 
     def faults(self) -> Iterator[str]:
         """Yield one description for each kind of fault, with its first positions."""
