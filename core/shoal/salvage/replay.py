@@ -209,6 +209,9 @@ class Replayer:
             if size >= _COMMIT_BYTES:
                 commit(record.index)
                 size = 0
+        # A journal that has dropped all its entries has no record after the gap.
+        if directory.precedes_journal(last):
+            self._skip(last + 1, directory.journal.first_index - 1)
         self._repeat_lost_removals()
         if names := [name for name in self._not_rolled_up if (self._view.head(name) or Head(-1)).live]:
             self._losses.report.unknown.append(
