@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from typing import Final
 
 from shoal import telemetry
@@ -35,7 +35,6 @@ class NodeLeadership:
         self,
         consensus: Consensus,
         sequencer: Sequencer,
-        wanted_stores: Iterable[str],
         now_ms: Callable[[], int],
         *,
         begin_group: Callable[[], Awaitable[None]],
@@ -46,7 +45,6 @@ class NodeLeadership:
         self._begin_group = begin_group
         self._leaderless_ms = now_ms()
         self._sequencer = sequencer
-        self._wanted = tuple(wanted_stores)
         self._loop = asyncio.get_running_loop()
         self._led = False
         self._leader: str | None = None
@@ -133,7 +131,7 @@ class NodeLeadership:
             task.cancel()
 
     async def _create_configured(self, stores: Stores) -> None:
-        """Create any missing stores that the configuration lists. The limit on the number of stores does not apply.
+        """Initialise the group if it is new, and create the configured stores.
 
         If this fails while a standalone node is starting, the startup fails. Otherwise it is retried while this node
         leads.
@@ -142,9 +140,7 @@ class NodeLeadership:
             try:
                 if not self._sequencer.decider.stores:
                     await self._begin_group()
-                for name in self._wanted:
-                    if name not in stores.by_name:
-                        await stores.make(name)
+                await stores.make_configured()
             except ShoalError as error:
                 if self._consensus.is_alone and not self.made.done():
                     fail(self.made, error)

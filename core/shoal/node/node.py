@@ -330,7 +330,6 @@ class Node:
         )
 
     def _make_stores(self) -> None:
-        wanted = [store.name for store in self.config.stores]
         cluster_id = self._journal.identity.cluster_id
         self.feature_level = FeatureLevel(
             self.changes,
@@ -342,7 +341,6 @@ class Node:
         self.leadership = NodeLeadership(
             self.consensus,
             self.sequencer,
-            wanted,
             self.dependencies.clock.monotonic_ms,
             begin_group=self._begin_group,
             others=self.others,

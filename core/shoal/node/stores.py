@@ -91,6 +91,8 @@ class Stores:
         self._tasks: set[asyncio.Task[None]] = set()
         # This wakes `_until_served` whenever a store may have been opened or dropped.
         self._served = asyncio.Event()
+        # A node creates the missing configured stores each time that it becomes the leader.
+        self._has_made_configured = False
         self._closed = False
         sequencer.catalog_changed = self._on_catalog
 
@@ -102,20 +104,20 @@ class Stores:
     def store(self, name: str) -> LocalStore:
         """Return the named store.
 
-        Raises NoLeader if the store is configured but missing, and this node may still be catching up. Raises NotFound
-        for any other missing store.
+        Raises NoLeader if the store is configured but missing, and may still appear: this node may be catching up, or
+        is a new leader that has yet to create it. Raises NotFound for any other missing store.
         """
         found = self._open.get(name)
-        if found is None and not self._leadership.serves and self._is_configured(name):
-            raise NoLeader(
-                f"store {name!r} is not available yet: this node has not caught up; try again", store=name
-            )
+        if found is None and self._may_appear(name):
+            why = "it is being created" if self._leadership.serves else "this node has not caught up"
+            raise NoLeader(f"store {name!r} is not available yet: {why}; try again", store=name)
         if found is None:
             raise NotFound(f"store {name!r} does not exist", store=name)
         return found
 
-    def _is_configured(self, name: str) -> bool:
-        return any(store.name == name for store in self._config.stores)
+    def _may_appear(self, name: str) -> bool:
+        knows_all_stores = self._leadership.serves and self._has_made_configured
+        return not knows_all_stores and any(store.name == name for store in self._config.stores)
 
     # -- creating and dropping -------------------------------------------------------------------
 
@@ -142,6 +144,13 @@ class Stores:
             finally:
                 self._making -= Counter([name])
         return self.store(name)
+
+    async def make_configured(self) -> None:
+        """Create any missing stores that the configuration lists. The limit on the number of stores does not apply."""
+        for store in self._config.stores:
+            if store.name not in self._open:
+                await self.make(store.name)
+        self._has_made_configured = True
 
     async def make(self, name: str) -> None:
         """Propose the creation of a store, and wait until the store is open on this node.
@@ -300,6 +309,7 @@ class Stores:
 
     def lead(self, *, leading: bool) -> None:
         """Start delivering to consumers when this node becomes the leader, and stop when it loses leadership."""
+        self._has_made_configured = False
         for store in self._open.values():
             store.subscriptions.lead(leading=leading)
 

@@ -28,6 +28,7 @@ from shoal.errors import (
     EventDeleted,
     EventIdReused,
     InvalidRequest,
+    NotFound,
     ShoalError,
     StreamTombstoned,
     Unauthorized,
@@ -155,10 +156,13 @@ class InfluxApi:
         # In InfluxDB 1.8, a bucket has the form DATABASE/RETENTION_POLICY. Use only the database as the store name.
         database = (query.get("bucket") or query.get("db") or DEFAULT_STORE).partition("/")[0]
         # The store may be so new that this node must first catch up with the log. If there is still none with this
-        # name, the points go to the default store.
+        # name, and none is about to be created, the points go to the default store.
         if database not in context.node.stores:
             await context.node.await_store(database if valid_store_name(database) else DEFAULT_STORE)
-        store = context.node.store(database if database in context.node.stores else DEFAULT_STORE)
+        try:
+            store = context.node.store(database)
+        except NotFound:
+            store = context.node.store(DEFAULT_STORE)
         estimate = partial(needed_bytes, limits=context.limits)
         raw = await bodies.read(request, share, inflate=True, needed_bytes=estimate)
         large = len(raw) > _INLINE_BYTES
