@@ -105,6 +105,7 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
         (96001, 300209),
         (751880000, 751880364),
         (751880002, 751880342),
+        (444133003, 444133259),
     ],
 )
 def test_rare_damage_that_once_broke_a_promise(aged: Aged, home: Path, past: int, seed: int) -> None:

@@ -114,6 +114,8 @@ class _Walk(msgspec.Struct):
     shape: Shape
     seen: bytearray
     overflow_budget: int
+    skip_through: int | None = None
+    """The pass leaves out the branches of a table that have no rowid above this one."""
 
 
 class SqliteFile:
@@ -168,6 +170,14 @@ class SqliteFile:
         elif root:
             yield from self._descend(walk, root, None, None, 1)
         self._walked.add(tree)
+
+    def rowids_after(self, table: str, rowid: int) -> Iterator[int]:
+        """Yield the higher rowids of a table whose first column is its rowid. This reads only the table's end."""
+        walk = self._start((table,), self._known[table].shape)
+        walk.skip_through = rowid
+        for item in self._descend(walk, self._roots.get(table, 0), None, None, 1):
+            if isinstance(item, Found) and item.values[0] > rowid:
+                yield item.values[0]
 
     def strays(self) -> Iterator[Found]:
         """Yield the rows on all pages that no root leads to, in the order of the file."""
@@ -281,6 +291,8 @@ class SqliteFile:
         self, walk: _Walk, number: int, after: Values | None, before: Values | None, level: int
     ) -> Iterator[Found | Gap]:
         """Yield the rows and gaps in and below page `number`, whose keys must lie between `after` and `before`."""
+        if walk.skip_through is not None and before is not None and before[0] <= walk.skip_through:
+            return
         # This gap also carries the page's number and range of keys to the methods that read an intact page.
         gap = Gap(walk.trees[0], number, after, before, "the page cannot be read")
         data = self._pager.page(number)
@@ -509,15 +521,13 @@ def _stated(database: SqliteFile, key: str) -> int:
 
 def _is_newer(alone: SqliteFile, logged: SqliteFile) -> bool:
     """Whether a file is ahead of the state that its write-ahead log gives it."""
-    # Both are the same file: `alone` ignores the log, and `logged` applies it. They are compared by their last applied
-    # Raft entries. If `alone` has lost that number, look in it for events beyond the last position of `logged`.
-    if index := _stated(alone, "applied_index"):
-        return index > _stated(logged, "applied_index") > 0
-    if not (position := _stated(logged, "position")) or "event" not in alone.trees:
-        return False
-    # An event's first column is its position. Two later events are required, because one position may be damaged.
-    later = (item for item in alone.walk("event") if isinstance(item, Found) and item.values[0] > position)
-    return sum(1 for _ in later) > 1
+    # Both are the same file: `alone` ignores the log, and `logged` applies it.
+    if _stated(alone, "applied_index") > _stated(logged, "applied_index") > 0:
+        return True
+    # The file's meta table may be lost or outdated, so its events count too. An event's rowid is its position. Damage
+    # can raise single positions, so only two consecutive ones are proof.
+    position = _stated(logged, "position")
+    return position > 0 and any(b == a + 1 for a, b in pairwise(alone.rowids_after("event", position)))
 
 
 @contextmanager

@@ -240,9 +240,13 @@ class TestWriteAheadLog:
     def files(self, tmp_path: Path) -> None:
         with closing(create(tmp_path / "db")) as db:
             db.wal_checkpoint(mode=apsw.SQLITE_CHECKPOINT_TRUNCATE)
-            fill(db, range(1, 51))
+            with db:
+                fill(db, range(1, 51))
+                db.execute("INSERT OR REPLACE INTO meta VALUES ('position', 50)")
             self.first_end = (tmp_path / "db-wal").stat().st_size
-            fill(db, range(51, 101))
+            with db:
+                fill(db, range(51, 101))
+                db.execute("INSERT OR REPLACE INTO meta VALUES ('position', 100)")
             self.second_end = (tmp_path / "db-wal").stat().st_size
             db.execute("BEGIN")
             fill(db, range(101, 151))
@@ -269,6 +273,25 @@ class TestWriteAheadLog:
     def test_the_rest_of_a_checkpointed_log_does_not_hide_newer_pages(self) -> None:
         assert self.read(self.checkpointed, self.log[: self.first_end + FRAME]) == (100, False)
         assert self.read(self.checkpointed, changed(self.log, self.first_end + 99, b"damage"))[0] == 100
+
+    def test_later_events_show_the_checkpoint_if_the_meta_table_is_outdated(self, tmp_path: Path) -> None:
+        with closing(apsw.Connection(str(tmp_path / "db"))) as db:
+            db.execute("UPDATE meta SET value = 10 WHERE key IN ('applied_index', 'position')")
+        assert self.read((tmp_path / "db").read_bytes(), self.log[: self.first_end]) == (100, False)
+
+    def test_positions_that_damage_has_raised_do_not_cost_the_log(self, tmp_path: Path) -> None:
+        with closing(create(tmp_path / "raised")) as db:
+            fill(db, range(1, 11))
+            db.execute("UPDATE event SET position = position + 128 WHERE position IN (3, 7)")
+        assert self.read((tmp_path / "raised").read_bytes(), self.log) == (100, False)
+
+
+def test_the_last_rowids_are_found_without_reading_the_whole_table(sample: Sample) -> None:
+    with reading(sample.content) as db:
+        before = db.pages_read
+        assert list(db.rowids_after("event", 597)) == [598, 599, 600]
+        assert db.pages_read - before < len(sample.state.blocks["event", "leaf"]) / 2
+        assert list(db.rowids_after("event", 198)) == [199, 200, *range(301, 601)]
 
 
 def covers(gap: Gap, row: Any) -> bool:
