@@ -148,3 +148,8 @@ def open_at(files: Files, directory: Path) -> Journal:
         floor_bytes=0,
         may_create=True,
     )
+
+
+@pytest.mark.slow
+def test_a_workload_that_never_reads_from_sqlite_reaches_the_compaction(pool: ProcessPoolExecutor) -> None:
+    assert pool.submit(replay, 354008105).result() is None

@@ -321,9 +321,12 @@ async def copy_databases(node: Node, workloads: Sequence[Workload], clock: FakeC
     for store in node._engine.stores.values():
         store.db.can_shrink = False
     before = node._engine.directory
-    for _ in range(ROUNDS):
+    for number in range(1, ROUNDS + 1):
         if node.failed.done():
             await node.failed
+        # Only a commit starts a compaction, and the timer that passes entries to SQLite never fires on this loop.
+        if number % 10 == 0:
+            node.sequencer.decider.flush()
         for workload in workloads:
             clock.advance(7)
             await workload.run(node.store(workload.name), 1)
