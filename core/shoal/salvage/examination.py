@@ -369,7 +369,8 @@ class Examination:
         if is_meta_current:
             self.start = Start(after=meta_index, meta_after=meta_index, heads_known=heads_known)
             return
-        if meta is None or not directory.covers(meta_index):
+        # The replay can bring an outdated table up to date only if the journal reaches as far as the file did.
+        if meta is None or not directory.covers(meta_index, max(meta_index + 1, directory.catalog_index)):
             self.settings.pop("policies", None)  # an outdated policy could remove events that must stay
             self.settings.pop("roll_up_ms", None)
             report.dropped.append(
