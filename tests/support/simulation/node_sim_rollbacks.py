@@ -393,7 +393,10 @@ class RollbackSimulation(Simulation):
         await asyncio.gather(*(self._leave(h, self.rng.choice(("stops", "loses power"))) for h in self.nodes))
         for host in self.rng.sample(self.nodes, len(self.nodes)):
             await self._start(host, 0)
-            assert _outside(host), f"{host.board} has forgotten the fork at a restart"
+            # If the retirement is a node's last entry, a power cut can make it forget that this is committed. Until it
+            # has a leader, its finding then names the same members without saying which side has the quorum.
+            disputes = _view(host).get("disputed") == sorted(each.name for each in apart)
+            assert _outside(host) or disputes, f"{host.board} has forgotten the fork at a restart"
         await self._eventually(is_reported, WAIT_S + RECOVERY_S, "reporting the fork after restarts")
         assert _history(_running(self.operator.leader())) == history, "a restart has changed the history id"
         await self._check_disks_keep_their_events()
