@@ -33,7 +33,9 @@ class Progress:
         self.matched = 0
         self.next_index = next_index
         self.probing = False
-        """Whether a probe is in flight or is waiting for its entries to be read from the journal."""
+        """Whether a probe is in flight."""
+        self.fetching = False
+        """Whether entries are being read from the journal for the member. Only the end of that read clears this."""
         self.denied = False
         """Whether the member's latest response has rejected the entry `matched`."""
         self.last_seen_ms = now_ms
@@ -51,6 +53,8 @@ class Progress:
     @property
     def may_send(self) -> bool:
         """Whether entries may be sent now."""
+        if self.fetching:
+            return False
         if self.mode is SendMode.REPLICATE:
             return len(self._in_flight) < IN_FLIGHT_MESSAGES and self._in_flight_bytes < IN_FLIGHT_BYTES
         return self.mode is SendMode.PROBE and not self.probing

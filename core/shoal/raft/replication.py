@@ -3,7 +3,7 @@
 # The leader has a `Progress` for each other member. `matched` is the last entry known to be durable there, and
 # `next_index` the next one to send. A member is in one of three modes:
 # - PROBE: it is not known where the logs agree, so one message is sent at a time. `probing` is true while that message
-#   is in flight, or its entries are being read from the journal. `probe` enters this mode, and clears `probing`.
+#   is in flight. `probe` enters this mode, and clears `probing`.
 # - REPLICATE: an acknowledgement has shown where the logs agree, so further entries are sent without waiting, up
 #   to a limit. A rejection or lost messages lead back to PROBE.
 # - BEHIND: the journal has dropped the entries that the member needs. It gets `Behind` in place of heartbeats, which
@@ -112,14 +112,12 @@ class Replication:
             progress.fall_behind()
             return False
         entries = log.from_index(progress.next_index)
-        # The entries have left the cache. `probing` stops further sends until the driver calls `fetched`.
         if entries is None:
-            progress.probing = True
-            self.fetching.append((node_id, progress.next_index))
-            if progress.mode is SendMode.REPLICATE:
-                # `probing` and `fetched` work only in PROBE mode. Entering that mode clears the flag, so set it again.
-                progress.probe(progress.next_index)
-                progress.probing = True
+            # The entries have left the cache. One batch at a time is read and sent, because the reads share a thread
+            # with the journal's writes.
+            if not progress.in_flight:
+                progress.fetching = True
+                self.fetching.append((node_id, progress.next_index))
             return False
         self._send(node_id, progress, entries, progress.next_index - 1)
         return True
@@ -127,9 +125,9 @@ class Replication:
     def fetched(self, node_id: str, entries: Sequence[Entry]) -> None:
         """Send the member `node_id` the older entries that were read from the journal for it."""
         progress = self.progress.get(node_id)
-        if progress is None or progress.mode is not SendMode.PROBE:
+        if progress is None:
             return
-        progress.probing = False
+        progress.fetching = False
         # No entries mean that the journal has dropped them. Otherwise, check that nothing has changed during the read:
         # the member still needs these entries, and the log still has them and the one before.
         if not entries:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from shoal.raft.entries import CACHE_BYTES
-from shoal.raft.messages import Append, Behind
+from shoal.raft.messages import Append, Appended, Behind
 from tests.support.raft.cluster import Cluster, configuration, led_by_a, log_of
 
 
@@ -34,6 +34,30 @@ def test_entries_that_left_memory_come_from_the_journal() -> None:
     cluster.fetch("A", 10)
     cluster.run(1_000)
     assert cluster["B"].log.commit == cluster["A"].log.commit == 33
+
+
+def test_heartbeats_do_not_repeat_a_slow_fetch() -> None:
+    """Repeated reads would queue up on the journal's thread, and make each batch slower than the one before."""
+    cluster = led_from_the_journal()
+    for index in (5, 15, 25):
+        cluster.run(10_000)
+        assert cluster.boards["A"].fetches == [("B", index)]
+        cluster.fetch("A", 10)
+    cluster.run(1_000)
+    assert cluster["B"].log.commit == cluster["A"].log.commit == 32
+
+
+def test_a_heartbeat_that_overtakes_fetched_entries_does_not_repeat_them() -> None:
+    cluster = led_from_the_journal()
+    cluster.run(1_000)
+    cluster.fetch("A", 10)
+    cluster.work("A")
+    incarnation = cluster["A"].configuration.find("B").incarnation
+    cluster["A"].step("B", Appended(cluster["A"].term, 4, 0, 0, 0, 0, 0, incarnation), cluster.now_ms)
+    cluster.work("A")
+    assert cluster.boards["A"].fetches == []
+    cluster.deliver()
+    assert cluster.boards["A"].fetches == [("B", 15)]
 
 
 def test_entries_fetched_for_another_index_or_another_log_are_not_sent() -> None:
