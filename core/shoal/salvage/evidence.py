@@ -365,7 +365,10 @@ class Evidence:
 
 
 def _is_possible(tree: str, values: Sequence[Any]) -> bool:
-    """Whether an entry can belong to its index. Two indexes have the same shape, so a misplaced page fits both."""
+    """Whether an entry can belong to its index. A misplaced page may fit the shape of several indexes."""
+    if tree == "event_by_id":
+        # The column takes any type, but an id is never a number.
+        return isinstance(values[0], str | bytes)
     if tree == "event_by_stream":
         return bool(values[1] < values[2])  # a version is always below its position
     return tree != "event_by_type" or bool(values[1] == values[2])  # the position is also the row's id
