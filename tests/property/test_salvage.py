@@ -107,6 +107,7 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
         (751880002, 751880342),
         (444133003, 444133259),
         (354008000, 354008020),
+        (409194000, 409194592),
         (409194002, 409194878),
         # The rows of four streams are lost, so 47 replayed events get lower versions and are listed as unverified.
         # Their original versions get placeholders.

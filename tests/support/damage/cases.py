@@ -177,7 +177,12 @@ class _StoreJudge:
         self.stale = any(listed.name in name for name in case.harm.stale)
         unindexed = self.hits.positions if self.hits.trees >= {"event_by_stream", "event_by_id"} else set()
         deletions = {row[0] for row in self.hits.rows.get("deletion", ())}
-        unrecorded = {row[1] for row in self.hits.rows.get("stream", ()) if row[0] in deletions}
+        # A permanent delete leaves no row in `deletion`, so the stream's row is its only record.
+        unrecorded = {
+            name
+            for number, name, _, _, tombstoned, *_ in self.hits.rows.get("stream", ())
+            if tombstoned or number in deletions
+        }
         self.placeless = {
             _key(life.event)
             for position, life in self.lives.items()
@@ -190,7 +195,7 @@ class _StoreJudge:
         }
         """The events whose position can only be estimated.
 
-        Damage has hit their entry, or their row and indexes, or both records of their removal.
+        Damage has hit their entry, or their row and indexes, or all records of their removal.
         """
 
     def faults(self) -> Iterator[str]:
