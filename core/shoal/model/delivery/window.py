@@ -252,9 +252,8 @@ class Window:
         for each in self._order:
             if each > position:
                 return
-            item = self._items.get(each)
-            if item is not None:
-                yield item
+            if not self._missing(each):
+                yield self._items[each]
 
     def in_acked_range(self, position: int, *, is_shared: bool) -> list[Item]:
         """Return the items that an acknowledgement of the range up to `position` settles.

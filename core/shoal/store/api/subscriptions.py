@@ -194,8 +194,8 @@ class Subscriptions(Protocol):
     async def ack_through(self, name: str, position: int) -> int:
         """Acknowledge the events up to `position` of the consumer that got the last of them. Returns the checkpoint.
 
-        Events that wait for a requested retry, or behind one, are left out. Raises InvalidRequest if the position is
-        beyond the delivered events.
+        Events that wait for a requested retry, or behind one, are left out. So are replayed events, which need their
+        leases. Raises InvalidRequest if the position is beyond the delivered events.
         """
 
     async def ack_events(self, name: str, events: Sequence[tuple[str, int]]) -> int:

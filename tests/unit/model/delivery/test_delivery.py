@@ -437,6 +437,18 @@ def test_a_replay_does_not_raise_the_limit_of_ack_through() -> None:
     assert bench.settle().checkpoint == 2
 
 
+def test_ack_through_leaves_out_a_replay_that_came_after_the_position() -> None:
+    bench = Bench("abc")
+    bench.lease()
+    bench.nack(2, action="park")
+    bench.settle()
+    bench.replay()
+    assert bench.lease() == [2]
+    bench.delivery.ack_through(3)
+    assert bench.settle().checkpoint == 3
+    assert bench.parked() == [2]
+
+
 def test_events_that_were_never_sent_do_not_count_as_delivered() -> None:
     bench = Bench("aa")
     delivery = bench.delivery
