@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+from itertools import takewhile
 from typing import Any
 
 from hypothesis import strategies as st
@@ -61,6 +62,8 @@ class ConsumersMachine(RuleBasedStateMachine):
         self.early: set[int] = set()
         self.extended: dict[int, int] = {}
         self.settled_known = set(self.replica.state.settled)
+        self.failures_known = dict(self.replica.state.attempts)
+        self.last_replay = 0
         self.proposal_in_flight = None
 
     # -- events come, consumers come and go ------------------------------------------------------
@@ -112,17 +115,25 @@ class ConsumersMachine(RuleBasedStateMachine):
 
     def _admit(self, event: Event) -> None:
         event.maybe_poison = event.position <= self.maybe_poison_through
-        event.failures = dict(self.replica.state.attempts).get(event.position, 0)
-        parked = [at for at in self._parked_here() if dict(self.log)[at] == event.stream_id]
+        event.failures = self.failures_known.get(event.position, 0)
         self.leader.events[event.position] = event
         if event.position in self.early:
             self.leader.settle(event)
-        elif self.leader.options.ordered and parked:
+        elif self.leader.options.ordered and self._is_behind_parked(event):
+            event.blocked = True
             self.leader.park(event)
         elif event.maybe_poison and event.failures > self.leader.options.max_retries:
             self.leader.put_aside(event)
         else:
             self._keep_extension(event)
+
+    def _is_behind_parked(self, event: Event) -> bool:
+        """Whether an earlier event of the stream is parked, and no later one is being replayed."""
+        parked = [at for at in self._parked_here() if dict(self.log)[at] == event.stream_id]
+        replays = [each for each in self.leader.stream(event.stream_id) if each.replay and not each.done]
+        return any(at < event.position for at in parked) and all(
+            each.position < event.position for each in replays
+        )
 
     def _keep_extension(self, event: Event) -> None:
         """If an earlier leader extended the event's lease, delays the redelivery until that lease expires."""
@@ -149,7 +160,9 @@ class ConsumersMachine(RuleBasedStateMachine):
                 event = Event(position, stream_id, failures=failures, replay=True, again=True)
                 event.maybe_poison = position <= self.maybe_poison_replays_through
                 self.leader.events[position] = event
+                self.last_replay = max(self.last_replay, position)
                 if self.leader.options.ordered and stream_id in self.leader.stopped:
+                    event.blocked = True
                     self.leader.park(event)
                 else:
                     self._keep_extension(event)
@@ -166,10 +179,14 @@ class ConsumersMachine(RuleBasedStateMachine):
         gets = self.leader.is_active(name) and not self.leader.refuses(name)
         due = self.leader.due(name, self.now_ms) if gets else []
         in_flight = len(self.leader.live())
-        alone = any(self.leader.alone(each) for each in self.leader.live())
+        alone = self.leader.isolated in self.leader.live()
         limit = self.leader.options.max_in_flight - in_flight
         items = self.delivery.lease(name, count, self.now_ms)
         due = [event for event in due if not self._is_parked_for_blame(event)]
+        if self.ordered:
+            # A replay waits for the scan, which may still find earlier events of its stream.
+            unread = range(self.delivery.scanned + 1, self.last_replay + 1)
+            due = list(takewhile(lambda each: each.position not in unread, due))
         assert [item.position for item in items] == [each.position for each in due[: len(items)]]
         assert len(items) <= max(0, min(count, limit))
         deliverable = due and not alone and self.leader.may_deliver(due[0], in_flight)

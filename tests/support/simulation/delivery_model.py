@@ -17,6 +17,7 @@ class Call:
     number: int
     pushed: bool = False
     sent: list[Event] = field(default_factory=list)
+    """The events that the consumer has not reached yet."""
     at: Event | None = None
     last_seen_ms: int = 0
     lapsed: list[Event] = field(default_factory=list)
@@ -52,6 +53,10 @@ class Event:
     pause_ms: int = 0
     holder: str = ""
     pending: bool = False
+    blocked: bool = False
+    """Whether it was parked on arrival, behind another event. A failed write does not undo that."""
+    orphaned: bool = False
+    """Whether its consumer has timed out during the lease. The lease then lasts until it expires."""
 
     @property
     def consumer(self) -> str:
@@ -70,6 +75,8 @@ class Leader:
     now_ms: int = 0
     entered: int = 0
     active: str | None = None
+    isolated: Event | None = None
+    """The last event that was delivered alone. It stays alone even if the options change."""
     calling: set[str] = field(default_factory=set)
     finished: list[Event] = field(default_factory=list)
     last_activity: dict[str, tuple[int, int]] = field(default_factory=dict)
@@ -98,14 +105,17 @@ class Leader:
     def due(self, consumer: str, now_ms: int) -> list[Event]:
         """The events that the consumer may receive, in order, ignoring limits and possible poison events."""
         found: list[Event] = []
-        for event in self.waiting():
-            if event.pause_ms > now_ms or not self._may_have(consumer, event):
-                continue
-            before = [each for each in self.stream(event.stream_id) if each.position < event.position]
-            blocked = any(not each.done and each not in found for each in before)
-            if not (self.options.ordered and blocked):
-                found.append(event)
-        return [each for each in found if each.again] + [each for each in found if not each.again]
+        left = [each for each in self.waiting() if each.pause_ms <= now_ms and self._may_have(consumer, each)]
+        left.sort(key=lambda each: not each.again)
+        while event := next((each for each in left if self._is_next(each, found)), None):
+            left.remove(event)
+            found.append(event)
+        return found
+
+    def _is_next(self, event: Event, batch: list[Event]) -> bool:
+        """Whether the order of its stream lets `event` follow the events in `batch`."""
+        before = [each for each in self.stream(event.stream_id) if each.position < event.position]
+        return not self.options.ordered or all(each.done or each in batch for each in before)
 
     def _may_have(self, consumer: str, event: Event) -> bool:
         if self.options.strategy != "by_stream" and not self.options.ordered:
@@ -128,6 +138,8 @@ class Leader:
 
     def keep_consumers(self, names: Collection[str]) -> None:
         self.consumers = [name for name in self.consumers if name in names]
+        for event in self.live():
+            event.orphaned |= event.consumer not in names
         if self.active not in self.consumers:
             self.active = next((name for name in self.consumers if name in self.calling), None)
 
@@ -156,11 +168,13 @@ class Leader:
         event.former = event.former if event.consumer == consumer else event.consumer
         event.taken = event.again = True
         event.pause_ms = 0
+        if self.alone(event):
+            self.isolated = event
         self.assign(event, call, lease, now_ms)
 
     def assign(self, event: Event, call: Call, lease: Any, now_ms: int) -> None:
         event.lease, event.call, event.holder = lease, call, call.consumer
-        event.reached = event.nacked = event.held = False
+        event.reached = event.nacked = event.held = event.orphaned = False
         call.sent.append(event)
         if call.at is None:
             self.resume(call, now_ms)
@@ -169,6 +183,7 @@ class Leader:
         """Simulates the consumer starting the next event leased by `call`, and starts its ack timeout."""
         waiting = [event for event in call.sent if event.lease and event.call is call and not event.reached]
         call.at = waiting[0] if waiting else None
+        call.sent = call.sent[call.sent.index(call.at) + 1 :] if call.at else []
         if call.at:
             call.at.reached, call.at.due_ms = True, now_ms + self.options.ack_timeout_ms
 
@@ -314,7 +329,9 @@ class Leader:
 
     def leave(self, consumer: str, now_ms: int, *, lost: bool) -> None:
         self.now_ms = now_ms
-        mine = [event for event in self.open() if event.lease and event.consumer == consumer]
+        mine = [
+            each for each in self.open() if each.lease and each.consumer == consumer and not each.orphaned
+        ]
         self.keep_consumers({*self.consumers} - {consumer})
         if lost and mine:
             mine[0].blamed = True
@@ -352,7 +369,11 @@ class Leader:
         """
         for position in sorted(positions):
             event = self.events[position]
-            event.pending = False
+            if event.blocked:
+                event.pending = True
+                continue
+            event.pending = event.orphaned = False
+            event.pause_ms = 0
             event.again = True
             if event.done == "parked":
                 self.stopped.discard(event.stream_id)

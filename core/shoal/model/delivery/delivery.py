@@ -661,7 +661,7 @@ class Delivery:
         """Undo the acks and nacks from `take_settlement`, because replicating them failed or may have failed.
 
         An event whose lease has not expired is leased again, even if that exceeds `max_in_flight`. The other events
-        become ready for delivery.
+        become ready for delivery, except those that were parked because their stream was already blocked.
         """
         self._split_ranges()
         settlement = self._end_settlement(decided=False)
@@ -669,9 +669,15 @@ class Delivery:
         # `before` has the state and the deadline that each event had before it was settled.
         for position, (state, due_ms) in sorted(settlement.before.items()):
             item = self._window.get(position)
-            if item is not None:
-                was_parked = park.pop(position, None) is not None
-                self._events.restore(item, state, was_parked=was_parked, lease_valid=due_ms > now_ms)
+            if item is None:
+                continue
+            record = park.pop(position, None)
+            if record is not None and record.reason == BEHIND_PARKED:
+                # If this event became ready, it would overtake the parked one. So the next batch parks it.
+                self._changes.settle(item, state, due_ms)
+                self._changes.park[position] = record
+            else:
+                self._events.restore(item, state, was_parked=record is not None, lease_valid=due_ms > now_ms)
         # The batch also had failure counts, which still hold and must go into the next batch. `attempts` has them as
         # (position, failures), and what is left of `park` has those of replays.
         self._changes.requeue(

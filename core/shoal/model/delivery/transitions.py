@@ -259,11 +259,9 @@ class Transitions:
         This limits how many acks beyond the checkpoint must be tracked. The unacknowledged events are not lost: they
         are stored as parked and marked for redelivery. They keep their leases and retry delays.
         """
+        leaving = self._leaving(through)
         for item in list(self._window.through(through)):
-            # A ready event whose deliveries have all been counted as failures has no lease or delay to keep, so it
-            # leaves the window, and is loaded again later. Any other unsettled event becomes a replay in place. That
-            # includes one that is `queued` but was never `taken`, as after it was passed over for a busy stream.
-            if item.state == READY and item.attempt == item.failures and (item.taken or not item.queued):
+            if item.position in leaving:
                 self.park(item, OVERTAKEN, joins=True)
             elif item.state != SETTLING:
                 if self._options.ordered:
@@ -272,6 +270,27 @@ class Transitions:
                 item.replay = True
                 self._window.overtaken[item.position] = item
                 self.record(item, item.failures, OVERTAKEN, replaying=True)
+
+    def _leaving(self, through: int) -> set[int]:
+        """Return the positions of the overtaken events that leave the window, to be loaded again later.
+
+        The other overtaken events become replays in place.
+        """
+        leaving: set[int] = set()
+        staying_streams: set[str] = set()
+        for item in reversed(list(self._window)):
+            is_overtaken = item.position <= through and not item.replay
+            # A ready event whose deliveries have all been counted as failures has no lease or delay to keep. One that
+            # is `queued` but was never `taken`, as after it was passed over for a busy stream, keeps its place.
+            is_idle = (
+                item.state == READY and item.attempt == item.failures and (item.taken or not item.queued)
+            )
+            if is_overtaken and is_idle and item.stream_id not in staying_streams:
+                leaving.add(item.position)
+            elif self._options.ordered and item.state != SETTLING:
+                # This event waits only for those in the window, so the earlier ones of its stream must stay too.
+                staying_streams.add(item.stream_id)
+        return leaving
 
     def remove_settled(self, settlement: Settlement) -> None:
         """Forget the events that `settlement` has durably settled."""

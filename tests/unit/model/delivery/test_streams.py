@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from shoal.model.delivery.delivery import AHEAD_ITEMS
+from shoal.model.delivery.settlement import SETTLED_AHEAD
 from shoal.types import SubscriptionOptions
 from tests.support.fixtures.delivery import Bench
 
@@ -365,6 +366,9 @@ def test_an_event_whose_joining_of_a_replay_was_reverted_can_be_replayed_later()
     bench.append("a")
     bench.delivery.take_settlement()
     bench.delivery.revert(bench.now_ms)
+    bench.settle()
+    assert bench.delivery.replays_wanted
+    bench.load_replays()
     assert bench.lease() == [1, 2]
     bench.ack(1)
     bench.nack(2, action="park")
@@ -385,6 +389,30 @@ def test_replays_continue_when_the_settlement_that_stops_them_is_reverted() -> N
     bench.delivery.revert(bench.now_ms)
     bench.delivery.offer_parked(bench.replica.replaying()[1:])
     assert bench.lease() == [1, 2]
+
+
+def test_a_failed_write_does_not_let_an_event_pass_a_parked_one() -> None:
+    bench = parked("a", 1, ordered=True)
+    bench.append("ab")
+    bench.delivery.take_settlement()
+    bench.delivery.revert(0)
+    assert bench.lease() == [3]
+    bench.settle()
+    assert bench.parked() == [1, 2]
+    bench.replay()
+    assert bench.lease() == [1, 2]
+
+
+def test_a_slow_stream_stays_in_order_when_the_checkpoint_passes_a_part_of_it() -> None:
+    bench = Bench("a", ordered=True)
+    assert bench.lease() == [1]
+    bench.append("a" + "b" * (SETTLED_AHEAD + 1) + "a")
+    while others := bench.lease():
+        bench.ack(*others)
+        bench.settle()
+    assert bench.settle().checkpoint > 2
+    bench.ack(1)
+    assert bench.lease() == [2, SETTLED_AHEAD + 4]
 
 
 def test_a_stream_deleted_with_its_parked_events_is_not_blocked() -> None:
