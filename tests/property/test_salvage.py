@@ -109,6 +109,7 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
         (354008000, 354008020),
         (409194000, 409194592),
         (409194002, 409194878),
+        (928465002, 928465046),
         # The rows of four streams are lost, so 47 replayed events get lower versions and are listed as unverified.
         # Their original versions get placeholders.
         (354008001, 354008161),
@@ -133,3 +134,17 @@ def test_events_that_empty_indexes_deny_are_exported(aged: Aged, home: Path, emp
     files = {**past.files, name: bytes(data)}
     assert faults_of(Case(past, Harm(files, stale={name}), oracle.hits(files), 0), home) == []
     assert (home / "new" / "unplaced-second.jsonl").exists()
+
+
+@pytest.mark.slow
+def test_a_leaf_in_place_of_the_root_hides_no_loss_when_the_indexes_are_gone(aged: Aged, home: Path) -> None:
+    past, oracle = aged(928465002)
+    (name,) = (name for name in past.files if "main" in name and name.endswith(".db"))
+    blocks, data = state_of(past.files[name], b"").blocks, bytearray(past.files[name])
+    (root,), leaves = blocks["event", "internal"], blocks["event", "leaf"]
+    data[root * BLOCK : (root + 1) * BLOCK] = data[leaves[0] * BLOCK : (leaves[0] + 1) * BLOCK]
+    trees = ("stream", "event_by_stream", "event_by_id", "event_by_type")
+    for block in leaves[5::6] + [each for tree in trees for each in blocks[tree, "leaf"]]:
+        data[block * BLOCK : (block + 1) * BLOCK] = bytes(BLOCK)
+    files = {**past.files, name: bytes(data)}
+    assert faults_of(Case(past, Harm(files, stale={name}), oracle.hits(files), 0), home) == []

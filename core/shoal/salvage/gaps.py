@@ -18,12 +18,12 @@ from __future__ import annotations
 
 import heapq
 from collections.abc import Callable, Iterator
-from itertools import groupby
+from itertools import chain, groupby
 from typing import Final, NamedTuple
 
 from shoal.errors import StorageError
 from shoal.model.lost import LOST_STREAM
-from shoal.salvage.evidence import EVENT_TREES, Evidence
+from shoal.salvage.evidence import EVENT_TREES, Evidence, FoundIn
 from shoal.salvage.names import Names
 from shoal.storage.tables.hash_chain import GENESIS
 
@@ -318,11 +318,23 @@ class Gaps:
             return
         # The first tree is the event table, and the others are its indexes.
         has_whole_index = any(map(self._evidence.is_whole, EVENT_TREES[1:]))
+        if not has_whole_index and self._table_hides_its_gaps():
+            yield from self._unowned(self._free())
+            return
         # An index that looks whole may be outdated, so it is believed only if it explains enough positions.
         lists_enough = (
             has_whole_index and sum(1 for _ in self._unowned(self._listed())) >= self.end - known_versions
         )
         yield from self._unowned(self._listed() if lists_enough else self._suspect())
+
+    def _table_hides_its_gaps(self) -> bool:
+        """Whether the event table looks whole but lacks known events, as when a leaf has replaced its root."""
+        kept = "SELECT position FROM kept k JOIN stream s ON s.id = k.stream WHERE k.version >= s.first"
+        known = chain(self._listed(), (position for (position,) in self._execute(kept)))
+        sql = "SELECT 1 FROM candidate WHERE position = ? AND source = ?"
+        return self._evidence.is_whole("event") and not all(
+            self._one(sql, position, FoundIn.TREE) for position in known
+        )
 
     def _unowned(self, positions: Iterator[int]) -> Iterator[int]:
         """Yield the positions that are not known to have held a deleted event."""
