@@ -75,7 +75,6 @@ class Harm:
             case "noise":
                 data[start : start + length] = random.randbytes(length)
             case "unreadable":
-                data[start : start + length] = b"\xff" * length
                 self.unreadable[name] |= set(range(block, block + -(-length // BLOCK)))
             case "flip":
                 used = [at for at in range(start, min(start + BLOCK, len(data))) if data[at]] or [start]
@@ -94,6 +93,10 @@ class Harm:
                 start += random.choice((0, 0, random.randrange(min(length, BLOCK))))
                 length = len(data) - start
                 del data[start:]
+        # A block stays unreadable even if later damage gives it its original content.
+        for each in self.unreadable.get(name, ()):
+            part = slice(each * BLOCK, (each + 1) * BLOCK)
+            data[part] = b"\xff" * len(data[part])
         self.files[name] = bytes(data)
         self.done.append(f"{kind} {name} block {block} ({length} bytes from {start})")
 
