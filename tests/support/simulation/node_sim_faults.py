@@ -91,9 +91,12 @@ class Faults:
     async def shut_down(self, node: SimNode) -> None:
         """Stops a node in order and unplugs it. A node that cannot react loses power."""
         node.unplugged = True
-        if not self._restart_gracefully(node) and node not in self._restarting:
-            node.power_off()
-        while node.process is not None:  # noqa: ASYNC110 - a fault may end the process too
+        while True:
+            # A pending restart may concern an earlier process that has lost power, so one attempt is not enough.
+            if not self._restart_gracefully(node) and node not in self._restarting:
+                node.power_off()
+            if node.process is None:
+                return
             await asyncio.sleep(0.01)
 
     # -- what may happen -------------------------------------------------------------------------
