@@ -24,7 +24,7 @@ PASTS = 4
 """These are stopped and killed nodes, each with and without shared tokens."""
 MAY_EXCUSE = 16
 """The limit on `Case.excused` for drawn damage. Examine a case that needs more, and list it with the rare ones."""
-EXCUSED = {1041: 14, 2021: 4, 31048: 4, 41565: 3, 354008161: 47}
+EXCUSED = {1041: 14, 2021: 4, 31048: 4, 41565: 3, 354008161: 47, 100421059: 17}
 """The limits of the rare cases, by seed. The others get no excuse."""
 Aged = Callable[[int], tuple[Past, Oracle]]
 
@@ -113,6 +113,8 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
         # The rows of four streams are lost, so 47 replayed events get lower versions and are listed as unverified.
         # Their original versions get placeholders.
         (354008001, 354008161),
+        # The same happens to 17 events of one stream.
+        (100421003, 100421059),
     ],
 )
 def test_rare_damage_that_once_broke_a_promise(aged: Aged, home: Path, past: int, seed: int) -> None:
