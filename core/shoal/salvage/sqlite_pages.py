@@ -327,7 +327,14 @@ class SqliteFile:
             after = key or after
 
     def _inner(self, walk: _Walk, page: Page, gap: Gap, level: int) -> Iterator[Found | Gap]:
-        keys = _keys_in_order(walk.shape, page, gap, self._keys(walk, page))
+        keys = self._keys(walk, page)
+        if not page.sound:
+            # A cell that leads to no page may be noise. Its key would cast doubt on the intact rows of its neighbours.
+            keys = [
+                key if cell and 1 < cell.child <= self.page_count else None
+                for cell, key in zip(page.cells, keys, strict=True)
+            ]
+        keys = _keys_in_order(walk.shape, page, gap, keys)
         after = gap.after
         for place, (cell, key) in enumerate(zip(page.cells, keys, strict=True)):
             if cell is None:
