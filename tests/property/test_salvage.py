@@ -110,6 +110,8 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
         (409194000, 409194592),
         (409194002, 409194878),
         (928465002, 928465046),
+        (441544000, 441544964),
+        (441544002, 441544230),
         # The rows of four streams are lost, so 47 replayed events get lower versions and are listed as unverified.
         # Their original versions get placeholders.
         (354008001, 354008161),

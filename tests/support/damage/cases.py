@@ -263,8 +263,14 @@ class _StoreJudge:
         if life.born > self.case.backup_index:
             return self._is_hit(life)
         # An older backup cannot tell whether a stream whose own row is gone was deleted since.
-        return (
-            life.event.stream_id in self.hits.streams and self.case.backup_index < self.case.past.last_index
+        return life.event.stream_id in self.hits.streams and self._backup_may_be_older()
+
+    def _backup_may_be_older(self) -> bool:
+        """Whether the backup is older than the store, or all three records of the log's last entry were hit."""
+        case = self.case
+        last_segment = max(name for name in case.past.files if name.endswith(".seg"))
+        return case.backup_index < case.past.last_index or (
+            "meta" in self.hits.rows and "meta" in case.hits.catalog.rows and _hit_files(case, last_segment)
         )
 
     def _loss_faults(self, life: Life) -> Iterator[str]:
