@@ -113,11 +113,27 @@ def check_advice(cluster: Cluster) -> None:
     status = json.loads(cluster.shoal("cluster status --json"))
     reached = {board["view"]["node_id"] for board in status["boards"] if board["view"]}
     assert reached >= {board.name for board in cluster.running}, status["boards"]
-    steps = json.loads(cluster.shoal("doctor --json"))["steps"]
+    steps = eventually_sync(lambda: _doctor_steps(cluster), anything, ignoring=NotYet)
     for finding in (*status["findings"], *steps):
         text = f"{finding['what']}. {finding['do']}"
         if _DESTRUCTIVE_ADVICE.search(text):
             assert not any(board.name in text for board in cluster.running), text
+
+
+def _doctor_steps(cluster: Cluster) -> list[dict[str, str]]:
+    """Run `shoal doctor`, which must succeed. Raises NotYet if its only complaint is an election.
+
+    Members reconnect after a change of keys, and on a busy machine that can take longer than the election timeout.
+    """
+    done = cluster.run("doctor --json")
+    output = f"shoal doctor --json: {done.stdout}{done.stderr}"
+    assert done.stdout, output
+    steps = json.loads(done.stdout)["steps"]
+    failures = [step["what"] for step in steps if step["result"] == "FAILS"]
+    if failures and all("an election takes" in what for what in failures):
+        raise NotYet(output)
+    assert done.returncode == 0, output
+    return steps
 
 
 def check_outsiders(cluster: Cluster) -> None:
