@@ -7,18 +7,20 @@ from functools import cache
 
 import pytest
 
+from shoal.model.machine.feature_levels import LATEST_LEVEL
 from tests.support.aged.checks import lead
 from tests.support.aged.cluster import Cluster
 from tests.support.aged.past import COMPACTED, COMPLETE, LEADER, age, upgrade
 from tests.support.released.build import NoHistory, build
+from tests.support.released.data import LEVELS
 
 KINDS = ("compacted", "complete", "upgraded")
-PREVIOUS_RELEASE = "0ed3285"
+PREVIOUS_RELEASE = [commit for commit, level in LEVELS.items() if level < LATEST_LEVEL][-1]
 TIMEOUT_S = 400
 
 
 def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
-    """Run each test on every kind in `make soak`. `make slow-test` runs the first, or the one in the mark `aged`."""
+    """Run each test on every kind in `make soak`. `make long-test` runs the first, or the one in the mark `aged`."""
     if "kind" in metafunc.fixturenames:
         mark = metafunc.definition.get_closest_marker("aged")
         kinds = mark.kwargs.get("kinds", KINDS) if mark else KINDS

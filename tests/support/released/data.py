@@ -28,8 +28,17 @@ SEALED = "sealed"
 SITES = "sites"
 FORKED = "forked"
 
-LEVELS = {"d7668b9": 1, "b6116b1": 2, "99698b2": 3, "0c4588e": 4, "58db03c": 5, "7f06faf": 6, "0ed3285": 7}
-"""The highest feature level that each release supports."""
+LEVELS = {
+    "d7668b9": 1,
+    "b6116b1": 2,
+    "99698b2": 3,
+    "0c4588e": 4,
+    "58db03c": 5,
+    "7f06faf": 6,
+    "0ed3285": 7,
+    "26e9a62": 8,
+}
+"""The highest feature level that each release supports, in the order of the releases."""
 
 TOO_NEW = re.compile(r"written by a later release|understands levels up to \d")
 """Matches the two errors with which an old release refuses newer data: one for databases, one for the log."""
