@@ -32,12 +32,11 @@ unexport PYTHONDONTWRITEBYTECODE
 # Stages of one environment: each stamp is newer than what it was made from.
 RUN := $(VENV)/.stamp
 TEST := $(VENV)/.stamp-test
-COMPILED := $(VENV)/.stamp-compiled
 SLOW := $(VENV)/.stamp-slow
 LINT := $(VENV)/.stamp-lint
 DEV := $(VENV)/.stamp-dev
 BENCH := $(VENV)/.stamp-bench
-COMPARED := build/compared/0ed3285
+COMPARED := build/compared/26e9a62
 JETSTREAM := $(VENV)/.stamp-jetstream
 PAGE := $(VENV)/.stamp-page
 ON_JETSTREAM = $(filter --jetstream,$(ARGS))
@@ -99,28 +98,39 @@ bench: $(BENCH) native  ## Measure, and compare with fdatasync, raw SQLite and o
 ##@ Check
 
 .PHONY: test
-test: $(COMPILED) native  ## The quick tests, with a case of every kind of fault. ARGS goes to pytest.
-	$(BIN)/pytest $(PARALLEL) -m 'not soak and not slow' $(ARGS)
+test: $(TEST) native  ## The quick tests, with a case of every kind of fault. ARGS goes to pytest.
+	$(BIN)/pytest $(PARALLEL) --tier=quick $(ARGS)
 
 .PHONY: slow-test
-slow-test: $(SLOW) $(COMPILED) native  ## The tests that take longer, or need large packages.
-	$(BIN)/pytest $(PARALLEL) -m 'slow and not soak' $(ARGS)
+slow-test: $(SLOW) native  ## The tests of the gate that take longer, or need large packages.
+	$(BIN)/pytest $(PARALLEL) --tier=slow $(ARGS)
+
+.PHONY: long-test
+long-test: $(SLOW) native  ## The tests that are too long for the gate, or the steps in ONLY=long-sim. It takes an hour, and continues after an interruption.
+	@exec $(BIN)/python -m tools.long_test $(if $(ONLY),--only $(ONLY))
 
 .PHONY: root-test
 root-test: $(SLOW) native  ## The tests that need root, or check more with it.
 	$(BIN)/pytest $(PARALLEL) -m 'root and not soak' $$(grep -rlF --include='test_*.py' mark.root tests) $(ARGS)
 
 .PHONY: page-test
-page-test: $(PAGE)  ## Lint the web page and test it in Chromium; needs chromium and npm. Screenshots go to build/screenshots.
-	$(VENV)/node_modules/.bin/biome check --error-on-warnings core/shoal/features/page/static
+page-test: page-lint  ## Lint the web page and test it in Chromium; needs chromium and npm. Screenshots go to build/screenshots.
 	$(BIN)/pytest $(PARALLEL) tests/page $(ARGS)
+
+.PHONY: quick-page-test
+quick-page-test: page-lint  ## The same, but it tests only the first view.
+	$(BIN)/pytest $(PARALLEL) tests/page/test_first_view.py $(ARGS)
+
+.PHONY: page-lint
+page-lint: $(PAGE)
+	$(VENV)/node_modules/.bin/biome check --error-on-warnings core/shoal/features/page/static
 
 .PHONY: bench-test
 bench-test: $(TEST) $(BENCH) native  ## Run every scenario of the benchmark once at a tiny size; needs etcd, Mosquitto and PostgreSQL.
 	$(BIN)/pytest tests/bench --durations=10 $(ARGS)
 
 .PHONY: firmware-test
-firmware-test: $(SLOW)  ## Build real images and test them in an emulator. .ci/packages lists what that needs.
+firmware-test: $(SLOW)  ## Build real images and test them in an emulator. .ci/packages and .ci/long-packages list what that needs.
 	$(BIN)/pytest tests/firmware -m 'not soak' --timeout=900 --durations=10 $(ARGS)
 
 .PHONY: quick-firmware-test
@@ -162,7 +172,7 @@ fixed-soak: $(SLOW) native  ## The rounds of `make soak` that tests/fixed-seeds.
 	$(BIN)/python -m tools.soak --fixed $(if $(ONLY),--only $(ONLY))
 
 .PHONY: release-check
-release-check: $(DEV) native  ## All that CI leaves out, or the step ONLY=salvage; needs root and hours. It continues after an interruption.
+release-check: $(DEV) native  ## The long test and all other tests outside the gate; needs root and hours. It continues, and ONLY=salvage repeats a step.
 	@exec $(BIN)/python -m tools.release_check $(if $(ONLY),--only $(ONLY))
 
 .PHONY: repository unit property contract integration damage e2e released fuzz evidence
@@ -313,11 +323,6 @@ $(RUN): pyproject.toml constraints.txt | $(BIN)/python
 $(TEST): $(RUN)
 	@echo "installing what the tests need into $(VENV) ..."
 	$(INSTALL) '.[$(PARTS),test]'
-	@touch $@
-
-$(COMPILED): $(TEST)
-	@echo "compiling the tests ..."  # once, not once in each of pytest's processes
-	-@$(BIN)/pytest --collect-only --quiet >/dev/null
 	@touch $@
 
 $(SLOW): $(TEST)

@@ -1,4 +1,4 @@
-# Runs stages in parallel lanes, and reports them when the script ends. A stage that fails stops no other.
+# Runs stages, and reports them when the script ends. A stage that fails stops no other.
 # The directory $work lasts until then.
 # shellcheck shell=bash
 
@@ -6,38 +6,29 @@ work=$(mktemp -d /var/tmp/shoal-ci.XXXXXX)
 chmod 755 "$work"
 mkdir "$work/logs"
 touch "$work/results"
-lanes=()
+running=
 
-# stage NAME COMMAND... runs a command, and prints its output in one piece when it has ended.
+# stage NAME COMMAND... runs a command. Its own process group lets `finish` interrupt all that it has started.
 stage() {
     local name=$1 log="$work/logs/$1" result=ok TIMEFORMAT='%0R %0U %0S' elapsed user system
     shift
-    echo "--- $name has begun; its output is in $log"
-    { time "$@" >"$log" 2>&1 3>&-; } 2>"$log.time" || result=FAILED
-    read -r elapsed user system < <(tail --lines=1 "$log.time") # Bash reports a killed command there too.
-    echo "$elapsed $((user + system)) $result $name" >>"$work/results"
-    echo "--- $(row "$elapsed" $((user + system)) $result "$name")" >>"$log"
-    flock "$work/logs" cat "$log"
-}
-
-# lane COMMAND... starts a command in the background. Its own process group lets `finish` interrupt all that it runs.
-lane() {
+    echo "--- $name"
+    touch "$log"
     set -m
     (
-        trap 'cat "${log:-/dev/null}" >&3; exit 130' INT # The output of the current stage shows where it was.
-        "$@"
-    ) </dev/null 3>&1 &
+        trap 'exit 130' INT # With a trap, this shell ends only after the command.
+        { time "$@" >"$log" 2>&1; } 2>"$work/time" || exit 1
+    ) </dev/null &
+    running=$!
     set +m
-    lanes+=($!)
-}
-
-# Waits for all lanes. One that breaks off outside a stage has left stages out, so that is a failure too.
-join_lanes() {
-    local pid
-    for pid in "${lanes[@]}"; do
-        wait "$pid" || echo "0 0 FAILED a lane broke off" >>"$work/results"
-    done
-    lanes=()
+    # With a pipe instead, a process that a test has left behind would keep the stage from ending.
+    tail --lines=+1 --follow --sleep-interval=0.1 --pid="$running" "$log" &
+    wait "$running" || result=FAILED
+    wait $!
+    running=
+    read -r elapsed user system < <(tail --lines=1 "$work/time") # Bash reports a killed command there too.
+    echo "$elapsed $((user + system)) $result $name" >>"$work/results"
+    echo "--- $(row "$elapsed" $((user + system)) $result "$name")"
 }
 
 row() { printf '%3d:%02d %3d:%02d  %-6s  %s\n' $(($1 / 60)) $(($1 % 60)) $(($2 / 60)) $(($2 % 60)) "$3" "$4"; }
@@ -46,10 +37,10 @@ row() { printf '%3d:%02d %3d:%02d  %-6s  %s\n' $(($1 / 60)) $(($1 % 60)) $(($2 /
 finish() {
     local failed=$(($? != 0)) passed=0 all_cpu=0 count elapsed cpu result name
     set +e
-    if ((${#lanes[@]})); then
-        echo "--- interrupted: waiting for the stages to end. Press Ctrl-C again to kill them."
-        trap 'kill -KILL -- "${lanes[@]/#/-}" 2>/dev/null' INT TERM
-        kill -INT -- "${lanes[@]/#/-}" 2>/dev/null
+    if [[ $running ]]; then
+        echo "--- interrupted: waiting for the stage to end. Press Ctrl-C again to kill it."
+        trap 'kill -KILL -- "-$running" 2>/dev/null' INT TERM
+        kill -INT -- "-$running" 2>/dev/null
         wait
     fi
     echo

@@ -20,7 +20,6 @@ from hypothesis import settings
 from shoal.cluster.discovery.discovery import Discovery
 from tests.support.shortcut import disable_shortcut
 from tests.support.skips import objection_to
-from tests.support.tiers import assign_tiers
 
 # The tests in these folders need other event stores, an emulator or a browser. Each folder has its own make target.
 collect_ignore = ["bench", "container", "firmware", "page", "service"]
@@ -58,32 +57,15 @@ settings.load_profile(os.environ.get("HYPOTHESIS_PROFILE", "ci"))
 
 @pytest.hookimpl(optionalhook=True)  # A hook of pytest-xdist, which may not be loaded.
 def pytest_xdist_auto_num_workers(config: pytest.Config) -> int:
-    """Use 1.5 workers per core, because tests spend a third of their time waiting for disks and processes.
+    """Use one worker for each core. With more, nodes wait so long for the CPU that they elect other leaders.
 
+    Quick tests start few processes and wait for a third of their time, so they get 1.5 workers for each core.
     Use no workers when output goes to the terminal (`-s`), because a worker has no terminal.
     """
     if config.getoption("capture") == "no":
         return 0
-    return ceil(1.5 * len(os.sched_getaffinity(0)))
-
-
-def pytest_configure(config: pytest.Config) -> None:
-    """Give each worker its own session if OWN_SESSIONS=1. That is not the default, because it delays Ctrl-C.
-
-    Many kernels share the CPU equally among sessions ("autogroups" in sched(7)). The lab, the benchmark and `shoal up`
-    start each node in its own, so one such node would get as much time as all other tests together.
-    """
-    if hasattr(config, "workerinput") and os.environ.pop("OWN_SESSIONS", "") == "1":
-        os.setsid()
-
-
-@pytest.hookimpl(wrapper=True)
-def pytest_pycollect_makeitem() -> Generator[None, object, object]:
-    """See all cases of each function, which a later hook does not if only some were asked for."""
-    cases = yield
-    if isinstance(cases, list) and cases:
-        assign_tiers(cases)
-    return cases
+    cores = len(os.sched_getaffinity(0))
+    return ceil(1.5 * cores) if config.getoption("tier") == "quick" else cores
 
 
 @pytest.hookimpl(wrapper=True)

@@ -139,7 +139,7 @@ SETS: Final = (
     LongSet(
         "jetstream",
         2,
-        "the cases on JetStream that CI leaves out",
+        "the cases on JetStream that the other checks leave out",
         ("tests", "-m", "soak", "-k", "jetstream"),
         expected_s=240,
     ),
@@ -176,7 +176,7 @@ SETS: Final = (
     LongSet(
         "processes",
         2,
-        "the tests of real processes that are too long for CI",
+        "the tests of real processes that the long test leaves out",
         (
             *("tests/e2e", "tests/released", "-m", "soak"),
             *("-k", "not rolling_update and not kill9 and not test_subscriptions and not jetstream"),
@@ -192,7 +192,7 @@ SETS: Final = (
     LongSet(
         "others",
         2,
-        "the other tests that are too long for CI",
+        "the other tests that the gate and the long test leave out",
         (
             *("tests", "--ignore=tests/e2e", "--ignore=tests/released", "--ignore=tests/micropython"),
             "--ignore=tests/aged",

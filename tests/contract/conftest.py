@@ -116,7 +116,7 @@ def jetstream(shoald: Shoald, name: str) -> Store:
 FACTORIES = (
     embedded,
     pytest.param(memory, marks=pytest.mark.slow),
-    http,
+    pytest.param(http, marks=pytest.mark.slow),
     pytest.param(small_pages, marks=pytest.mark.slow),
     pytest.param(jetstream, marks=pytest.mark.slow),
 )

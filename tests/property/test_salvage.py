@@ -74,7 +74,7 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
     assert faults_of(case, home, may_excuse=MAY_EXCUSE) == [], str(case)
 
 
-@pytest.mark.slow
+@pytest.mark.rare
 @pytest.mark.parametrize(
     ("past", "seed"),
     [

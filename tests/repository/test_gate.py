@@ -40,9 +40,8 @@ def gate(script, cwd):
 
 def test_a_failing_stage_hides_no_later_one(tmp_path):
     script = """
-        one() { stage first false; stage second echo '== 3 passed in 0.1s =='; }
-        two() { stage killed sh -c 'kill -KILL $$'; stage last echo '== 14 passed, 1 skipped in 2.0s =='; }
-        lane one; lane two; join_lanes
+        stage first false; stage second echo '== 3 passed in 0.1s =='
+        stage killed sh -c 'kill -KILL $$'; stage last echo '== 14 passed, 1 skipped in 2.0s =='
     """
     code, output = gate(script, tmp_path)
     results = {
@@ -52,18 +51,16 @@ def test_a_failing_stage_hides_no_later_one(tmp_path):
     assert (code, output.splitlines()[-1]) == (1, "17 passed, 2 failed")
 
 
-@pytest.mark.parametrize("script", ["lane cd missing; join_lanes", "stage fine true; false"])
+@pytest.mark.parametrize("script", ["cd missing; stage fine true", "stage fine true; false"])
 def test_a_failure_outside_a_stage_fails_the_gate(script, tmp_path):
     code, output = gate(script, tmp_path)
     assert (code, output.splitlines()[-1]) == (1, "0 passed, 1 failed")
 
 
-def test_lanes_run_at_once_and_each_stage_has_its_own_cpu_time(tmp_path):
+def test_stages_run_in_turn_and_each_has_its_own_cpu_time(tmp_path):
     script = """
-        mkfifo pipe
-        lane stage idle cat pipe
-        lane stage busy "$1" -c 'import os\nwhile os.times().user < 1.1: sum(range(99999))\nopen("pipe", "w")'
-        join_lanes
+        stage busy "$1" -c 'import os\nwhile os.times().user < 1.1: sum(range(99999))\nopen("ended", "w")'
+        stage idle cat ended
     """
     code, output = gate(script, tmp_path)
     assert code == 0
@@ -71,10 +68,9 @@ def test_lanes_run_at_once_and_each_stage_has_its_own_cpu_time(tmp_path):
 
 
 @pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
-def test_an_interruption_ends_the_lanes_and_leaves_nothing(number, tmp_path):
+def test_an_interruption_ends_the_stage_and_leaves_nothing(number, tmp_path):
     script = """
-        one() { stage long sh -c "echo so far; echo $work \\$\\$ >begun; exec sleep 600"; stage next touch next; }
-        lane one; join_lanes
+        stage long sh -c "echo so far; echo $work \\$\\$ >begun; exec sleep 600"; stage next touch next
     """
     with start(script, tmp_path) as process:
         work, pid = eventually_sync((tmp_path / "begun").read_text, ignoring=FileNotFoundError).split()
@@ -90,7 +86,7 @@ def test_an_interruption_ends_the_lanes_and_leaves_nothing(number, tmp_path):
 
 def test_a_second_interruption_kills_a_stage_that_ignores_the_first(tmp_path):
     stubborn = 'trap "touch ignored" INT; echo $$ >begun; while :; do sleep 0.1; done'
-    with start(f"lane stage long sh -c '{stubborn}'; join_lanes", tmp_path) as process:
+    with start(f"stage long sh -c '{stubborn}'", tmp_path) as process:
         pid = eventually_sync((tmp_path / "begun").read_text, ignoring=FileNotFoundError)
         stage = psutil.Process(int(pid))
         process.send_signal(signal.SIGINT)
@@ -100,6 +96,12 @@ def test_a_second_interruption_kills_a_stage_that_ignores_the_first(tmp_path):
     assert process.returncode != 0
     with suppress(psutil.NoSuchProcess):
         eventually_sync(stage.status, equal_to(psutil.STATUS_ZOMBIE))
+
+
+def test_a_process_that_a_stage_leaves_behind_does_not_hold_up_the_gate(tmp_path):
+    code, _ = gate("stage leaky sh -c 'sleep 600 & echo $! >pid'", tmp_path)
+    psutil.Process(int((tmp_path / "pid").read_text())).kill()
+    assert code == 0
 
 
 def run_pytest(source, cwd, *options):
@@ -121,7 +123,7 @@ def run_pytest(source, cwd, *options):
     return done.returncode, done.stdout
 
 
-def test_a_function_without_a_case_in_the_gate_needs_a_reason(tmp_path):
+def test_a_function_that_only_soaks_needs_a_reason(tmp_path):
     source = """
 @pytest.mark.soak{}
 def test_long(): ...
@@ -131,8 +133,8 @@ def test_many(n): ...
 """
     code, output = run_pytest(source.format(""), tmp_path)
     assert code != 0
-    assert "CI would run no case of test_it.py::test_long" in output
-    code, output = run_pytest(source.format("(reason='an hour')"), tmp_path, "-v", "-m", "slow and not soak")
+    assert "Only `make soak` would run test_it.py::test_long" in output
+    code, output = run_pytest(source.format("(reason='an hour')"), tmp_path, "-v", "--tier=slow")
     assert (code, re.findall(r"::(\S+) PASSED", output)) == (0, ["test_many[3]"])
 
 

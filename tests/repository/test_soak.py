@@ -8,7 +8,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tools import soak
+from tools import long_test, soak
 from tools.soak import SEEDS_A_ROUND, run_round, summary, take_turns
 from tools.soak_sets import SETS, LongSet
 
@@ -96,13 +96,13 @@ def test_names_of_sets_are_unique() -> None:
     assert len({each.name for each in SETS}) == len(SETS)
 
 
-def test_the_gate_draws_no_seeds_and_always_salvages() -> None:
-    words = (soak.ROOT / ".ci/run").read_text().split()
+def test_the_gate_and_the_long_test_draw_no_seeds_and_always_salvage() -> None:
+    words = [*(soak.ROOT / ".ci/run").read_text().split(), *long_test.TARGETS]
     assert [word for word in words if "soak" in word] == ["fixed-soak"]
     assert "salvage" in [chosen.name for chosen, _ in soak.fixed_rounds()]
 
 
-def test_a_round_that_failed_fails_the_gate_until_it_is_corrected(tmp_path, monkeypatch) -> None:
+def test_a_round_that_failed_fails_the_fixed_rounds_until_it_is_corrected(tmp_path, monkeypatch) -> None:
     def run(*arguments: str) -> int:
         monkeypatch.setattr("sys.argv", ["soak", *arguments])
         return soak.main()
