@@ -17,6 +17,7 @@ _NAMES = list(SCENARIOS)
 
 
 @click.command(
+    context_settings={"help_option_names": ["-h", "--help"]},
     epilog="""\b
 Examples:
   shoal bench --quick
