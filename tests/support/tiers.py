@@ -16,6 +16,8 @@ WITH_FAULTS = ("access", "backups", "cluster", "limits", "storage", "time")
 """The folders of `tests/integration` that give `make test` its power cuts, failovers, restores and other faults."""
 SLOW_FOLDERS = (
     "tests/micropython",
+    "tests/repository",
+    "tests/unit/client",
     "tests/unit/device",
     "tests/unit/features",
     "tests/unit/host",
