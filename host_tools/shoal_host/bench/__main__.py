@@ -24,7 +24,7 @@ Examples:
   shoal bench --only append-1 --only http
   shoal bench --cluster
   shoal bench --json > figures.json
-"""
+""",
 )
 @json_option
 @click.option(
