@@ -136,7 +136,10 @@ async def test_old_files_get_smaller_while_events_are_appended_and_read(tmp_path
         live = await everything(node)
     async with opened(config) as again:
         assert await everything(again) == live
-        kinds = {each.connection.pragma("auto_vacuum") for each in again._engine.databases()}
+        kinds = await run_job(
+            again._threads.writer,
+            lambda: {each.connection.pragma("auto_vacuum") for each in again._engine.databases()},
+        )
         assert kinds == {2}  # 2 is SQLite's incremental auto-vacuum mode.
 
 

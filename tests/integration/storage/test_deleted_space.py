@@ -9,6 +9,7 @@ import pytest
 
 from shoal.errors import DiskFull
 from shoal.node.node import Dependencies, Node
+from shoal.storage.disk.workers import run_job
 from shoal.storage.engine import writer
 from shoal.storage.tables.database import Database
 from shoal.testing.clock import FakeClock
@@ -45,6 +46,11 @@ async def fill(node: Node, stream: str = "gone", count: int = 2_000) -> None:
 def database_of(node: Node) -> Database:
     """The database of the store `main`."""
     return node._engine.stores["main"].db
+
+
+async def pages_of(node: Node) -> int:
+    """The size of that database in pages, read on the writer thread, which alone may use the connection."""
+    return await run_job(node._threads.writer, lambda: database_of(node).connection.pragma("page_count"))
 
 
 async def test_a_file_shrinks_after_a_hard_delete_without_further_writes(tmp_path: Path) -> None:
@@ -139,12 +145,12 @@ async def test_a_file_keeps_a_few_free_pages_for_future_events(tmp_path: Path) -
     async with opened(small(tmp_path)) as node:
         await fill(node, "kept")
         await fill(node, "gone", 200)
-        pages = database_of(node).connection.pragma("page_count")
+        pages = await pages_of(node)
         await node.store("main").streams.delete("gone", hard=True)
         for _ in range(5):
             await commit(node)
         assert database_of(node).free_bytes > 100 * PAD
-        assert database_of(node).connection.pragma("page_count") == pages
+        assert await pages_of(node) == pages
 
 
 @pytest.mark.slow
