@@ -47,10 +47,10 @@ from shoal.model.delivery.consumers import Consumers
 from shoal.model.delivery.lease_tokens import Lease, expired, first_tokens
 from shoal.model.delivery.lease_validation import LeaseChecks
 from shoal.model.delivery.leased_ranges import LeasedRanges
-from shoal.model.delivery.parked_streams import Blockage, ParkedStreams
-from shoal.model.delivery.settlement import NODE_STOPPED, Settlement, UnreplicatedChanges
+from shoal.model.delivery.settlement import NODE_STOPPED, OVERTAKEN, Settlement, UnreplicatedChanges
 from shoal.model.delivery.transitions import BEHIND_PARKED, Transitions
 from shoal.model.delivery.window import LEASED, NO_GRANT, READY, SETTLING, WAITING, Grant, Item, Window
+from shoal.model.machine.commands import Parked
 from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.types import NackAction, SubscriptionOptions
@@ -62,9 +62,8 @@ AHEAD_ITEMS: Final = 8_192
 class Delivery:
     """The leader's record of which events of a subscription are ready, leased or waiting for a retry.
 
-    For an ordered subscription, `blocked` describes the parked events of each stream. Events up to position
-    `maybe_poison_through` are possible poison events: one of them may have crashed the previous leader. `extended`
-    holds the deadlines of leases that were extended before this node became leader, by event position.
+    Events up to position `maybe_poison_through` are possible poison events: one of them may have crashed the previous
+    leader. `extended` holds the deadlines of leases that were extended before this node became leader, by position.
     """
 
     def __init__(
@@ -73,7 +72,6 @@ class Delivery:
         term: int,
         *,
         maybe_poison_through: int = 0,
-        blocked: Mapping[str, Blockage] | None = None,
         extended: Mapping[int, int] | None = None,
         consumers: Consumers | None = None,
     ) -> None:
@@ -81,17 +79,15 @@ class Delivery:
         self.scanned = state.checkpoint
         """The position up to which matching events have been read from the store."""
         self.consumers = consumers or Consumers()
-        self.replays_wanted = True
-        """Whether parked events are due for replay but have not been loaded yet."""
-        self._missed_replays = False
-        """Whether a replay was offered while its event was still settling, so that it must be loaded again."""
+        self.replays_after: int | None = 0
+        """The position after which there may be replays to load, or None if all are loaded."""
         self._window = Window()
         self._changes = UnreplicatedChanges(state.checkpoint, state.settled)
         self._ranges = LeasedRanges()
         self._checks = LeaseChecks(term, state.generation, self._window, self._changes)
         # Despite its name, `_events` is not a collection. It changes the states of the items in `_window`.
         self._events = Transitions(self.options, self._window, self._changes, self.consumers)
-        self._events.parked = ParkedStreams(blocked or {})
+        self.unchecked = self._events.unchecked
         self.release = self._events.release
         self.generation = state.generation
         self.is_replaced = False
@@ -127,20 +123,8 @@ class Delivery:
         self.is_replaced = True
         return new
 
-    def block(self, blocked: Mapping[str, Blockage]) -> None:
-        """Set which streams have parked events. Call this only when no changes await replication."""
-        self._events.parked = ParkedStreams(blocked, self._window)
-
-    def park_blocked(self) -> None:
-        """Park the loaded events that still await delivery, if their stream is blocked by an earlier parked event."""
-        parked = self._events.parked
-        for item in list(self._window):
-            if item.state in (READY, WAITING) and not item.replay and parked.holds_back(item):
-                # If all of the stream's parked events are being replayed, the event *joins* the end of that replay.
-                self._events.park(item, BEHIND_PARKED, joins=parked.joins(item.stream_id))
-
     def change(self, options: SubscriptionOptions) -> None:
-        """Switch to new options, keeping existing deadlines. If they enable `ordered`, the caller must call `block`."""
+        """Switch to new options, keeping existing deadlines."""
         self._split_ranges()
         self.options = options
         self._events.change(options)
@@ -216,11 +200,6 @@ class Delivery:
         self._split_ranges()
         return self._window.find(events)
 
-    def positions(self) -> set[int]:
-        """The positions of the events that the subscription currently holds in memory for delivery."""
-        self._split_ranges()
-        return {item.position for item in self._window}
-
     @property
     def window(self) -> Window:
         """The events that are tracked individually, as every failed or replayed one is. Callers only read it."""
@@ -244,9 +223,8 @@ class Delivery:
             or self._changes
             or self._changes.settling
             or self._ranges.size
-            # Only this object knows of a pending skip of parked events, of possible poison events that are still
-            # unread, and of the items that were delivered, are suspected or wait for a retry.
-            or self._events.parked.skipping
+            # Only this object knows of possible poison events that are still unread, and of the items that were
+            # delivered, are suspected or wait for a retry.
             or (self._maybe_poison_left and self.scanned < self._maybe_poison_through)
             or any(item.taken or item.maybe_poison or item.state == WAITING for item in self._window)
         )
@@ -254,28 +232,27 @@ class Delivery:
     # -- taking events in ------------------------------------------------------------------------
 
     def offer(self, rows: Iterable[Row], scanned: int) -> None:
-        """Add matching rows, given in ascending order. The caller has now offered all matches up to `scanned`."""
+        """Add matching rows, given in ascending order. The caller has now offered all matches up to `scanned`.
+
+        In an ordered subscription, `hold_back` must follow before the next `lease`.
+        """
+        added: list[Item] = []
         for row in rows:
             position = row[POSITION]
             if position in self._changes.early:
                 self._changes.early.discard(position)
                 self._events.settle(self._admit(row))
             elif not (self._changes.is_settled(position) or position in self._window):
-                self._offer(row)
+                added.append(item := self._admit(row))
+                item.row = row
+                self._honour_extension(item)
+        self._with_rows += added
+        for item in added:
+            if item.maybe_poison and item.state != SETTLING and item.failures > self.options.max_retries:
+                self._events.park_stream_from(item, NODE_STOPPED)
         self.scanned = max(self.scanned, scanned)
         if self._extended:
             self._extended = {at: ms for at, ms in self._extended.items() if ms > self._events.now_ms}
-
-    def _offer(self, row: Row) -> None:
-        item = self._admit(row)
-        if self.options.ordered and self._events.parked.holds_back(item):
-            self._events.park(item, BEHIND_PARKED, joins=self._events.parked.joins(item.stream_id))
-        elif item.maybe_poison and item.failures > self.options.max_retries:
-            self._events.park_stream_from(item, NODE_STOPPED)
-        else:
-            item.row = row
-            self._with_rows.append(item)
-            self._honour_extension(item)
 
     def _honour_extension(self, item: Item) -> None:
         """Postpone the event's delivery if it still has a valid lease that a previous leader extended."""
@@ -293,30 +270,28 @@ class Delivery:
         self._events.add(item)
         return item
 
-    def offer_parked(self, events: Iterable[tuple[int, str, int]]) -> None:
-        """Add parked events that are to be delivered again, each as (position, stream id, number of failures)."""
-        for position, stream_id, failures in events:
-            in_window = self._window.get(position)
-            if in_window is None:
-                # The event's version is not known here, for which -1 stands.
-                item = Item(position, stream_id, -1, failures)
-                item.replay = True
-                item.maybe_poison = position <= self._maybe_poison_replays_through
-                if self.options.ordered:
-                    # Earlier events of the stream may be unsettled, and a new leader may not have read them yet.
-                    self._rescan_through = max(self._rescan_through, position)
-                self._split_ranges()
-                self._events.add(item)
-                self._honour_extension(item)
-            elif in_window.state == SETTLING:
-                self._missed_replays = True
+    def offer_parked(self, events: Iterable[Parked]) -> None:
+        """Add parked events that are to be delivered again. None of them may be in the window."""
+        for each in events:
+            # The event's version is not known here, for which -1 stands.
+            item = Item(each.position, each.stream_id, -1, each.attempts)
+            item.replay = True
+            # Nobody has asked for the replay of an overtaken event, so that one continues with the retries it has left.
+            item.forgiven = 0 if each.reason == OVERTAKEN else each.attempts
+            item.maybe_poison = each.position <= self._maybe_poison_replays_through
+            if self.options.ordered:
+                self.unchecked.add(each.stream_id)
+                # Earlier events of the stream may be unsettled, and a new leader may not have read them yet.
+                self._rescan_through = max(self._rescan_through, each.position)
+            self._split_ranges()
+            self._events.add(item)
+            self._honour_extension(item)
 
     def replay(self) -> None:
-        """Request a replay of parked events, even in streams where an earlier replay failed and stopped."""
-        self.replays_wanted = True
+        """Note that parked events were marked for a replay."""
+        self.replays_after = 0
         # Only a replay that was inherited from the former leader can have crashed it, and this one is new.
         self._maybe_poison_replays_through = 0
-        self._events.parked.resume()
 
     def free_rows(self) -> None:
         """Drop the cached rows of events that are not leased. A row is read again when its event is delivered."""
@@ -363,8 +338,8 @@ class Delivery:
     def lease_range(self, consumer: str, rows: Sequence[Row], now_ms: int) -> list[str]:
         """Lease all of `rows` to the consumer as one range, and return their lease tokens.
 
-        This is a fast path for first deliveries. If any event may need individual tracking, return [] and change
-        nothing.
+        This is a fast path for first deliveries that follow no parked event. If any event may need individual
+        tracking, return [] and change nothing.
         """
         options = self.options
         if (
@@ -378,10 +353,9 @@ class Delivery:
             or (options.strategy != "single" and self.consumers.count > 1)
             or self.consumers.grant(consumer).late
             # No row may need the special cases of `offer`: it could be settled already, have failed, have an extended
-            # lease, be a possible poison event, or stand behind a parked event.
+            # lease, or be a possible poison event.
             or any((self._changes.early, self._changes.settled, self._failures, self._extended))
             or (self._maybe_poison_left and rows[0][POSITION] <= self._maybe_poison_through)
-            or (options.ordered and any(self._events.parked.blocks(row[STREAM_ID]) for row in rows))
         ):
             return []
         tokens = first_tokens(self._term, self.generation, rows)
@@ -464,6 +438,8 @@ class Delivery:
     def drop_deleted(self, items: Iterable[Item]) -> None:
         """Mark these leased events as done, because they were deleted or are no longer selected."""
         for item in items:
+            if item.state != SETTLING:
+                item.given_back()
             self._events.settle(item)
 
     def leave(self, consumer: str, now_ms: int, *, lost: bool) -> None:
@@ -585,7 +561,7 @@ class Delivery:
                 self._events.park_stream_from(item, reason or "parked by its consumer")
             else:
                 steps = self.options.backoff_ms or (0,)
-                pause_ms = steps[min(item.failures, len(steps) - 1)] if delay_ms is None else delay_ms
+                pause_ms = steps[min(item.counted_failures, len(steps) - 1)] if delay_ms is None else delay_ms
                 self._events.fail(item, reason or "nacked by its consumer", pause_ms)
 
     def ack_through(self, position: int) -> None:
@@ -612,28 +588,22 @@ class Delivery:
             self.consumers.record_former_activity(self._events.now_ms)
         return self._checks.look_up(leases, head, self.scanned, self.capacity())
 
-    # -- skipping parked events ------------------------------------------------------------------
+    # -- parked events -----------------------------------------------------------------------------
 
-    def expect_skipped(self, streams: Mapping[int, str]) -> None:
-        """Record that a command to skip parked events was proposed. `streams` maps their positions to stream ids.
+    def parking(self) -> list[Parked]:
+        """Return the records of the events that were parked, and are not in the table yet, unless they were removed."""
+        return [each for each in self._changes.parking() if not self._window[each.position].is_removed]
 
-        The command may fail, so the parked events keep blocking their streams until `unparked` is called.
+    def hold_back(self, parked: Iterable[Parked]) -> None:
+        """Park the waiting events that follow one of `parked` in its stream. They join its replay, if it has one.
+
+        `parked` must have the first parked event of each stream that is `unchecked` or whose rows were just offered.
         """
-        if self.options.ordered:
-            self._events.parked.skipping.update(streams)
-
-    def unparked(self, positions: Iterable[int]) -> None:
-        """Record that parked events were skipped. An event that is being redelivered keeps blocking its stream."""
-        for position in positions:
-            self._events.parked.skipped(position, is_replayed=position in self._window)
-
-    def unblock(self, stream_id: str) -> None:
-        """Forget a deleted stream's parked events, so that they no longer block delivery for that stream id."""
-        if self._events.parked.blocks(stream_id):
-            for item in self._window:
-                if item.replay and item.stream_id == stream_id:
-                    self._events.settle(item)
-            self._events.parked.forget(stream_id)
+        for first in parked:
+            for item in self._window.of_stream(first.stream_id):
+                if item.position > first.position and item.state in (READY, WAITING):
+                    self._events.park(item, BEHIND_PARKED, joins=first.replaying)
+        self.unchecked.clear()
 
     # -- replication -----------------------------------------------------------------------------
 
@@ -650,43 +620,30 @@ class Delivery:
 
     def confirm(self) -> None:
         """Record that the batch from `take_settlement` was committed and applied."""
-        settlement = self._end_settlement(decided=True)
+        settlement = self._changes.end(decided=True)
         self._ranges.confirm()
         self._events.remove_settled(settlement)
-        # The events in `before` have just left the window. Those that were parked for a replay must be loaded again.
-        if any(each.replaying and each.position in settlement.before for each in settlement.park):
-            self.replays_wanted = True
+        # The events in `before` have just left the window. Those that were parked may already be marked for a replay.
+        if any(each.position in settlement.before for each in settlement.park):
+            self.replays_after = 0
 
     def revert(self, now_ms: int) -> None:
         """Undo the acks and nacks from `take_settlement`, because replicating them failed or may have failed.
 
         An event whose lease has not expired is leased again, even if that exceeds `max_in_flight`. The other events
-        become ready for delivery, except those that were parked because their stream was already blocked.
+        become ready for delivery.
         """
         self._split_ranges()
-        settlement = self._end_settlement(decided=False)
+        settlement = self._changes.end(decided=False)
         park = {each.position: each for each in settlement.park}
         # `before` has the state and the deadline that each event had before it was settled.
         for position, (state, due_ms) in sorted(settlement.before.items()):
-            item = self._window.get(position)
-            if item is None:
-                continue
-            record = park.pop(position, None)
-            if record is not None and record.reason == BEHIND_PARKED:
-                # If this event became ready, it would overtake the parked one. So the next batch parks it.
-                self._changes.settle(item, state, due_ms)
-                self._changes.park[position] = record
-            else:
-                self._events.restore(item, state, was_parked=record is not None, lease_valid=due_ms > now_ms)
+            if (item := self._window.get(position)) is not None:
+                was_parked = park.pop(position, None) is not None
+                self._events.restore(item, state, was_parked=was_parked, lease_valid=due_ms > now_ms)
         # The batch also had failure counts, which still hold and must go into the next batch. `attempts` has them as
         # (position, failures), and what is left of `park` has those of replays.
         self._changes.requeue(
             [each for each in settlement.attempts if not self.is_settled(each[0])],
             [each for each in park.values() if not self.is_settled(each.position)],
         )
-
-    def _end_settlement(self, *, decided: bool) -> Settlement:
-        if self._missed_replays:
-            self._missed_replays = False
-            self.replays_wanted = True
-        return self._changes.end(decided=decided)

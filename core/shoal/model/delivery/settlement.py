@@ -91,6 +91,14 @@ class UnreplicatedChanges:
             found |= self._in_flight.before.keys() - {each.position for each in self._in_flight.park}
         return found
 
+    def parking(self) -> list[Parked]:
+        """Return the records of the events whose parking is not replicated yet."""
+        # The other records are the failure counts of replays, which stay in the window.
+        found = [each for each in self.park.values() if each.position in self._pending]
+        if self._in_flight is not None:
+            found += [each for each in self._in_flight.park if each.position in self._in_flight.before]
+        return found
+
     def settle(self, item: Item, state: int, due_ms: int) -> None:
         """Record that `item` was acknowledged, skipped or parked.
 

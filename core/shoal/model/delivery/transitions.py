@@ -1,7 +1,7 @@
 """Moves single events of a subscription between the states READY, LEASED, WAITING and SETTLING. Does no I/O.
 
-An event's state is mirrored in the ready queues, its consumer's leases, the window's deadlines, the parked counts and
-the changes to replicate. `Delivery` decides which transition happens, and each method here updates all of them.
+An event's state is mirrored in the ready queues, its consumer's leases, the window's deadlines and the changes to
+replicate. `Delivery` decides which transition happens, and each method here updates all of them.
 """
 
 # These fields of an `Item` decide between transitions:
@@ -14,8 +14,9 @@ the changes to replicate. `Delivery` decides which transition happens, and each 
 # stay with one consumer, reserves that stream until `free` is called. `drop` dequeues an event without a lease, and
 # `remove` forgets one that leaves the window.
 #
-# In an ordered subscription, no event may pass a parked event of its stream. `self.parked` therefore counts each
-# stream's parked events, and how many of them are being replayed. That replay *stops* if one is parked again.
+# In an ordered subscription, no event may pass a parked event of its stream. An event that is parked takes the later
+# ones in the window with it. An event that begins to wait may follow one that has left the window, so its stream is
+# `unchecked` until the table of parked events has been asked.
 
 from __future__ import annotations
 
@@ -23,7 +24,6 @@ from collections.abc import Iterable
 from typing import Final
 
 from shoal.model.delivery.consumers import Consumers
-from shoal.model.delivery.parked_streams import ParkedStreams
 from shoal.model.delivery.ready_queues import ReadyQueues
 from shoal.model.delivery.settlement import OVERTAKEN, Settlement, UnreplicatedChanges, parked
 from shoal.model.delivery.window import LEASED, NO_GRANT, READY, SETTLING, WAITING, Grant, Item, Window
@@ -43,30 +43,27 @@ class Transitions:
         self._changes = changes
         self._consumers = consumers
         self.ready_queues = ReadyQueues(options)
-        self.parked = ParkedStreams({})
+        self.unchecked: set[str] = set()
+        """The streams that must go through `Delivery.hold_back` before the next lease."""
         self.now_ms = self.in_flight = 0
 
     def change(self, options: SubscriptionOptions) -> None:
         """Switch to new options, and rebuild the queues if the order or the strategy differs."""
         before, self._options = self._options, options
         if before.ordered != options.ordered:
-            self.parked = ParkedStreams({})
+            self.unchecked.update(item.stream_id for item in self._window)
             self._window.chain_all(chained=options.ordered)
         if (before.ordered, before.strategy) != (options.ordered, options.strategy):
             self.ready_queues = ReadyQueues.of(options, self._window, self._changes.held())
 
     def add(self, item: Item) -> None:
-        """Add an event as ready. A replayed event is parked again if the replay of its stream has stopped."""
+        """Add an event as ready."""
         self._window.add(item, chained=self._options.ordered)
         self.ready_queues.add(item)
-        if not item.replay:
+        if item.replay:
+            self.ready_queues.add_redelivery(item)
+        else:
             self.ready_queues.add_new(item)
-            return
-        self.ready_queues.add_redelivery(item)
-        if self._options.ordered:
-            self.parked.replayed(item)
-            if self.parked.stops(item.stream_id):
-                self.park(item, BEHIND_PARKED)
 
     def lease(self, item: Item, grant: Grant) -> None:
         """Lease a ready event to the consumer of `grant`, and append it to the events sent to that consumer."""
@@ -120,13 +117,18 @@ class Transitions:
     def _withdraw(self, item: Item) -> None:
         """End the event's lease, or remove the event from the ready queues. The caller sets its next state."""
         state = item.state
-        item.state = WAITING
-        item.row = None
+        self._begin_wait(item)
         if state == LEASED:
             self._unlease(item)
             self.ready_queues.free(item)
         elif state == READY:
             self.ready_queues.drop(item, ready=True)
+
+    def _begin_wait(self, item: Item) -> None:
+        item.state = WAITING
+        item.row = None
+        item.given_back()
+        self.unchecked.add(item.stream_id)
 
     def pause(self, item: Item, until_ms: int) -> None:
         """Do not deliver the event before `until_ms`."""
@@ -160,7 +162,7 @@ class Transitions:
                 self._window.set_deadline(item, LEASED, extended_ms)
                 return
             # One more failure would park the event, although its consumer may only be slow and may yet acknowledge it.
-            if item.failures >= self._options.max_retries and self._consumers.is_latest_call(grant):
+            if item.counted_failures >= self._options.max_retries and self._consumers.is_latest_call(grant):
                 self._window.set_deadline(item, LEASED, self.now_ms + timeout_ms)
                 ended.clear()
             ended += [each for each in grant.ahead if each.state == LEASED and each.grant is grant]
@@ -193,14 +195,12 @@ class Transitions:
         else:
             self.ready_queues.drop(item, ready=state == READY)
             self._changes.settle(item, READY, 0)
-        if item.replay and self._options.ordered:
-            self.parked.settled(item)
 
     def count_failure(self, item: Item) -> bool:
         """Count the failure in `item.pending_failure`. If no retries are left, park the event and return True."""
         reason, item.pending_failure = item.pending_failure, ""
         item.failures += 1
-        if item.failures > self._options.max_retries:
+        if item.counted_failures > self._options.max_retries:
             self.park_stream_from(item, reason)
             return True
         self.record(item, item.failures, reason, replaying=True)
@@ -211,7 +211,7 @@ class Transitions:
         item.failures += 1
         item.pending_failure = ""
         item.taken = True  # mark it as delivered, in case a previous leader issued its lease
-        if item.failures > self._options.max_retries:
+        if item.counted_failures > self._options.max_retries:
             self.park_stream_from(item, reason)
             return
         item.mark_nacked(reason)
@@ -226,6 +226,11 @@ class Transitions:
     def park_stream_from(self, item: Item, reason: str) -> None:
         """Park the event. In an ordered subscription, also park its stream's later events that are already loaded."""
         self.park(item, reason)
+        if (
+            item.is_removed
+        ):  # The table takes no removed event, so nothing would be left for the others to wait for.
+            self._release_later_events(item)
+            return
         for behind in item.later():
             if behind.state != SETTLING:
                 self.park(behind, f"behind the parked event at position {item.position}")
@@ -240,8 +245,6 @@ class Transitions:
         # number, stay unique.
         attempts = max(item.failures, item.attempt)
         self._changes.park[item.position] = parked(item, reason, failures=attempts, replaying=joins)
-        if self._options.ordered:
-            self.parked.parked(item, joins=joins)
 
     def record(self, item: Item, failures: int, reason: str, *, replaying: bool) -> None:
         """Queue the event's failure count for replication.
@@ -264,11 +267,7 @@ class Transitions:
             if item.position in leaving:
                 self.park(item, OVERTAKEN, joins=True)
             elif item.state != SETTLING:
-                if self._options.ordered:
-                    self.parked.parked(item, joins=True)
-                    self.parked.replayed(item)
-                item.replay = True
-                self._window.overtaken[item.position] = item
+                self._window.overtake(item)
                 self.record(item, item.failures, OVERTAKEN, replaying=True)
 
     def _leaving(self, through: int) -> set[int]:
@@ -304,8 +303,6 @@ class Transitions:
 
     def restore(self, item: Item, state: int, *, was_parked: bool, lease_valid: bool) -> None:
         """Undo the settling of an event that was in `state` before, because the change failed to replicate."""
-        if self._options.ordered:
-            self.parked.revert(item, was_parked=was_parked)
         item.stored |= was_parked  # the failed command may still have stored the event as parked
         if state == LEASED and lease_valid and self._consumers.is_known(item.consumer):
             item.reached = True
@@ -313,7 +310,7 @@ class Transitions:
             self._consumers.add_leases(item.consumer, (item.position,))
             self.in_flight += 1
             return
-        item.state = WAITING
+        self._begin_wait(item)
         if state == LEASED:
             self.ready_queues.free(item)
         self.ready_queues.add_redelivery(item)

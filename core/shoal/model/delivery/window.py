@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from bisect import insort
 from collections import deque
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Callable, Collection, Iterable, Iterator
 from heapq import heapify, heappop, heappush
 from operator import itemgetter
 from typing import Final
@@ -70,7 +70,8 @@ NO_GRANT: Final = Grant("")
 class Item:
     """One event in the window: its position, its state, and its row until it is delivered.
 
-    - `failures` counts the failed deliveries, and `reason` is that of the last nack.
+    - `failures` counts the failed deliveries, and `reason` is that of the last nack. `forgiven` of them came before a
+      requested replay.
     - `pending_failure` is the reason for a failure that will be counted only if the event is redelivered.
     - `attempt` is the number of the latest delivery. All attempts from number `since` on went to the same consumer.
     - `grant` and `call` identify the consumer's request and the batch in which the event was last leased.
@@ -82,6 +83,8 @@ class Item:
     - `replay`: the event is parked and is being redelivered. It does not hold back the checkpoint.
     - `stored`: the event is not a replay, but may be stored as parked.
     - `maybe_poison`: the event may have been in flight when a node crashed, and so may be a poison event.
+    - `is_removed`: the event is being removed from the store, or is gone.
+    - `report_loss` is set if a consumer had the event at its removal, so that it has not counted as lost yet.
     """
 
     __slots__ = (
@@ -91,9 +94,11 @@ class Item:
         "call",
         "due_ms",
         "failures",
+        "forgiven",
         "former",
         "grant",
         "held",
+        "is_removed",
         "maybe_poison",
         "nacked",
         "pending_failure",
@@ -102,6 +107,7 @@ class Item:
         "reached",
         "reason",
         "replay",
+        "report_loss",
         "row",
         "sent",
         "since",
@@ -117,6 +123,7 @@ class Item:
         self.stream_id = stream_id
         self.version = version
         self.failures = failures
+        self.forgiven = 0
         self.attempt = failures
         self.row: Row | None = None
         self.state = READY
@@ -131,7 +138,8 @@ class Item:
         self.sent = False
         self.replay = False
         self.stored = False
-        self.maybe_poison = False
+        self.maybe_poison = self.is_removed = False
+        self.report_loss: Callable[[], None] | None = None
         self.queued = False
         self.call = 0
         self.before: Item | None = None
@@ -149,6 +157,17 @@ class Item:
     def consumer(self) -> str:
         """The consumer that has leased the event, or was the last to lease it."""
         return self.grant.consumer
+
+    @property
+    def counted_failures(self) -> int:
+        """The failures that count against `max_retries`."""
+        return self.failures - self.forgiven
+
+    def given_back(self) -> None:
+        """Note that no consumer has the event any longer, although it is unprocessed. A removed event is now lost."""
+        if self.report_loss is not None:
+            report, self.report_loss = self.report_loss, None
+            report()
 
     def count_attempt(self, consumer: str) -> None:
         """Note that the event is about to be leased to `consumer`."""
@@ -208,6 +227,8 @@ class Window:
         # replayed. The checkpoint can then pass it, although its consumer may still be working on it.
         self.overtaken: dict[int, Item] = {}
         """The unsettled items that the checkpoint has passed."""
+        self.replays: dict[int, Item] = {}
+        """The items that are replays, which include the overtaken ones."""
 
     def __len__(self) -> int:
         return len(self._items)
@@ -218,6 +239,20 @@ class Window:
 
     def __contains__(self, position: int) -> bool:
         return position in self._items
+
+    def __getitem__(self, position: int) -> Item:
+        return self._items[position]
+
+    def positions(self) -> set[int]:
+        """The positions of all items."""
+        return set(self._items)
+
+    def of_stream(self, stream_id: str) -> Iterator[Item]:
+        """Yield a stream's items, beginning with the last. Yields nothing if the subscription is not ordered."""
+        item = self._last.get(stream_id)
+        while item is not None:
+            yield item
+            item = item.before
 
     def due(self) -> Iterator[Item]:
         """Yield the items that are in flight, or wait neither for a retry delay nor for an earlier event."""
@@ -287,13 +322,19 @@ class Window:
     def add(self, item: Item, *, chained: bool) -> None:
         """Add an item. That is fastest in ascending order of position."""
         self._items[item.position] = item
-        if not item.replay:
-            if self._order and item.position < self._order[-1]:
-                insort(self._order, item.position)
-            else:
-                self._order.append(item.position)
+        if item.replay:
+            self.replays[item.position] = item
+        elif self._order and item.position < self._order[-1]:
+            insort(self._order, item.position)
+        else:
+            self._order.append(item.position)
         if chained:
             self._chain(item)
+
+    def overtake(self, item: Item) -> None:
+        """Turn an item into a replay, so that the checkpoint can pass it."""
+        item.replay = True
+        self.replays[item.position] = self.overtaken[item.position] = item
 
     def chain_all(self, *, chained: bool) -> None:
         """If `chained`, link the items of each stream in order. Otherwise remove those links."""
@@ -324,7 +365,9 @@ class Window:
     def remove(self, item: Item) -> None:
         """Remove an item that is durably acknowledged, skipped or parked."""
         del self._items[item.position]
-        self.overtaken.pop(item.position, None)
+        if item.replay:
+            del self.replays[item.position]
+            self.overtaken.pop(item.position, None)
         if not self._items:
             self._removed.clear()
         elif item.taken:

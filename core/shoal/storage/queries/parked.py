@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Any
 
 import apsw
 
-from shoal.model.delivery.parked_streams import Blockage, blockages
+from shoal.model.machine.commands import Parked
 from shoal.model.rows import Row
 from shoal.storage.extents import (
     Extent,
@@ -22,6 +22,8 @@ from shoal.storage.filters import (
 )
 from shoal.store.common.pages import take
 from shoal.types import MAX_VERSION
+
+_RECORD = "p.position, p.stream, p.reason, p.attempts, p.replaying"
 
 
 # `@reads` names the events that a damaged store must check. Only this query returns whole events, so it names the row
@@ -50,24 +52,13 @@ def parked_rows(
 def parked_positions(
     connection: apsw.Connection, name: str, after: int, count: int, through: int = MAX_VERSION
 ) -> list[int]:
-    """Return only the positions of the parked events that `parked_in_range` finds."""
-    return [*parked_in_range(connection, name, after, through, count)]
-
-
-@reads(no_payloads)
-def parked_in_range(
-    connection: apsw.Connection, name: str, after: int, through: int, count: int
-) -> dict[int, str]:
-    """Return {position: stream} for up to `count` parked events of subscription `name`.
-
-    Only positions in the range (`after`, `through`] are included. Events that are being replayed are left out.
-    """
+    """Return up to `count` parked positions in the range (`after`, `through`], without those being replayed."""
     rows = connection.execute(
-        "SELECT position, stream FROM parked WHERE subscription = ? AND position > ? AND position <= ? "
+        "SELECT position FROM parked WHERE subscription = ? AND position > ? AND position <= ? "
         "AND NOT replaying ORDER BY position LIMIT ?",
         (name, after, through, count),
     )
-    return dict(rows)
+    return [position for (position,) in rows]
 
 
 @reads(no_payloads)
@@ -85,16 +76,13 @@ def parked_before(connection: apsw.Connection, name: str, position: int) -> int 
 
 
 @reads(no_payloads)
-def replaying(connection: apsw.Connection, name: str, after: int, count: int) -> list[tuple[int, str, int]]:
-    """Return the parked events after position `after` that are being replayed, as (position, stream, failure count)."""
-    rows: list[tuple[int, str, int]] = [
-        *connection.execute(
-            "SELECT position, stream, attempts FROM parked INDEXED BY parked_replaying "
-            "WHERE subscription = ? AND position > ? AND replaying ORDER BY position LIMIT ?",
-            (name, after, count),
-        )
-    ]
-    return rows
+def replaying(connection: apsw.Connection, name: str, after: int, count: int) -> list[Parked]:
+    """Return the parked events after position `after` that are being replayed."""
+    sql = (
+        f"SELECT {_RECORD} FROM parked p INDEXED BY parked_replaying "  # noqa: S608 - constants
+        "WHERE subscription = ? AND position > ? AND replaying ORDER BY position LIMIT ?"
+    )
+    return _records(connection.execute(sql, (name, after, count)))
 
 
 @reads(no_payloads)
@@ -143,8 +131,24 @@ def parked_among(connection: apsw.Connection, name: str, positions: Sequence[int
 
 
 @reads(no_payloads)
-def parked_streams(connection: apsw.Connection, name: str) -> dict[str, Blockage]:
-    """Describe the events of each stream that subscription `name` has parked."""
-    return blockages(
-        connection.execute("SELECT stream, position FROM parked WHERE subscription = ?", (name,))
+def first_parked_of_streams(
+    connection: apsw.Connection, name: str, streams: Collection[str], ignored: Collection[int]
+) -> list[Parked] | None:
+    """Return the first parked event of each stream that has one, apart from the `ignored` positions.
+
+    Returns None if the subscription has no parked events at all.
+    """
+    if not connection.execute("SELECT 1 FROM parked WHERE subscription = ? LIMIT 1", (name,)).get:
+        return None
+    sql = (
+        f"SELECT {_RECORD} FROM json_each(?2) s CROSS JOIN parked p ON p.subscription = ?1 AND p.position = ("  # noqa: S608 - constants
+        "SELECT position FROM parked INDEXED BY parked_by_stream WHERE stream = s.value AND subscription = ?1 "
+        "AND position NOT IN (SELECT value FROM json_each(?3)) ORDER BY position LIMIT 1)"
     )
+    return _records(connection.execute(sql, (name, json.dumps([*streams]), json.dumps([*ignored]))))
+
+
+def _records(rows: apsw.Cursor) -> list[Parked]:
+    return [
+        Parked(at, stream_id, reason, attempts, bool(flag)) for at, stream_id, reason, attempts, flag in rows
+    ]

@@ -16,14 +16,13 @@ from shoal.storage.queries.events import event_rows, events_at, last_event_us, m
 from shoal.storage.queries.id_ranges import ids_beginning, last_ids
 from shoal.storage.queries.parked import (
     first_parked,
+    first_parked_of_streams,
     parked_among,
     parked_before,
     parked_between,
     parked_count,
-    parked_in_range,
     parked_positions,
     parked_rows,
-    parked_streams,
     replaying,
 )
 from shoal.storage.queries.placeholders import count_placeholders, is_placeholder
@@ -57,6 +56,7 @@ __all__ = [
     "events_of_id",
     "first_match",
     "first_parked",
+    "first_parked_of_streams",
     "first_possible",
     "greatest_uuid",
     "has_cut",
@@ -76,10 +76,8 @@ __all__ = [
     "parked_before",
     "parked_between",
     "parked_count",
-    "parked_in_range",
     "parked_positions",
     "parked_rows",
-    "parked_streams",
     "related_rows",
     "removable",
     "removed_match",

@@ -11,9 +11,8 @@ from typing import Any, NamedTuple, Protocol, TypeVar, TypeVarTuple
 
 import msgspec
 
-from shoal.model.delivery.parked_streams import Blockage
 from shoal.model.delivery.selectors import Selector
-from shoal.model.machine.commands import CatalogCommand, Definition, RollUpRow
+from shoal.model.machine.commands import CatalogCommand, Definition, Parked, RollUpRow
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import Change, StoreState
 from shoal.model.machine.removed_positions import NOTHING_REMOVED, Removed
@@ -561,12 +560,7 @@ class Queries(Protocol):
         """
 
     def parked_positions(self, connection: Any, name: str, after: int, count: int, through: int) -> list[int]:
-        """Return the positions of the events that `parked_in_range` would return."""
-
-    def parked_in_range(
-        self, connection: Any, name: str, after: int, through: int, count: int
-    ) -> dict[int, str]:
-        """Map the position of each parked event in a range to its stream id. Events being replayed are left out."""
+        """Return the positions of the parked events in a range. Events being replayed are left out."""
 
     def parked_before(self, connection: Any, name: str, position: int) -> int | None:
         """Return the position of the first parked event that precedes the one at `position` in the same stream.
@@ -574,8 +568,8 @@ class Queries(Protocol):
         Returns None if there is no such event. Events that are being replayed are ignored.
         """
 
-    def replaying(self, connection: Any, name: str, after: int, count: int) -> list[tuple[int, str, int]]:
-        """Return (position, stream id, failures) for the parked events being replayed, after position `after`."""
+    def replaying(self, connection: Any, name: str, after: int, count: int) -> list[Parked]:
+        """Return the parked events after position `after` that are being replayed."""
 
     def first_parked(
         self, connection: Any, name: str, through: int, stream_id: str | None
@@ -597,8 +591,10 @@ class Queries(Protocol):
     def parked_among(self, connection: Any, name: str, positions: Sequence[int]) -> list[int]:
         """Return those of `positions` that the subscription `name` has parked."""
 
-    def parked_streams(self, connection: Any, name: str) -> dict[str, Blockage]:
-        """Describe the events of each stream that the subscription has parked."""
+    def first_parked_of_streams(
+        self, connection: Any, name: str, streams: Collection[str], ignored: Collection[int]
+    ) -> list[Parked] | None:
+        """Return each stream's first parked event apart from the `ignored` positions, or None if nothing is parked."""
 
     def events_at(
         self, connection: Any, positions: Iterable[int], max_bytes: int

@@ -55,6 +55,7 @@ class AckWriter:
         self._is_running = is_running
         self._on_written = on_written
         self._lazy_timer: Timer | None = None
+        self._stop_error: ShoalError | None = None
         self.requested: asyncio.Future[int] | None = None
         """The future for the next `Settle` command, which is not submitted yet. All waiting callers share it."""
         self.in_flight: asyncio.Future[int] | None = None
@@ -87,6 +88,10 @@ class AckWriter:
     def request(self) -> asyncio.Future[int]:
         """Schedule one command for the changes of this iteration of the event loop. Its result is the checkpoint."""
         self._cancel_lazy_timer()
+        if self._stop_error is not None:
+            refused = asyncio.get_running_loop().create_future()
+            fail(refused, self._stop_error)
+            return refused
         # Otherwise `_submit` is already scheduled, or `_finish` schedules it after the command in flight.
         if self.idle:
             self._loop.call_soon(self._submit)
@@ -166,7 +171,8 @@ class AckWriter:
             await asyncio.shield(self.in_flight)
 
     def stop(self, error: ShoalError) -> None:
-        """Cancel the `Settle` command that is not submitted yet, and fail the callers that wait for it with `error`."""
+        """Submit no further `Settle` command, and fail the callers that want one with `error`."""
+        self._stop_error = error
         self._cancel_lazy_timer()
         waiting, self.requested = self.requested, None
         if waiting is not None:

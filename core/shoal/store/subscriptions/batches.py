@@ -24,7 +24,7 @@ from shoal.model.machine.subscriptions import SubscriptionState
 from shoal.model.rows import POSITION, VERSION, Row
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.ack_writer import AckWriter
-from shoal.store.subscriptions.parked import REPLAY_ROWS
+from shoal.store.subscriptions.parked import ParkedTable
 from shoal.store.subscriptions.source import AHEAD_BYTES, EventCursor
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import Delivered
@@ -53,7 +53,7 @@ class Batches:
         self._delivery = delivery
         self._writer = writer
         self._wake = wake
-        self._replayed_through = 0
+        self.parked = ParkedTable(context, state.name, delivery, writer)
         self._select(state.definition)
 
     def _select(self, definition: Definition) -> None:
@@ -67,11 +67,6 @@ class Batches:
         self.cursor.close()
         self._delivery.rescan()
         self._select(definition)
-
-    def replay(self) -> None:
-        """Load the parked events that are marked for replay, from the first one on, with the next batch."""
-        self._replayed_through = 0
-        self._delivery.replay()
 
     async def next(self, consumer: str, count: int, busy: frozenset[str]) -> list[Delivered]:
         """Lease up to `count` events to a consumer, without waiting for new ones.
@@ -91,8 +86,7 @@ class Batches:
                         *(self._name, consumer, active, delivery.options.consumer_timeout_ms),
                     )
                 break
-            if delivery.replays_wanted:
-                await self._load_replays(delivery)
+            await self.parked.load_replays()
             batch, items = await self._lease_next(delivery, consumer, count, busy)
             if batch:
                 break
@@ -102,7 +96,7 @@ class Batches:
                 if delivery.is_full or (delivery.unreplicated and delivery.waits_for_settlement):
                     # The consumer gets no more events until its acks are stored, so replicate them now, even if
                     # `ack_durability` is `lazy`.
-                    self._request_write()
+                    self._writer.request()
                 break
             batch = await self._load_batch(delivery, items)
         return batch
@@ -122,34 +116,48 @@ class Batches:
         """
         wanted = count - delivery.ready(consumer, busy)
         while True:
-            if wanted > 0 and self._can_read():
-                cursor = self.cursor
-                try:
-                    rows = await cursor.next(min(wanted, delivery.capacity()))
-                except DatabaseCorrupt:
-                    if not delivery.waiting:
-                        raise
-                    rows = []
-                    self._met_damage = True
-                if delivery.is_replaced:
-                    return [], []
-                if cursor is not self.cursor:  # the selector was changed meanwhile
-                    continue
+            cursor = self.cursor
+            rows = (
+                await self._peek(min(wanted, delivery.capacity()))
+                if wanted > 0 and self._can_read()
+                else None
+            )
+            parked = await self.parked.first_of_streams(rows or ())
+            if delivery.is_replaced:
+                return [], []
+            # The selector may have been changed meanwhile, or some of the rows removed.
+            if cursor is not self.cursor or (rows and cursor.is_outdated):
+                continue
+            tokens: list[str] = []
+            if rows is not None:
+                cursor.advance(len(rows))
                 # Try to lease all rows as one range. If that gives no tokens, `offer` queues them to be leased one by
                 # one.
-                tokens = [] if busy else delivery.lease_range(consumer, rows, self._context.now_ms())
+                tokens = (
+                    [] if busy or parked else delivery.lease_range(consumer, rows, self._context.now_ms())
+                )
                 delivery.offer(() if tokens else rows, cursor.scanned)
-                # Replicate changes that no consumer requested, such as the parking of an event behind a parked one.
-                self._writer.schedule()
-                if delivery.settled_through - delivery.checkpoint >= CHECKPOINT_LAG_POSITIONS:
-                    self._request_write()
-                if tokens:
-                    return Delivered.of_rows(rows, tokens), []
+            delivery.hold_back(parked)
+            # Replicate changes that no consumer requested, such as the parking of an event behind a parked one.
+            self._writer.schedule()
+            if delivery.settled_through - delivery.checkpoint >= CHECKPOINT_LAG_POSITIONS:
+                self._writer.request()
+            if rows and tokens:
+                return Delivered.of_rows(rows, tokens), []
             items = delivery.lease(consumer, count, self._context.now_ms())
             delivery.free_rows()
             if items or not self.can_read_more():
                 return [], items
             wanted = count
+
+    async def _peek(self, count: int) -> list[Row]:
+        try:
+            return await self.cursor.peek(count)
+        except DatabaseCorrupt:
+            if not self._delivery.waiting:
+                raise
+            self._met_damage = True
+            return []
 
     async def _load_batch(self, delivery: Delivery, items: Sequence[Item]) -> list[Delivered]:
         """Load as many of the leased events as fit in memory, and release the leases of the others.
@@ -180,10 +188,6 @@ class Batches:
                 self._wake()
         return batch
 
-    def _request_write(self) -> None:
-        if not self._delivery.is_replaced:
-            self._writer.request()
-
     async def _rows_of(self, delivery: Delivery, items: Sequence[Item]) -> dict[int, Row]:
         """Load the rows of leased events, as many as fit in memory, and return them keyed by position.
 
@@ -210,30 +214,8 @@ class Batches:
             lost = [item for item in missing if item.position not in rows]
             if lost:
                 delivery.drop_deleted(lost)
-                self._request_write()
+                self._writer.request()
         return rows
-
-    async def _load_replays(self, delivery: Delivery) -> None:
-        """Load the next parked events to replay, unless many events are already waiting for delivery."""
-        if delivery.waiting > REPLAY_ROWS:
-            return
-        delivery.replays_wanted = False
-        # `_replayed_through` is the position at which the previous page of replays ended, or 0 to start from the first.
-        after, self._replayed_through = self._replayed_through, 0
-        try:
-            found = await self._context.read_applied(
-                self._context.queries.replaying, self._name, after, REPLAY_ROWS
-            )
-        # After an error or cancellation, set `replays_wanted` again so that the next call retries the load.
-        except BaseException:
-            delivery.replays_wanted = True
-            raise
-        delivery.offer_parked(found)
-        if len(found) == REPLAY_ROWS and not delivery.replays_wanted:
-            # The page is full, so more parked events may follow. Continue after this page next time. (If a new replay
-            # was requested during the read, the next load starts from the beginning instead.)
-            self._replayed_through = found[-1][0]
-            delivery.replays_wanted = True
 
     def _can_read(self) -> bool:
         delivery = self._delivery

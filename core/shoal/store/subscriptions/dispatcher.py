@@ -12,7 +12,6 @@ then waits until they are replicated, unless the subscription has *lazy* acks, w
 - A *keep-alive* is a request that a consumer holds open to show that its process is alive.
 - With the strategy `single`, only the *active* consumer gets events. `former` is the one that a caller last saw active,
   which lets that consumer keep its turn under a new leader.
-- In an `ordered` subscription, a parked event *blocks* its stream, whose later events are parked too.
 """
 
 # A consumer is *lost* if it seems to have crashed, as when it drops its last connection. If a broken request does not
@@ -31,8 +30,7 @@ from shoal.base.text import escape_controls
 from shoal.errors import LeaseExpired, NotFound, ShoalError
 from shoal.model.delivery.delivery import Delivery
 from shoal.model.delivery.lease_tokens import Lease, read_lease
-from shoal.model.delivery.parked_streams import Blockage
-from shoal.model.machine.commands import ExtendLeases, Settle
+from shoal.model.machine.commands import ExtendLeases
 from shoal.model.machine.feature_levels import EXTENSIONS_SHARED
 from shoal.model.machine.subscriptions import SubscriptionChanged, SubscriptionState, subscription_not_found
 from shoal.store.common.loop import Timer
@@ -42,7 +40,7 @@ from shoal.store.subscriptions.activity import Activity
 from shoal.store.subscriptions.batches import Batches
 from shoal.store.subscriptions.keep_alives import KeepAlives
 from shoal.store.subscriptions.open_calls import OpenCall, OpenCalls
-from shoal.store.subscriptions.parked import REPLAY_ROWS, blocked_streams
+from shoal.store.subscriptions.parked import ParkedTable
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
 from shoal.types import Delivered, NackAction
 
@@ -67,7 +65,6 @@ class Dispatcher:
         state: SubscriptionState,
         *,
         resumed: bool,
-        blocked: dict[str, Blockage],
         extended: dict[int, int],
         is_awaited: Callable[[], bool],
     ) -> None:
@@ -87,20 +84,12 @@ class Dispatcher:
         """The error that calls get once the dispatcher has stopped. It is None while the dispatcher runs."""
         self._logged_overdue = False
         self._logged_overtaken = False
-        self._blocked_wanted = False
-        """Whether the streams that parked events block must be looked up before the next delivery."""
-        self._parking_wanted = False
-        """Whether those streams were looked up, but their events that await delivery have yet to be parked."""
-        self._revision = 0
-        """A counter of changes. It increases whenever events are settled or the subscription is modified."""
         # Any event up to here may have been in flight when the previous leader stopped, and may have crashed it.
         through = context.memory.state.position if resumed else 0
         term = context.leadership.term
-        # `blocked` has the blocked streams by their ids. `extended` has, by position, the deadlines of the leases that
-        # a previous leader extended. Consumers may still work on those events, so their redelivery must wait.
-        self._begin(
-            state, Delivery(state, term, maybe_poison_through=through, blocked=blocked, extended=extended)
-        )
+        # `extended` has, by position, the deadlines of the leases that a previous leader extended. Consumers may still
+        # work on those events, so their redelivery must wait.
+        self._begin(state, Delivery(state, term, maybe_poison_through=through, extended=extended))
         # In a cluster, the consumer that was active at the previous leader may come and claim its turn.
         self.delivery.consumers.may_be_claimed = resumed and context.leadership.has_others
 
@@ -119,6 +108,11 @@ class Dispatcher:
         # This is the highest position delivered so far. It serves only `_warn_if_overtaken`.
         self._delivered_through = 0
         self.activity.progress_ms = self._context.now_ms()
+
+    @property
+    def parked(self) -> ParkedTable:
+        """The parked events of the subscription's current generation."""
+        return self._batches.parked
 
     # -- delivering ------------------------------------------------------------------------------
 
@@ -270,14 +264,6 @@ class Dispatcher:
         async with self._lock:
             try:
                 self._expire()
-                if self._blocked_wanted:
-                    await self._load_blocked()
-                # Park the blocked events here, not in `_load_blocked`. Otherwise a command to skip the parked events
-                # would also discard the blocked ones.
-                if self._parking_wanted:
-                    self._parking_wanted = False
-                    self.delivery.park_blocked()
-                    self.writer.schedule()
                 batch = await self._batches.next(consumer, count, busy)
             finally:  # Wake the other waiting consumers even if this call failed or was cancelled.
                 # Redelivering an event may have increased its failure count, so replicate any such change.
@@ -312,25 +298,6 @@ class Dispatcher:
                 self._wake()
             else:
                 self._batches.cursor.listen_if_caught_up(self._wake)
-
-    async def _load_blocked(self) -> None:
-        """After a reset or a switch to `ordered`, find out which streams are blocked by parked events."""
-        while self._blocked_wanted:
-            self._require_running()
-            delivery = self.delivery
-            try:
-                await self.writer.flush()
-            except NotFound:
-                # Raise only if `self.delivery` is unchanged. Otherwise the subscription was reset during the flush.
-                if delivery is self.delivery:
-                    raise
-            revision = self._revision
-            blocked = await blocked_streams(self._context, self._name)
-            # Use the counts of parked events only if no event was parked or acknowledged during the query.
-            if revision == self._revision and self.writer.idle and not self.delivery.unreplicated:
-                self.delivery.block(blocked if self.delivery.options.ordered else {})
-                self._blocked_wanted = False
-                self._parking_wanted = True
 
     # -- waiting ---------------------------------------------------------------------------------
 
@@ -393,8 +360,8 @@ class Dispatcher:
     @property
     def idle(self) -> bool:
         """Whether the dispatcher can be dropped: it has no consumers, and all its changes are stored."""
-        is_used = self.writer.is_replicating or self._lock.locked() or self._keep_alives.open
-        return self.delivery.is_idle and not is_used
+        is_used = self.writer.is_replicating or self._lock.locked() or self.parked.lock.locked()
+        return self.delivery.is_idle and not (is_used or self._keep_alives.open)
 
     # -- settling --------------------------------------------------------------------------------
 
@@ -483,34 +450,6 @@ class Dispatcher:
         self.delivery.ack_items(list(items.values()))
         return await self._settle()
 
-    async def skip_parked(self, after: int, through: int) -> int:
-        """Discard the parked events in a range of positions, except those being replayed, and return how many."""
-        context = self._context
-        skipped = 0
-        async with self._lock:  # The lock keeps a concurrent replay from leasing these events meanwhile.
-            await self._load_blocked()
-            delivery = self.delivery
-            being_delivered = delivery.positions()
-            while parked := await context.read_applied(
-                context.queries.parked_in_range, self._name, after, through, REPLAY_ROWS
-            ):
-                self._require_running()
-                streams = {
-                    position: stream_id
-                    for position, stream_id in parked.items()
-                    if position not in being_delivered
-                }
-                # The command names only positions. This notes their streams, so that `changed` can unblock them once
-                # the command has succeeded.
-                delivery.expect_skipped(streams)
-                command = Settle(
-                    context.name, self._name, delivery.generation, delivery.checkpoint, unpark=[*streams]
-                )
-                await context.submit(command, self._name, COMMAND_BYTES + POSITION_BYTES * len(streams))
-                skipped = skipped + len(streams)
-                after = max(parked)
-        return skipped
-
     async def _settle(self, *, is_progress: bool = True) -> int:
         """Wait until the acks and nacks are replicated, unless they may be postponed. Return the checkpoint."""
         delivery = self.delivery
@@ -528,7 +467,6 @@ class Dispatcher:
         return checkpoint
 
     def _on_written(self, error: BaseException | None) -> None:
-        self._revision += 1
         if error is None:
             self._wake()
         else:  # pause after an error such as a full disk, or consumers would retry in a tight loop
@@ -540,7 +478,6 @@ class Dispatcher:
     def changed(self, change: SubscriptionChanged) -> None:
         """Apply a change of the subscription: new options, a new selector, a replay, a skip, or a reset."""
         state = change.state
-        self._revision += 1
         if state.generation != self.delivery.generation:
             self._restart(state)
         if state.definition != self._batches.definition:
@@ -548,28 +485,22 @@ class Dispatcher:
             self.activity.progress_ms = self._context.now_ms()
             self._wake()
         if state.options != self.delivery.options:
-            if state.options.ordered != self.delivery.options.ordered:
-                self._blocked_wanted = state.options.ordered
             self.delivery.change(state.options)
             self._wake()
-        self.delivery.unparked(change.unpark)
+        if change.park:
+            self.parked.is_empty = False
         if change.replay:
-            self._batches.replay()
+            self.delivery.replay()
             self._wake()
 
     def _restart(self, state: SubscriptionState) -> None:
         self._end_generation(NotFound("the subscription was reset meanwhile", subscription=self._name))
         self._begin(state, self.delivery.next_generation(state))
-        self._blocked_wanted = state.options.ordered
         self._wake()
 
     def _end_generation(self, error: ShoalError) -> None:
         self.writer.stop(error)
         self._batches.cursor.close()
-
-    def unblock(self, stream_id: str) -> None:
-        """Forget the parked events of a deleted stream."""
-        self.delivery.unblock(stream_id)
 
     async def close(self) -> None:
         """Replicate pending acks and stop. Waiting consumers get an error saying the store is closed or dropped.

@@ -73,7 +73,7 @@ class OutputFeed:
             self._replays_wanted = False
             # The search always starts at position 0, because `finish` ends the replay of the events that were sent.
             found = await context.read_applied(context.queries.replaying, self._state.name, 0, count)
-            self._replaying = {position: attempts for position, _, attempts in found}
+            self._replaying = {each.position: each.attempts for each in found}
             with copying():
                 rows, _ = await context.read_applied(context.queries.events_at, self._replaying, REPLAY_BYTES)
             if rows:
@@ -222,7 +222,7 @@ class OutputProgress:
             context.queries.parked_positions, OUTPUT_PREFIX + name, after, 1, head
         )
         replaying = await context.read_applied(context.queries.replaying, OUTPUT_PREFIX + name, after, 1)
-        return min([*found, *(position for position, _, _ in replaying)], default=None)
+        return min([*found, *(each.position for each in replaying)], default=None)
 
     async def cut_streams(self, pattern: str | None, after: int, count: int) -> list[str]:
         """Return up to `count` streams that may lack events after a position. Raises Unavailable."""

@@ -1,17 +1,122 @@
-"""Finds and replays the parked events of a subscription, which only the database holds."""
+"""Finds, replays and skips the parked events of a subscription, whose only record is a table of the database."""
 
 from __future__ import annotations
 
+import asyncio
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager, nullcontext
+
 from shoal.errors import InvalidRequest
-from shoal.model.delivery.parked_streams import Blockage
-from shoal.model.machine.commands import ReplayParked
+from shoal.model.delivery.delivery import Delivery
+from shoal.model.machine.commands import Parked, ReplayParked, Settle
 from shoal.model.machine.subscriptions import SubscriptionState
+from shoal.model.rows import STREAM_ID, Row
 from shoal.store.common.checks import check_range
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES
+from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES, AckWriter
 from shoal.types import MAX_VERSION, ParkedEvent, ParkedPage
 
 REPLAY_ROWS = 1_000
+
+
+class ParkedTable:
+    """The leader's access to the parked events, for one generation of a subscription.
+
+    Questions, replays and skips take turns. Otherwise an event could be parked behind one whose replay or skip has just
+    returned, and stay there.
+    """
+
+    def __init__(self, context: StoreContext, name: str, delivery: Delivery, writer: AckWriter) -> None:
+        self._context = context
+        self._name = name
+        self._delivery = delivery
+        self._writer = writer
+        self.lock = asyncio.Lock()
+        self.is_empty = False
+        """Whether the table is known to have no events, which saves the question. Reset this when events are parked."""
+
+    async def first_of_streams(self, rows: Sequence[Row]) -> list[Parked]:
+        """Return what `Delivery.hold_back` needs for these new rows. The result is valid until the next `await`."""
+        delivery = self._delivery
+        if not delivery.options.ordered or (self.is_empty and not delivery.parking()):
+            return []
+        streams = {row[STREAM_ID] for row in rows}
+        if not (streams or delivery.unchecked):
+            return []
+        async with self.lock:
+            try:
+                while True:
+                    streams |= delivery.unchecked
+                    delivery.unchecked.clear()
+                    found = await self._ask(streams)
+                    # Otherwise an event was parked or given back meanwhile. That ends, since none is leased meanwhile.
+                    if not delivery.unchecked:
+                        return found
+            finally:
+                delivery.unchecked |= streams
+
+    async def _ask(self, streams: set[str]) -> list[Parked]:
+        context = self._context
+        delivery = self._delivery
+        # The events in the window keep their order by themselves, unless they are on their way into the table.
+        loaded = [item.position for stream_id in streams for item in delivery.window.of_stream(stream_id)]
+        parking = [each for each in delivery.parking() if each.stream_id in streams]
+        self.is_empty = True  # This comes first, so that a parking during the query can reset it.
+        try:
+            stored = await context.read_applied(
+                context.queries.first_parked_of_streams, self._name, frozenset(streams), loaded
+            )
+        except BaseException:
+            self.is_empty = False
+            raise
+        self.is_empty &= stored is None
+        last_first = sorted([*parking, *(stored or ())], key=lambda each: each.position, reverse=True)
+        return [*{each.stream_id: each for each in last_first}.values()]
+
+    async def load_replays(self) -> None:
+        """Offer the events that are marked for replay to the `Delivery`, until many events wait for delivery."""
+        context = self._context
+        delivery = self._delivery
+        while (after := delivery.replays_after) is not None and delivery.waiting <= REPLAY_ROWS:
+            delivery.replays_after = None
+            # One of these may be settled during the query, which makes its record outdated.
+            loaded = delivery.window.positions()
+            try:
+                found = await context.read_applied(context.queries.replaying, self._name, after, REPLAY_ROWS)
+            except BaseException:
+                delivery.replays_after = 0
+                raise
+            delivery.offer_parked(each for each in found if each.position not in loaded)
+            if len(found) == REPLAY_ROWS and delivery.replays_after is None:
+                delivery.replays_after = found[-1].position
+
+    @asynccontextmanager
+    async def up_to_date(self) -> AsyncIterator[None]:
+        """Take a turn in which the table has every event that was parked so far."""
+        async with self.lock:
+            if self._delivery.parking():
+                await self._writer.flush()
+            yield
+
+    async def skip(self, after: int, through: int) -> int:
+        """Discard the parked events in a range of positions, except those being replayed, and return how many."""
+        context = self._context
+        delivery = self._delivery
+        skipped = 0
+        async with self.up_to_date():
+            # A new leader records a replay as parked while it delivers it.
+            being_delivered = delivery.window.positions()
+            while found := await context.read_applied(
+                context.queries.parked_positions, self._name, after, REPLAY_ROWS, through
+            ):
+                positions = [each for each in found if each not in being_delivered]
+                command = Settle(
+                    context.name, self._name, delivery.generation, delivery.checkpoint, unpark=positions
+                )
+                await context.submit(command, self._name, COMMAND_BYTES + POSITION_BYTES * len(positions))
+                skipped += len(positions)
+                after = found[-1]
+        return skipped
 
 
 async def page(context: StoreContext, name: str, after: int, count: int) -> ParkedPage:
@@ -27,24 +132,40 @@ async def page(context: StoreContext, name: str, after: int, count: int) -> Park
 
 
 async def replay(
-    context: StoreContext, state: SubscriptionState, after: int, through: int, limit: int | None
+    context: StoreContext,
+    state: SubscriptionState,
+    table: ParkedTable | None,
+    position: int | None,
+    limit: int | None,
 ) -> int:
-    """Mark up to `limit` parked events in a range of positions for redelivery, and return how many."""
+    """Mark up to `limit` parked events, or the one at `position`, for redelivery, and return how many.
+
+    `table` is None if this node does not deliver the subscription's events.
+    """
     name = state.name
+    after, through = span(position)
     replayed = 0
     while limit is None or replayed < limit:
         count = REPLAY_ROWS if limit is None else min(REPLAY_ROWS, limit - replayed)
-        positions = await context.read_applied(context.queries.parked_positions, name, after, count, through)
-        if not positions:
+        async with nullcontext() if table is None else table.up_to_date():
+            if position is not None and state.options.ordered:
+                await _require_first_of_stream(context, name, position)
+            positions = await context.read_applied(
+                context.queries.parked_positions, name, after, count, through
+            )
+            if positions:
+                size = COMMAND_BYTES + POSITION_BYTES * len(positions)
+                await context.submit(
+                    ReplayParked(context.name, name, state.generation, positions), name, size
+                )
+        replayed += len(positions)
+        if len(positions) < count:
             break
-        size = COMMAND_BYTES + POSITION_BYTES * len(positions)
-        await context.submit(ReplayParked(context.name, name, state.generation, positions), name, size)
-        replayed = replayed + len(positions)
         after = positions[-1]
     return replayed
 
 
-async def require_first_of_stream(context: StoreContext, name: str, position: int) -> None:
+async def _require_first_of_stream(context: StoreContext, name: str, position: int) -> None:
     """Raise InvalidRequest if an earlier event of the same stream is parked than the one at `position`."""
     first = await context.read_applied(context.queries.parked_before, name, position)
     if first is not None:
@@ -53,22 +174,6 @@ async def require_first_of_stream(context: StoreContext, name: str, position: in
             "replay or skip that event first",
             pointer="position",
         )
-
-
-async def blocked_streams(context: StoreContext, name: str) -> dict[str, Blockage]:
-    """Describe the events of each stream that the subscription has parked."""
-
-    def version() -> tuple[int, int | None]:
-        state = context.memory.subscriptions.get(name)
-        return context.memory.deletes, None if state is None else state.generation
-
-    while True:
-        # Repeat the query if a stream was deleted or the subscription was reset while it ran. A stale result could
-        # block a stream forever.
-        before = version()
-        blocked = await context.read_applied(context.queries.parked_streams, name)
-        if version() == before:
-            return blocked
 
 
 def span(position: int | None) -> tuple[int, int]:

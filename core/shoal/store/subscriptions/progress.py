@@ -62,8 +62,8 @@ class Progress:
         self._retries = Retries(context)
         self._recent_losses = RecentLosses(context)
 
-    def deleted(self, stream_id: str) -> None:
-        """Invalidate the counts that may include the events of a deleted stream."""
+    def removed(self, stream_id: str) -> None:
+        """Invalidate the counts that may include the removed events of a stream."""
         for lag in self._lags.values():
             if selects_stream(lag.selector, stream_id):
                 lag.invalidate()

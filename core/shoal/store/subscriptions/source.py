@@ -15,11 +15,12 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Callable
+from itertools import islice
 from typing import Any
 
 from shoal.model.delivery.selectors import Selector
 from shoal.model.machine.sizes import row_bytes
-from shoal.model.rows import POSITION, VERSION, Row
+from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.store.common.ports import Bounds, Queries
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.wakeup_index import WakeupIndex
@@ -69,19 +70,38 @@ class EventCursor:
 
     async def next(self, count: int) -> list[Row]:
         """Return up to `count` further matching rows, or [] if there are none yet. Raises Timeout, ShuttingDown."""
-        await self.fill(count)
-        if count < len(self._ahead):
-            return [self._ahead.popleft() for _ in range(count)]
-        rows = list(self._ahead)
-        self._ahead.clear()
+        rows = await self.peek(count)
+        self.advance(len(rows))
         return rows
+
+    async def peek(self, count: int) -> list[Row]:
+        """Return the rows that `next` would return, but stay before them."""
+        await self.fill(count)
+        return list(islice(self._ahead, count))
+
+    def advance(self, count: int) -> None:
+        """Move past the first `count` rows of the last `peek`."""
+        if count == len(self._ahead):
+            self._ahead.clear()
+        else:
+            for _ in range(count):
+                self._ahead.popleft()
+
+    @property
+    def is_outdated(self) -> bool:
+        """Whether events of the buffered streams may have been removed since the buffer was filled."""
+        memory = self._context.memory
+        deletes = memory.deletes - self._deletes
+        if not (deletes and self._ahead):
+            return False
+        streams = set(islice(reversed(memory.last_deleted), deletes))
+        return deletes > len(memory.last_deleted) or any(row[STREAM_ID] in streams for row in self._ahead)
 
     async def fill(self, count: int) -> None:
         """Read ahead, unless rows are already buffered. Do not call this while `next` is running."""
         memory = self._context.memory
         self.stop_listening()
-        if self._ahead and memory.deletes != self._deletes:
-            # Events were deleted since the buffer was filled, so discard the buffered rows and read them again.
+        if self.is_outdated:
             self._reached = self.scanned
             self._ahead.clear()
         while not self._ahead and self._reached < memory.state.position:

@@ -114,12 +114,10 @@ class LocalSubscriptions(Subscriptions):
         """Pass newly appended rows to the subscriptions that are listening for them."""
         self._wakeups.appended(rows)
 
-    def deleted(self, stream_id: str) -> None:
-        """Update the dispatchers and lag counters after a stream was deleted."""
-        self._streams.losses.deleted(stream_id)
-        for dispatcher in self._dispatchers.values():
-            dispatcher.unblock(stream_id)
-        self.progress.deleted(stream_id)
+    def removed(self, stream_id: str) -> None:
+        """Update the losses, lag counters and waits after a stream was deleted or shortened."""
+        self._streams.losses.removed(stream_id)
+        self.progress.removed(stream_id)
         self._waits.waiters.wake_all()
 
     def changed(self, change: SubscriptionChange) -> None:
@@ -484,28 +482,22 @@ class LocalSubscriptions(Subscriptions):
             return dispatcher
         if len(self._dispatchers) >= self._drop_at:
             self._drop_idle()
-        # In an ordered subscription, a parked event blocks the later events of its stream.
-        blocked = await parked.blocked_streams(self._context, name) if state.options.ordered else {}
-        state = require_same(self._context, name, state.created_us)
         if self._closed:
             raise self._context.closed_error()
         # The term changed while waiting, so another leader may have delivered events meanwhile.
         if self._led_term() != term:
             raise requests.not_leading(self._context)
-        # Another call may have created the dispatcher while this one waited.
-        if name not in self._dispatchers:
-            resumed = name in self._resumed
-            self._resumed.discard(name)
-            self._dispatchers[name] = Dispatcher(
-                self._context,
-                self._wakeups,
-                state,
-                resumed=resumed,
-                blocked=blocked,
-                extended=self._extensions.deadlines(state),
-                is_awaited=partial(self._waits.waiters.has, name),
-            )
-        return self._dispatchers[name]
+        resumed = name in self._resumed
+        self._resumed.discard(name)
+        dispatcher = self._dispatchers[name] = Dispatcher(
+            self._context,
+            self._wakeups,
+            state,
+            resumed=resumed,
+            extended=self._extensions.deadlines(state),
+            is_awaited=partial(self._waits.waiters.has, name),
+        )
+        return dispatcher
 
     def _led_term(self) -> int:
         """Return the current term if this node is the leader. Raises NoLeader otherwise."""
@@ -537,18 +529,19 @@ class LocalSubscriptions(Subscriptions):
     ) -> int:
         if limit is not None:
             check_range("limit", limit, 1, MAX_VERSION)
-        after, through = parked.span(position)
+        if position is not None:
+            check_range("position", position, 1, MAX_VERSION)
         state = await require_current(self._context, name, check)
-        if position is not None and state.options.ordered:
-            await parked.require_first_of_stream(self._context, name, position)
-        return await parked.replay(self._context, state, after, through, limit)
+        delivers = self._context.leadership.serves and state.owner is Owner.CLIENT
+        table = (await self._dispatcher(name)).parked if delivers else None
+        return await parked.replay(self._context, state, table, position, limit)
 
     async def skip_parked(self, name: str, *, position: int | None = None, check: Check | None = None) -> int:
         after, through = parked.span(position)
         created_us = (await require_current(self._context, name, check)).created_us
         dispatcher = await self._dispatcher(name, delivering=False)
         require_same(self._context, name, created_us)
-        return await dispatcher.skip_parked(after, through)
+        return await dispatcher.parked.skip(after, through)
 
     # -- progress --------------------------------------------------------------------------------
 

@@ -380,6 +380,7 @@ async def parked(call: Call, query: bodies.ParkedRead) -> web.StreamResponse:
     "append",
     "Deliver parked events again",
     Response("The number of replayed events", Replayed),
+    by_leader=True,
 )
 async def replay(call: Call, query: bodies.Replay) -> web.StreamResponse:
     """Deliver parked events again."""
