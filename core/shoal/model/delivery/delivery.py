@@ -39,7 +39,7 @@ removes it. These terms describe the special cases:
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from typing import Final
 
 from shoal.errors import InvalidRequest, LeaseExpired
@@ -434,6 +434,17 @@ class Delivery:
         if items:
             self.consumers.record_activity(items[0].grant, now_ms)
         return items
+
+    def note_removal(self, position: int, report_loss: Callable[[], None] | None) -> None:
+        """Note that an event is removed. `report_loss` is called if its consumer gives it back unprocessed."""
+        if (item := self._window.get(position)) is not None:
+            item.is_removed = True
+            item.report_loss = report_loss
+
+    def abandon(self) -> None:
+        """Note that no lease can be acknowledged here any longer."""
+        for item in self._window:
+            item.given_back()
 
     def drop_deleted(self, items: Iterable[Item]) -> None:
         """Mark these leased events as done, because they were deleted or are no longer selected."""

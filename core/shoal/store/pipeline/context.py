@@ -11,6 +11,7 @@ from shoal.base.ids import EventIds
 from shoal.base.jobs import Failures
 from shoal.base.processes import Home, inherited_error, own
 from shoal.errors import NoLeader, NotFound, OtherHistory, ShoalError, ShuttingDown, Timeout
+from shoal.model.delivery.delivery import Delivery
 from shoal.model.descriptions.index import DescriptionIndex
 from shoal.model.machine.commands import Append, Command, Settle, check_decodable
 from shoal.model.reads.query import check_reached
@@ -76,6 +77,8 @@ class StoreContext:
 
     descriptions: Callable[[], Awaitable[DescriptionIndex]]
     """Returns the store's descriptions and overrides. The store sets this, because their keeper needs the context."""
+    delivery_of: Callable[[str], Delivery | None]
+    """Returns the leases of a subscription, if this node has any. The store's subscriptions set this."""
 
     def __init__(
         self,

@@ -2,9 +2,9 @@
 
 # For example, a stream with versions 0 to 99 is to be deleted. A subscription has settled 0 to 59, of which it has
 # parked one, and its consumers hold 60 to 69. Those ten are *handed out*, and can still be processed. The `Loss` is
-# therefore one parked event and the versions 70 to 99.
+# therefore one parked event and the versions 70 to 99. Each of the ten that is given back later is a further loss.
 #
-# `count_needed` offers the rows to a `Needed` for each subscription, and the caller gets the result from `decide`.
+# `count_needed` offers the rows to a `Needed` for each subscription, and the caller gets the result from `finish`.
 # `state` is the subscription's replicated progress. A `Delivery`, if this node has one, is its progress in memory,
 # which may be further ahead.
 
@@ -13,6 +13,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import Final
 
 from shoal.errors import DatabaseCorrupt, Timeout
@@ -34,7 +35,8 @@ UNDECIDED_EVENTS: Final = 1_000
 class Needed:
     """The events of one stream that one subscription needs.
 
-    Consumers keep working during the count, so the first `UNDECIDED_EVENTS` are judged only at the removal.
+    Consumers keep working during the count. So the first `UNDECIDED_EVENTS`, and all that are handed out, are judged
+    only at the removal.
     """
 
     def __init__(
@@ -52,33 +54,49 @@ class Needed:
 
     @property
     def reached(self) -> int:
-        """The position up to which the subscription needs only its parked events."""
-        delivery = self._delivery_of(self.state.name)
-        return max(self.state.checkpoint, 0 if delivery is None else delivery.settled_through)
+        """The position up to which the subscription needs only the events in its table of parked ones."""
+        if (delivery := self._delivery_of(self.state.name)) is None:
+            return self.state.checkpoint
+        # An event that was just overtaken is not in the table yet.
+        in_memory = min([delivery.settled_through, *(each - 1 for each in delivery.window.overtaken)])
+        return max(self.state.checkpoint, in_memory)
 
     def offer(self, rows: Iterable[Row]) -> None:
         """Take the stream's next rows."""
         reached = self.reached
         unsettled = (row for row in rows if row[POSITION] > reached or row[POSITION] in self.parked)
         self._undecided += [(row[POSITION], row[VERSION]) for row in unsettled if selects(self.selector, row)]
-        self.decide(UNDECIDED_EVENTS)
+        if len(self._undecided) > UNDECIDED_EVENTS:
+            self._undecided[UNDECIDED_EVENTS:] = self._decide(self._undecided[UNDECIDED_EVENTS:])
 
-    def decide(self, keep: int = 0) -> Loss:
-        """Add the needed ones among the undecided events to the loss, except for the first `keep`."""
-        if events := self._undecided[keep:]:
-            del self._undecided[keep:]
-            delivery = self._delivery_of(self.state.name)
-            reached = self.reached
-            settled = {*self.state.settled}
-            handed_out = set() if delivery is None else delivery.handed_out()
-            for position, version in events:
-                if position in self.parked:
-                    self.parked.remove(position)
-                    # This adds 1, or 0 if the event is being replayed and a consumer already has it.
-                    self.loss.add_parked(position not in handed_out)
-                elif position > reached and position not in settled and position not in handed_out:
-                    self.loss.add_versions(version, version)
+    def finish(self, report: Callable[[Loss], None]) -> Loss:
+        """Return the loss. If a consumer gives back an event that it has now, `report` gets a further one."""
+        handed_out = dict(self._decide(self._undecided))
+        if (delivery := self._delivery_of(self.state.name)) is not None:
+            for position, version in self._undecided:
+                loss = Loss(
+                    self.state.name, self.loss.stream_id, version, version, events=1, erased=self.loss.erased
+                )
+                delivery.note_removal(position, partial(report, loss) if position in handed_out else None)
         return self.loss
+
+    def _decide(self, events: Sequence[tuple[int, int]]) -> list[tuple[int, int]]:
+        """Add the needed ones among `events` to the loss, and return those that are handed out."""
+        if not events:
+            return []
+        delivery = self._delivery_of(self.state.name)
+        reached = self.reached
+        settled = {*self.state.settled}
+        handed_out = set() if delivery is None else delivery.handed_out()
+        for position, version in events:
+            if position in handed_out:
+                continue
+            if position in self.parked:
+                self.parked.remove(position)
+                self.loss.add_parked(1)
+            elif position > reached and position not in settled:
+                self.loss.add_versions(version, version)
+        return [each for each in events if each[0] in handed_out]
 
 
 async def count_needed(
@@ -88,11 +106,13 @@ async def count_needed(
     read = context.read_applied
     queries = context.queries
     deadline_ms = context.now_ms() + COUNTING_MS
+    # This comes first, because an event that is parked during the next query lets the subscription move on.
+    reached = min(each.reached for each in counts)
     parked = await read(queries.parked_between, stream_id, first, end)
     # `parked` counts each subscription's parked events among these versions. They can lie before its checkpoint, so the
     # read then begins at `first`. Otherwise it begins after the position of the slowest subscription.
-    reached = min(0 if each.state.name in parked else each.reached for each in counts)
-    after = await read(queries.version_after, stream_id, reached)
+    has_parked = any(each.state.name in parked for each in counts)
+    after = await read(queries.version_after, stream_id, 0 if has_parked else reached)
     at = max(first, after or 0)
     with suppress(DatabaseCorrupt, Timeout):  # Unreadable events must be removable.
         while at < end and context.now_ms() < deadline_ms:

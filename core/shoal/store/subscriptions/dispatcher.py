@@ -501,6 +501,7 @@ class Dispatcher:
     def _end_generation(self, error: ShoalError) -> None:
         self.writer.stop(error)
         self._batches.cursor.close()
+        self.delivery.abandon()
 
     async def close(self) -> None:
         """Replicate pending acks and stop. Waiting consumers get an error saying the store is closed or dropped.

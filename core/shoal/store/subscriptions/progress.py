@@ -26,7 +26,7 @@ from shoal.model.machine.subscriptions import (
     SubscriptionState,
 )
 from shoal.store.pipeline.context import StoreContext
-from shoal.store.reads.retention_holds import hold_expired_us
+from shoal.store.reads.retention_holds import before_replays, is_stalled
 from shoal.store.subscriptions.dispatcher import Dispatcher
 from shoal.store.subscriptions.findings import MaySee, RecentLosses, Retries, find_parked, find_stall
 from shoal.store.subscriptions.lag import Lag
@@ -92,13 +92,15 @@ class Progress:
         created_us = state.created_us
         progress_before = (state.checkpoint, len(state.settled))
         parked = await context.read_applied(context.queries.parked_count, name)
+        replays = await context.read_applied(context.queries.replaying, name, 0, 1) if parked else []
         await self._count(require_same(self._context, name, created_us), sharing)
         state = require_same(self._context, name, created_us)
         head = context.memory.state.position
         lag = self.lag_of(state)
         delivered, redeliveries = self._delivered(name)
         delivery = self.delivery_of(name)
-        holds_retention_back = hold_expired_us(context, state) is None and lag.settled_through < head
+        holds_after = min([lag.settled_through, *(each.position - 1 for each in replays)])
+        holds_after = before_replays(context, name, holds_after, None)
         stats = SubscriptionStats(
             name=name,
             checkpoint=state.checkpoint,
@@ -110,7 +112,7 @@ class Progress:
             delivered=delivered,
             redeliveries=redeliveries,
             consumers=[] if delivery is None else delivery.consumers.names,
-            holds_after=lag.settled_through if holds_retention_back else None,
+            holds_after=None if holds_after >= head or is_stalled(context, state) else holds_after,
             uncounted=lag.uncounted,
         )
         if (state.checkpoint, len(state.settled)) == progress_before:

@@ -102,8 +102,7 @@ class LocalSubscriptions(Subscriptions):
         self._closed = False
         self._drop_at = IDLE_DISPATCHERS
         memory = context.memory
-        # `losses` records the events that were removed although a subscription still needed them.
-        streams.losses.delivery_of = self.progress.delivery_of
+        context.delivery_of = self.progress.delivery_of
         self._resumed = set(memory.subscriptions)
         """The subscriptions that a previous leader or process may have served, until they get a dispatcher here."""
         memory.feed = self
@@ -455,6 +454,7 @@ class LocalSubscriptions(Subscriptions):
         dispatcher = self._dispatchers.get(name)
         if dispatcher is not None:
             dispatcher.leave(consumer)
+            await self._streams.losses.recorded()
 
     def lead(self, *, leading: bool) -> None:
         """Handle this node gaining or losing Raft leadership.
