@@ -62,7 +62,7 @@ async def test_the_returned_checkpoint_includes_acks_that_follow_the_change_in_t
 
 async def test_a_read_for_the_old_selector_that_ends_after_the_change_is_discarded(store, monkeypatch):
     await prepared(store, "old new old")
-    read = EventCursor.next
+    read = EventCursor.peek
 
     async def overtaken(source: EventCursor, count: int) -> Any:
         monkeypatch.undo()
@@ -70,7 +70,7 @@ async def test_a_read_for_the_old_selector_that_ends_after_the_change_is_discard
         await store.subscriptions.update("sub", selector="new")
         return rows
 
-    monkeypatch.setattr(EventCursor, "next", overtaken)
+    monkeypatch.setattr(EventCursor, "peek", overtaken)
     assert await drained(store) == [2]
 
 

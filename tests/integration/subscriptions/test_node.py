@@ -176,7 +176,7 @@ async def test_an_event_deleted_while_it_waits_is_not_delivered(node, subscripti
     await subscriptions.nack("sub", leases(first))
     found = await subscriptions.pull("sub")
     assert {event.stream_id for event in found} == {"kept"}
-    assert await subscriptions.ack_leases("sub", leases(found)) == 7  # the record of the loss
+    assert await subscriptions.ack_leases("sub", leases(found)) == 8  # two records of the loss
 
 
 async def test_a_rare_type_is_found_without_reading_other_events(node, subscriptions):

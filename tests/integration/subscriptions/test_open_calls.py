@@ -11,10 +11,10 @@ import pytest
 
 from shoal.errors import AlreadyExists, DiskFull, LeaseExpired, NoLeader, NotFound, ShuttingDown, Timeout
 from shoal.model.machine.commands import Settle
-from shoal.node.leadership import NodeLeadership
 from shoal.node.node import Dependencies
 from shoal.store.subscriptions import batches as batches_module
 from shoal.store.subscriptions import dispatcher as dispatcher_module
+from shoal.store.subscriptions import parked as parked_module
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION
 from tests.support.fixtures.nodes import events, opened, small
@@ -114,7 +114,7 @@ async def all_of(subscriptions: Any) -> list[int]:
 
 
 async def test_a_skip_takes_all_pages_of_parked_events(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(dispatcher_module, "REPLAY_ROWS", 5)
+    monkeypatch.setattr(parked_module, "REPLAY_ROWS", 5)
     await parked_events(node, subscriptions, 12)
     assert await subscriptions.skip_parked("sub") == 12
     assert await subscriptions.parked("sub") == []
@@ -144,7 +144,7 @@ async def test_a_skip_that_timed_out_frees_its_stream_only_if_it_is_decided(
 
 
 async def test_a_reset_in_the_middle_of_a_replay_loses_none_of_it(node, subscriptions, monkeypatch):
-    monkeypatch.setattr(batches_module, "REPLAY_ROWS", 5)
+    monkeypatch.setattr(parked_module, "REPLAY_ROWS", 5)
     await parked_events(node, subscriptions, 20)
     await subscriptions.replay_parked("sub")
     await subscriptions.pull("sub", 5)
@@ -156,7 +156,7 @@ async def test_a_reset_in_the_middle_of_a_replay_loses_none_of_it(node, subscrip
 async def test_events_replayed_while_a_page_of_replays_is_read_are_delivered_too(
     node, subscriptions, monkeypatch
 ):
-    monkeypatch.setattr(batches_module, "REPLAY_ROWS", 5)
+    monkeypatch.setattr(parked_module, "REPLAY_ROWS", 5)
     await parked_events(node, subscriptions, 20)
     await subscriptions.replay_parked("sub", 15)
     first = await subscriptions.pull("sub", 5)
@@ -246,7 +246,7 @@ async def test_deleted_events_are_settled_even_if_the_redelivered_batch_is_cut(
     await node.store("main").streams.delete("gone")
     await subscriptions.leave("sub", "default")
     assert await all_of(subscriptions) == list(range(3, 11))
-    assert (await subscriptions.get("sub")).checkpoint == 12
+    assert (await subscriptions.get("sub")).checkpoint == 13  # the record of the loss
 
 
 # -- a call that fails does not affect the others ----------------------------------------------------
@@ -258,15 +258,15 @@ async def test_a_cancelled_pull_does_not_stall_other_waiting_pulls(node, subscri
     standing = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "standing"))
     await eventually(lambda: subscriptions._wakeups._count)
     dispatcher = subscriptions._dispatchers["sub"]
-    read, reading = dispatcher._batches.cursor.next, asyncio.Event()
+    read, reading = dispatcher._batches.cursor.peek, asyncio.Event()
 
     async def slow(count: int) -> Any:
-        monkeypatch.setattr(dispatcher._batches.cursor, "next", read)
+        monkeypatch.setattr(dispatcher._batches.cursor, "peek", read)
         await read(count)
         reading.set()
         await asyncio.Event().wait()
 
-    monkeypatch.setattr(dispatcher._batches.cursor, "next", slow)
+    monkeypatch.setattr(dispatcher._batches.cursor, "peek", slow)
     going = asyncio.create_task(subscriptions.pull("sub", 10, LONG_MS, "going"))
     await reading.wait()
     going.cancel()
@@ -366,7 +366,7 @@ async def test_a_stream_deleted_while_the_first_consumer_joins_is_not_blocked(
     assert places(await subscriptions.pull("sub")) == [4]  # the record of the loss has a position too
 
 
-async def test_a_reset_while_the_parked_streams_are_read_unblocks_them(node, subscriptions, monkeypatch):
+async def test_a_reset_during_the_first_pull_unblocks_the_streams(node, subscriptions, monkeypatch):
     await append(node, 1)
     await subscriptions.create("all", None, "sub", ordered=True)
     await subscriptions.nack("sub", leases(await subscriptions.pull("sub")), "park")
@@ -381,7 +381,7 @@ async def test_a_reset_while_the_parked_streams_are_read_unblocks_them(node, sub
         return found
 
     monkeypatch.setattr(subscriptions._context, "read_applied", slow)
-    assert places(await subscriptions.pull("sub")) == [1]
+    assert places(await subscriptions.pull("sub", 10, LONG_MS)) == [1]
 
 
 async def test_a_consumer_that_joins_while_the_store_closes_gets_an_error(node, subscriptions, monkeypatch):
@@ -432,15 +432,15 @@ async def test_a_pull_that_began_in_an_earlier_term_delivers_nothing(node, subsc
     """Between the two terms, another leader may have delivered the events that the pull has read."""
     await node.store("main").streams.append("s", -2, events(1))
     await subscriptions.create("all", None, "sub", ordered=True)
-    context, terms = subscriptions._context, [7]
+    context = subscriptions._context
     read_applied = context.read_applied
 
     async def read_slowly(*arguments):
         found = await read_applied(*arguments)
-        terms[0] = 8
+        subscriptions.lead(leading=False)
+        subscriptions.lead(leading=True)
         return found
 
-    monkeypatch.setattr(NodeLeadership, "term", property(lambda _: terms[0]))
     monkeypatch.setattr(context, "read_applied", read_slowly)
     with pytest.raises(NoLeader):
         await subscriptions.pull("sub")

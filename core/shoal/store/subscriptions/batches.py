@@ -21,7 +21,7 @@ from shoal.model.delivery.selectors import compile_selector, selects
 from shoal.model.delivery.window import LEASED, Item
 from shoal.model.machine.commands import Definition
 from shoal.model.machine.subscriptions import SubscriptionState
-from shoal.model.rows import POSITION, VERSION, Row
+from shoal.model.rows import POSITION, STREAM_ID, VERSION, Row
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.subscriptions.ack_writer import AckWriter
 from shoal.store.subscriptions.parked import ParkedTable
@@ -86,7 +86,6 @@ class Batches:
                         *(self._name, consumer, active, delivery.options.consumer_timeout_ms),
                     )
                 break
-            await self.parked.load_replays()
             batch, items = await self._lease_next(delivery, consumer, count, busy)
             if batch:
                 break
@@ -114,14 +113,11 @@ class Batches:
         Returns two lists: the events leased in bulk as one range of positions, and the events leased individually. Both
         are empty if no events are left, or if too many are unsettled.
         """
+        await self.parked.load_replays()
         wanted = count - delivery.ready(consumer, busy)
         while True:
             cursor = self.cursor
-            rows = (
-                await self._peek(min(wanted, delivery.capacity()))
-                if wanted > 0 and self._can_read()
-                else None
-            )
+            rows = await self._peek(wanted) if wanted > 0 and self._can_read() else None
             parked = await self.parked.first_of_streams(rows or ())
             if delivery.is_replaced:
                 return [], []
@@ -131,11 +127,11 @@ class Batches:
             tokens: list[str] = []
             if rows is not None:
                 cursor.advance(len(rows))
+                blocked = {each.stream_id for each in parked}
                 # Try to lease all rows as one range. If that gives no tokens, `offer` queues them to be leased one by
                 # one.
-                tokens = (
-                    [] if busy or parked else delivery.lease_range(consumer, rows, self._context.now_ms())
-                )
+                if not (busy or (blocked and any(row[STREAM_ID] in blocked for row in rows))):
+                    tokens = delivery.lease_range(consumer, rows, self._context.now_ms())
                 delivery.offer(() if tokens else rows, cursor.scanned)
             delivery.hold_back(parked)
             # Replicate changes that no consumer requested, such as the parking of an event behind a parked one.
@@ -148,11 +144,12 @@ class Batches:
             delivery.free_rows()
             if items or not self.can_read_more():
                 return [], items
+            await self.parked.load_replays()
             wanted = count
 
     async def _peek(self, count: int) -> list[Row]:
         try:
-            return await self.cursor.peek(count)
+            return await self.cursor.peek(min(count, self._delivery.capacity()))
         except DatabaseCorrupt:
             if not self._delivery.waiting:
                 raise
@@ -226,4 +223,5 @@ class Batches:
     def can_read_more(self) -> bool:
         """Return whether reading more of the subscription's events could give a waiting consumer work."""
         # An event that may have crashed a former leader is *isolated*: nothing else may be in flight with it.
-        return not self._delivery.blocked_by_isolation and not self.cursor.at_head and self._can_read()
+        has_new = not self._delivery.blocked_by_isolation and not self.cursor.at_head and self._can_read()
+        return has_new or self.parked.has_replays_to_load

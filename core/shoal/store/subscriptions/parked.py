@@ -73,12 +73,17 @@ class ParkedTable:
         last_first = sorted([*parking, *(stored or ())], key=lambda each: each.position, reverse=True)
         return [*{each.stream_id: each for each in last_first}.values()]
 
+    @property
+    def has_replays_to_load(self) -> bool:
+        """Whether there may be further events to replay, and few enough events wait for delivery to load them."""
+        return self._delivery.replays_after is not None and self._delivery.waiting <= REPLAY_ROWS
+
     async def load_replays(self) -> None:
         """Offer the events that are marked for replay to the `Delivery`, until many events wait for delivery."""
         context = self._context
         delivery = self._delivery
-        while (after := delivery.replays_after) is not None and delivery.waiting <= REPLAY_ROWS:
-            delivery.replays_after = None
+        while self.has_replays_to_load:
+            after, delivery.replays_after = delivery.replays_after, None
             # One of these may be settled during the query, which makes its record outdated.
             loaded = delivery.window.positions()
             try:

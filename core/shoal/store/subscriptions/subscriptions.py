@@ -472,7 +472,7 @@ class LocalSubscriptions(Subscriptions):
 
     async def _dispatcher(self, name: str, *, delivering: bool = True) -> Dispatcher:
         """The subscription's dispatcher, which is created if necessary. Raises NoLeader on a follower."""
-        term = self._led_term()
+        self._require_leading()
         state = await await_state(self._context, name)
         # A client may skip the parked events of an output, but must not take or acknowledge its other events.
         if delivering:
@@ -484,9 +484,7 @@ class LocalSubscriptions(Subscriptions):
             self._drop_idle()
         if self._closed:
             raise self._context.closed_error()
-        # The term changed while waiting, so another leader may have delivered events meanwhile.
-        if self._led_term() != term:
-            raise requests.not_leading(self._context)
+        self._require_leading()
         resumed = name in self._resumed
         self._resumed.discard(name)
         dispatcher = self._dispatchers[name] = Dispatcher(
@@ -499,12 +497,9 @@ class LocalSubscriptions(Subscriptions):
         )
         return dispatcher
 
-    def _led_term(self) -> int:
-        """Return the current term if this node is the leader. Raises NoLeader otherwise."""
-        leadership = self._context.leadership
-        if not leadership.serves:
+    def _require_leading(self) -> None:
+        if not self._context.leadership.serves:
             raise requests.not_leading(self._context)
-        return leadership.term
 
     def _drop_idle(self) -> None:
         """Discard the dispatchers of subscriptions that have no consumers and nothing left to save."""

@@ -343,7 +343,7 @@ def test_replaying_an_event_whose_parking_is_unknown_delivers_it_once() -> None:
     assert bench.parked() == []
 
 
-def test_a_stream_stays_blocked_when_the_ack_of_a_replay_is_reverted() -> None:
+def test_a_stream_waits_when_the_ack_of_a_replay_is_reverted() -> None:
     bench = Bench("a", ordered=True)
     bench.lease()
     bench.nack(1, action="park")
@@ -356,9 +356,7 @@ def test_a_stream_stays_blocked_when_the_ack_of_a_replay_is_reverted() -> None:
     bench.append("a")
     assert bench.lease() == []
     bench.ack(1)
-    bench.settle()
-    assert bench.parked() == [2]
-    assert bench.replica.parked[2][2]
+    assert bench.lease() == [2]
 
 
 def test_a_late_nack_of_a_later_event_does_not_block_an_ordered_stream() -> None:

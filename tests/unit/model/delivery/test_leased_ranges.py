@@ -123,7 +123,7 @@ class Leader:
         return [self.delivery.is_settled(lease.position) for lease in self.some_leases()]
 
     def positions(self) -> set[int]:
-        return self.delivery.positions()
+        return self.delivery.handed_out() | self.delivery.window.positions()
 
     def leave(self) -> None:
         self.delivery.leave(self.random.choice(CONSUMERS), self.now_ms, lost=self.random.random() < 0.5)
@@ -138,7 +138,8 @@ class Leader:
     def replay(self) -> None:
         self.replica.replay()
         self.delivery.replay()
-        self.delivery.offer_parked(self.replica.replaying())
+        loaded = self.delivery.window.positions()
+        self.delivery.offer_parked(each for each in self.replica.replaying() if each.position not in loaded)
 
     def replicate(self) -> None:
         if self.settlement is None:
@@ -159,7 +160,6 @@ class Leader:
             self.replica.state,
             self.term,
             maybe_poison_through=through,
-            blocked=self.replica.blocked(),
             extended=self.random.choice([{}, extended]),
         )
         self.settlement = None
@@ -187,11 +187,3 @@ def test_a_push_consumer_that_let_a_lease_expire_gets_no_range() -> None:
     bench.settle()
     bench.delivery.leave("ann", bench.now_ms, lost=False)
     assert bench.delivery.lease_range("bob", [row_of(2)], bench.now_ms) == []
-
-
-def test_a_range_cannot_overtake_a_parked_event_of_an_ordered_stream() -> None:
-    bench = Bench("a", ordered=True)
-    bench.nack(*bench.lease(), action="park")
-    bench.settle()
-    assert bench.delivery.lease_range("c", [row_of(2, "b"), row_of(3, "a")], 0) == []
-    assert bench.delivery.lease_range("c", [row_of(2, "b")], 0) == ["1-1-2-1"]

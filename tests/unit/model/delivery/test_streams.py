@@ -213,18 +213,13 @@ def test_a_stream_is_blocked_after_a_restart_too() -> None:
     assert bench.lease() == [4]
 
 
-def test_a_deleted_stream_is_not_blocked() -> None:
-    bench = Bench("ab", ordered=True)
+def test_a_removed_event_that_is_parked_holds_nothing_back() -> None:
+    bench = Bench("aa", ordered=True)
     bench.lease()
+    bench.delivery.note_removal(1, None)
     bench.nack(1, action="park")
-    bench.settle()
-    bench.replay()
-    bench.lease()
-    bench.delivery.unblock("a")
-    bench.delivery.unblock("b")
     bench.append("a")
-    assert bench.lease() == [3]
-    assert bench.settle().unpark == [1]
+    assert bench.lease() == [2, 3]
 
 
 @pytest.mark.parametrize("call", ["nack", "expire"])
@@ -263,15 +258,31 @@ def test_a_replay_is_unparked_and_the_checkpoint_stays() -> None:
     assert bench.parked() == []
 
 
-def test_a_replay_that_fails_is_parked_again() -> None:
-    bench = parked("a", 1, max_retries=1)
+def test_a_replay_gets_fresh_retries_and_is_then_parked_again() -> None:
+    bench = parked("a", 1, max_retries=1, backoff_ms=(10, 1_000))
     bench.replay()
     bench.lease()
+    bench.nack(1)
+    bench.later(10)
+    assert bench.lease() == [1]
+    assert bench.tokens(1)[0].attempt == 3
     bench.nack(1, reason="still bad")
     settlement = bench.settle()
-    assert bench.replica.parked == {1: ("a", 2, False, "still bad")}
+    assert bench.replica.parked == {1: ("a", 3, False, "still bad")}
     assert settlement.unpark == []
     assert bench.lease() == []
+
+
+def test_an_overtaken_event_gets_no_fresh_retries() -> None:
+    bench = Bench("a", max_retries=1)
+    bench.nack(*bench.lease(), delay_ms=0)
+    bench.delivery._events.overtake_unsettled(1)
+    bench.settle()
+    assert not bench.delivery.window
+    bench.load_replays()
+    bench.nack(*bench.lease(), reason="twice")
+    bench.settle()
+    assert bench.replica.parked == {1: ("a", 2, False, "twice")}
 
 
 def test_a_retried_replay_stays_a_replay() -> None:
@@ -306,9 +317,9 @@ def test_a_replay_requested_while_the_event_is_being_parked_again_is_not_missed(
     settlement = bench.delivery.take_settlement()
     bench.replica.settle(settlement, 1)
     bench.replay()
-    assert not bench.delivery.replays_wanted
+    assert bench.delivery.replays_after is None
     bench.delivery.confirm()
-    assert bench.delivery.replays_wanted
+    assert bench.delivery.replays_after == 0
     bench.load_replays()
     assert bench.lease() == [1]
 
@@ -339,44 +350,17 @@ def test_replays_of_other_events_continue_in_an_unordered_subscription() -> None
     assert bench.lease() == [2]
 
 
-def test_new_events_join_the_replay_of_a_whole_stream() -> None:
-    bench = parked("a", 1, ordered=True)
-    bench.replay()
-    bench.append("a")
-    assert bench.lease() == [1]
+def test_a_new_event_follows_a_replay_that_is_loaded_and_joins_one_that_is_not() -> None:
+    bench = parked("ab", 1, 2, ordered=True)
+    bench.replica.replay()
+    bench.delivery.offer_parked(bench.replica.replaying()[:1])
+    bench.append("ab")
+    assert bench.lease() == [1, 3]
     bench.settle()
-    assert bench.replica.parked[2][2]
-    assert bench.delivery.replays_wanted
+    assert [each.position for each in bench.replica.replaying()] == [1, 2, 4]
+    assert bench.delivery.replays_after == 0
     bench.load_replays()
-    bench.ack(1)
-    bench.append("a")
-    bench.settle()
-    assert bench.replica.parked[3][2]
-    bench.load_replays()
-    assert bench.lease() == [2, 3]
-    bench.ack(2, 3)
-    bench.settle()
-    bench.append("a")
-    assert bench.lease() == [4]
-
-
-def test_an_event_whose_joining_of_a_replay_was_reverted_can_be_replayed_later() -> None:
-    bench = parked("a", 1, ordered=True)
-    bench.replay()
-    bench.append("a")
-    bench.delivery.take_settlement()
-    bench.delivery.revert(bench.now_ms)
-    bench.settle()
-    assert bench.delivery.replays_wanted
-    bench.load_replays()
-    assert bench.lease() == [1, 2]
-    bench.ack(1)
-    bench.nack(2, action="park")
-    bench.settle()
-    bench.replay()
-    bench.append("a")
-    bench.settle()
-    assert bench.replica.parked[3][2]
+    assert bench.lease() == [2, 4]
 
 
 def test_replays_continue_when_the_settlement_that_stops_them_is_reverted() -> None:
@@ -415,17 +399,10 @@ def test_a_slow_stream_stays_in_order_when_the_checkpoint_passes_a_part_of_it() 
     assert bench.lease() == [2, SETTLED_AHEAD + 4]
 
 
-def test_a_stream_deleted_with_its_parked_events_is_not_blocked() -> None:
-    bench = parked("a", 1, ordered=True)
-    bench.delivery.unblock("a")
-    bench.append("a")
-    assert bench.lease() == [2]
-
-
 def test_new_events_are_parked_while_part_of_a_stream_is_replayed() -> None:
     bench = parked("aa", 1, ordered=True)
     bench.delivery.replay()
-    bench.delivery.offer_parked([(1, "a", 1)])
+    bench.delivery.offer_parked(bench.replica.records()[:1])
     bench.append("a")
     bench.lease()
     bench.ack(1)
@@ -458,8 +435,8 @@ def test_a_replay_in_flight_does_not_hold_back_the_checkpoint() -> None:
 
 def test_replays_keep_their_stream_order_in_whatever_order_they_are_loaded() -> None:
     bench = parked("aa", 1, ordered=True)
-    bench.delivery.offer_parked([(2, "a", 0)])
-    bench.delivery.offer_parked([(1, "a", 1)])
+    for each in reversed(bench.replica.records()):
+        bench.delivery.offer_parked([each])
     assert bench.lease() == [1, 2]
     bench.nack(1, delay_ms=100)
     assert bench.lease() == []

@@ -355,7 +355,7 @@ def test_a_stream_that_waits_does_not_stop_the_others(ordered: bool) -> None:
     while taken:
         bench.ack(*taken)
         bench.settle()
-        if bench.delivery.replays_wanted:
+        if bench.delivery.replays_after is not None:
             bench.load_replays()
         taken = bench.lease("slow", 1_000)
         slow = slow + taken

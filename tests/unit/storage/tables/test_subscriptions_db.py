@@ -15,6 +15,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from shoal.errors import DatabaseCorrupt
+from shoal.model.machine.commands import Parked
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import StoreState, StreamDeleted
 from shoal.model.machine.subscriptions import SubscriptionDeleted
@@ -147,13 +148,16 @@ def test_a_change_forgets_unparks_parks_and_replays_in_this_order(store):
         STATE,
     )
     assert queries.parked_positions(store.connection, "a", 0, 9) == [7]
-    assert queries.replaying(store.connection, "a", 0, 9) == [(4, "s", 2), (9, "s", 2)]
+    assert queries.replaying(store.connection, "a", 0, 9) == [
+        parked(4, replaying=True),
+        parked(9, replaying=True),
+    ]
     assert counted(store) == {"a": 3}
     store.apply([changed("b", park=[parked(1)])], STATE)
     store.apply([changed("b", forget_after=0)], STATE)
     assert counted(store) == {"a": 3}
     store.apply([changed("a", park=[parked(7, replaying=True)], replay=[9, 3])], STATE)
-    assert [position for position, *_ in queries.replaying(store.connection, "a", 0, 9)] == [4, 7, 9]
+    assert [each.position for each in queries.replaying(store.connection, "a", 0, 9)] == [4, 7, 9]
     store.commit(1, 1)
     assert problems(store) == []
 
@@ -256,9 +260,22 @@ def test_a_parked_row_is_omitted_if_its_event_cannot_be_read(full, store):
 
 def test_queries_return_parked_positions_replaying_events_and_counts(full):
     assert queries.parked_positions(full, "a", 2, 3) == [6, 10, 14]
-    assert queries.replaying(full, "a", 4, 2) == [(8, "s", 2), (12, "t", 2)]
+    assert queries.replaying(full, "a", 4, 2) == [
+        Parked(8, "s", "why", 2, True),
+        Parked(12, "t", "why", 2, True),
+    ]
     assert (queries.parked_count(full, "a"), queries.parked_count(full, "none")) == (10, 0)
-    assert queries.parked_streams(full, "a") == {"s": (5, 2), "t": (5, 12)}
+
+
+def test_the_first_parked_event_of_each_stream_is_found_apart_from_the_ignored_ones(full):
+    def first(name, streams, ignored):
+        found = queries.first_parked_of_streams(full, name, streams, ignored)
+        return found and [(each.position, each.replaying) for each in found]
+
+    assert first("a", ["s", "t", "other"], []) == [(2, False), (12, True)]
+    assert first("a", ["s"], [2, 6]) == [(4, True)]
+    assert first("a", ["s"], [2, 4, 6, 8, 10]) == []
+    assert first("none", ["s"], []) is None
 
 
 def test_events_at_positions_are_those_that_can_be_read_in_order(store):
@@ -426,7 +443,7 @@ def test_every_subscription_query_is_an_index_range(full):
     queries.replaying(explained, "a", 3, 9)
     assert any("parked_replaying" in step for step in plans)
     queries.parked_count(explained, "a")
-    queries.parked_streams(explained, "a")
+    queries.first_parked_of_streams(explained, "a", ["s", "t"], [2])
     queries.events_at(explained, [4, 2], 99)
     for step in plans:
         assert "TEMP B-TREE" not in step, step

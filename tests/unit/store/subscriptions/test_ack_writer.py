@@ -45,7 +45,6 @@ def dispatcher() -> Dispatcher:
         WakeupIndex(),
         state,
         resumed=False,
-        blocked={},
         extended={},
         is_awaited=lambda: False,
     )
