@@ -178,3 +178,21 @@ async def test_an_event_that_is_parked_during_the_count_of_a_scavenge_is_recorde
     monkeypatch.setattr(losses, "count_needed", count_slowly)
     await scavenge(store, force=True)
     assert await records(store) == [Loss("sub", "a", 0, -1, parked=1, events=1)]
+
+
+async def test_a_delete_records_the_events_that_were_appended_and_committed_during_its_count(
+    tmp_path, monkeypatch
+):
+    async def count_slowly(*arguments):
+        await append(store, "a")
+        await needed_events.count_needed(*arguments)
+        await append(store, "a")
+        await eventually(lambda: store.subscriptions._context.memory.base, equal_to(3))
+
+    monkeypatch.setattr(losses, "count_needed", count_slowly)
+    async with opened(small(tmp_path, commit_rows=1)) as node:
+        store = node.store("main")
+        await store.subscriptions.create("event_type", "p", "sub")
+        await append(store, "a")
+        await store.streams.delete("a")
+        assert await records(store) == [Loss("sub", "a", 0, 2, events=3)]

@@ -61,7 +61,7 @@ def after_next(store, monkeypatch, query_name, act):
     monkeypatch.setattr(context, "read_applied", slow)
 
 
-async def test_other_streams_keep_the_fast_path_with_one_question_for_a_batch(store, monkeypatch):
+async def test_other_streams_keep_the_fast_path_with_one_question_for_each(store, monkeypatch):
     await append(store, "a")
     await park_next(store)
     await stored(store)
@@ -75,7 +75,9 @@ async def test_other_streams_keep_the_fast_path_with_one_question_for_a_batch(st
         return await read(query, *arguments)
 
     monkeypatch.setattr(context, "read_applied", counting)
-    assert len(await store.subscriptions.pull("sub")) == 6
+    for _ in range(2):
+        batch = await store.subscriptions.pull("sub", 3)
+        await store.subscriptions.ack_leases("sub", leases(batch))
     assert asked == [{"b", "c"}]
     assert not context.delivery_of("sub").window
 
@@ -84,14 +86,14 @@ async def test_a_new_event_does_not_pass_one_that_is_parked_during_the_question(
     await append(store, "ba")
     await park_next(store)
     held = await store.subscriptions.pull("sub")
-    await append(store, "a")
+    await append(store, "ac")
 
     async def park():
         await store.subscriptions.nack("sub", leases(held), "park")
         await stored(store)
 
     after_next(store, monkeypatch, "first_parked_of_streams", park)
-    assert await drained(store) == []
+    assert await drained(store) == [4]
     assert places(await store.subscriptions.parked("sub")) == [1, 2, 3]
 
 
@@ -99,6 +101,7 @@ async def test_a_new_event_does_not_pass_one_that_is_parked_during_the_question(
 async def test_a_replay_or_skip_during_the_question_leaves_nothing_parked(store, monkeypatch, call, expected):
     await append(store, "a")
     await park_next(store)
+    await stored(store)
     await append(store, "a")
     calls = []
 

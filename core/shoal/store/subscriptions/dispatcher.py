@@ -488,7 +488,7 @@ class Dispatcher:
             self.delivery.change(state.options)
             self._wake()
         if change.park:
-            self.parked.is_empty = False
+            self.parked.forget(each.stream_id for each in change.park)
         if change.replay:
             self.delivery.replay()
             self._wake()

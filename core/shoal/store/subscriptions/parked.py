@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Sequence
 from contextlib import asynccontextmanager, nullcontext
 
 from shoal.errors import InvalidRequest
@@ -17,6 +17,8 @@ from shoal.store.subscriptions.ack_writer import COMMAND_BYTES, POSITION_BYTES, 
 from shoal.types import MAX_VERSION, ParkedEvent, ParkedPage
 
 REPLAY_ROWS = 1_000
+CLEAR_STREAMS = 4_096
+"""For how many streams a subscription remembers that they have no parked event."""
 
 
 class ParkedTable:
@@ -32,13 +34,20 @@ class ParkedTable:
         self._delivery = delivery
         self._writer = writer
         self.lock = asyncio.Lock()
-        self.is_empty = False
-        """Whether the table is known to have no events, which saves the question. Reset this when events are parked."""
+        # These two save questions, and `forget` withdraws them. They never say that an event is parked.
+        self._is_empty = False
+        self._clear: set[str] = set()
+        """The streams for which the table has no event outside the window."""
+
+    def forget(self, streams: Iterable[str]) -> None:
+        """Ask the table again about these streams. Call this whenever it has got events of them."""
+        self._is_empty = False
+        self._clear.difference_update(streams)
 
     async def first_of_streams(self, rows: Sequence[Row]) -> list[Parked]:
         """Return what `Delivery.hold_back` needs for these new rows. The result is valid until the next `await`."""
         delivery = self._delivery
-        if not delivery.options.ordered or (self.is_empty and not delivery.parking()):
+        if not delivery.options.ordered or (self._is_empty and not delivery.parking()):
             return []
         streams = {row[STREAM_ID] for row in rows}
         if not (streams or delivery.unchecked):
@@ -48,30 +57,39 @@ class ParkedTable:
                 while True:
                     streams |= delivery.unchecked
                     delivery.unchecked.clear()
-                    found = await self._ask(streams)
+                    # The events in the window keep their order by themselves, unless they are on their way out.
+                    found = [each for each in delivery.parking() if each.stream_id in streams]
+                    found += await self._ask(streams - self._clear)
+                    found.sort(key=lambda each: each.position, reverse=True)
+                    first = {each.stream_id: each for each in found}
+                    self._clear.difference_update(first)
                     # Otherwise an event was parked or given back meanwhile. That ends, since none is leased meanwhile.
                     if not delivery.unchecked:
-                        return found
+                        return [*first.values()]
+            except BaseException:
+                self.forget(streams)
+                raise
             finally:
                 delivery.unchecked |= streams
 
     async def _ask(self, streams: set[str]) -> list[Parked]:
+        """Return each stream's first event that is in the table, but not in the window."""
+        if not streams:
+            return []
         context = self._context
-        delivery = self._delivery
-        # The events in the window keep their order by themselves, unless they are on their way into the table.
-        loaded = [item.position for stream_id in streams for item in delivery.window.of_stream(stream_id)]
-        parking = [each for each in delivery.parking() if each.stream_id in streams]
-        self.is_empty = True  # This comes first, so that a parking during the query can reset it.
-        try:
-            stored = await context.read_applied(
-                context.queries.first_parked_of_streams, self._name, frozenset(streams), loaded
-            )
-        except BaseException:
-            self.is_empty = False
-            raise
-        self.is_empty &= stored is None
-        last_first = sorted([*parking, *(stored or ())], key=lambda each: each.position, reverse=True)
-        return [*{each.stream_id: each for each in last_first}.values()]
+        loaded = [
+            item.position for stream_id in streams for item in self._delivery.window.of_stream(stream_id)
+        ]
+        # These come first, so that `forget` can withdraw them during the query.
+        self._is_empty = True
+        if len(self._clear) >= CLEAR_STREAMS:
+            self._clear.clear()
+        self._clear |= streams
+        stored = await context.read_applied(
+            context.queries.first_parked_of_streams, self._name, streams, loaded
+        )
+        self._is_empty &= stored is None
+        return stored or []
 
     @property
     def has_replays_to_load(self) -> bool:

@@ -110,8 +110,9 @@ class LocalSubscriptions(Subscriptions):
     # -- decided changes: shoal.store.state.memory.Feed ------------------------------------------------
 
     def appended(self, rows: builtins.list[Row]) -> None:
-        """Pass newly appended rows to the subscriptions that are listening for them."""
+        """Pass newly appended rows to the subscriptions that are listening for them, and to running deletes."""
         self._wakeups.appended(rows)
+        self._streams.losses.appended()
 
     def removed(self, stream_id: str) -> None:
         """Update the losses, lag counters and waits after a stream was deleted or shortened."""
