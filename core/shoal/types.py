@@ -616,7 +616,7 @@ class SubscriptionOptions(msgspec.Struct, frozen=True, forbid_unknown_fields=Tru
     - `ack_timeout_ms`: how long a consumer has to respond to an event or extend its lease. After that, other consumers
       may get the event.
     - `max_in_flight`: the maximum number of delivered events that await a consumer's response.
-    - `max_retries`: how often a failed event is retried before it is parked as a dead letter.
+    - `max_retries`: how often a failed event is retried before it is parked as a dead letter. A replay renews this.
     - `backoff_ms`: the delays before successive retries. The last delay repeats. If empty, retries are immediate.
     - `strategy`: whether one consumer gets all events (`single`), consumers take turns (`round_robin`), or each stream
       is assigned to one consumer (`by_stream`).

@@ -178,7 +178,7 @@ class Acks(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Acknowledges processed events. Send exactly one of the fields.
 
     `position` acknowledges the events up to that position of the consumer that got the last of them, except those that
-    wait for a requested retry or behind one.
+    wait for a requested retry or behind one. With several consumers, it can lose events, so send `leases` there.
     """
 
     leases: _Leases | UnsetType = UNSET

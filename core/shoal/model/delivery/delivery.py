@@ -184,7 +184,11 @@ class Delivery:
     @property
     def settled_through(self) -> int:
         """The position to which `checkpoint` could advance now, without any further acks."""
-        return self._before(self._window.first() or self._ranges.first())
+        # An event that was just overtaken still counts, because the table of parked events does not have it yet.
+        unsettled = [each for each in self._window.overtaken if each > self.checkpoint]
+        if first := self._window.first() or self._ranges.first():
+            unsettled.append(first)
+        return self._before(min(unsettled, default=None))
 
     def _before(self, unsettled: int | None) -> int:
         """Return the checkpoint that is possible if `unsettled` is the first unsettled position, or there is none."""

@@ -195,7 +195,8 @@ class Subscriptions(Protocol):
         """Acknowledge the events up to `position` of the consumer that got the last of them. Returns the checkpoint.
 
         Events that wait for a requested retry, or behind one, are left out. So are replayed events, which need their
-        leases. Raises InvalidRequest if the position is beyond the delivered events.
+        leases. With several consumers, this can lose events that another one has not processed, so use leases there.
+        Raises InvalidRequest if the position is beyond the delivered events.
         """
 
     async def ack_events(self, name: str, events: Sequence[tuple[str, int]]) -> int:

@@ -54,12 +54,9 @@ class Needed:
 
     @property
     def reached(self) -> int:
-        """The position up to which the subscription needs only the events in its table of parked ones."""
-        if (delivery := self._delivery_of(self.state.name)) is None:
-            return self.state.checkpoint
-        # An event that was just overtaken is not in the table yet.
-        in_memory = min([delivery.settled_through, *(each - 1 for each in delivery.window.overtaken)])
-        return max(self.state.checkpoint, in_memory)
+        """The position up to which the subscription needs only its parked events."""
+        delivery = self._delivery_of(self.state.name)
+        return max(self.state.checkpoint, 0 if delivery is None else delivery.settled_through)
 
     def offer(self, rows: Iterable[Row]) -> None:
         """Take the stream's next rows."""

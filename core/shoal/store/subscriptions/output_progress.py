@@ -75,7 +75,9 @@ class OutputFeed:
             found = await context.read_applied(context.queries.replaying, self._state.name, 0, count)
             self._replaying = {each.position: each.attempts for each in found}
             with copying():
-                rows, _ = await context.read_applied(context.queries.events_at, self._replaying, REPLAY_BYTES)
+                rows, _ = await context.read_applied(
+                    context.queries.events_at, [*self._replaying], REPLAY_BYTES
+                )
             if rows:
                 self._replays_wanted = True
                 return rows

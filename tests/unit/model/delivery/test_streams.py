@@ -273,6 +273,17 @@ def test_a_replay_gets_fresh_retries_and_is_then_parked_again() -> None:
     assert bench.lease() == []
 
 
+def test_an_overtaken_event_is_passed_only_once_that_is_stored() -> None:
+    bench = Bench("ab")
+    bench.lease()
+    bench.ack(2)
+    bench.settle()
+    bench.delivery._events.overtake_unsettled(2)
+    assert bench.delivery.settled_through == 0
+    bench.settle()
+    assert bench.delivery.settled_through == 2
+
+
 def test_an_overtaken_event_gets_no_fresh_retries() -> None:
     bench = Bench("a", max_retries=1)
     bench.nack(*bench.lease(), delay_ms=0)
