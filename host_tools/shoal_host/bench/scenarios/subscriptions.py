@@ -105,11 +105,12 @@ async def _delivered_s(
 
 
 class Selection(NamedTuple):
-    """What one subscription selects, and how many events match."""
+    """What one subscription selects, and how many events it gets. If `blocked`, its first stream is parked."""
 
     type: SubscriptionType
     selector: Any
     events: int
+    blocked: bool = False
 
 
 async def catch_up(bench: Bench) -> list[Row]:
@@ -128,6 +129,13 @@ async def catch_up(bench: Bench) -> list[Row]:
         row("-type", f"1 consumer of a type, {events // 2:,} events of {events:,}, each acked", 2),
         row(
             "-50", f"{2 * _OF_EACH} consumers at once, of {_OF_EACH} streams and {_OF_EACH} types: the sum", 3
+        ),
+        compared(
+            "subscription-catch-up-parked",
+            f"1 ordered consumer of all events, while 1 of {_KINDS} streams is parked",
+            "events/s",
+            [(phase[4], phase[1]) for phase in phases],
+            "the consumer of all events",
         ),
     ]
 
@@ -155,7 +163,7 @@ def _selections(events: int) -> list[Selection]:
 
 
 async def catch_up_phases(directory: str, events: int) -> list[list[float]]:
-    """Measure plain reads and three kinds of subscription, `PHASES` times. Runs in a child process.
+    """Measure plain reads and four kinds of subscription, `PHASES` times. Runs in a child process.
 
     Return one list of rates for each repetition.
     """
@@ -163,6 +171,7 @@ async def catch_up_phases(directory: str, events: int) -> list[list[float]]:
         [Selection("all", None, events)],
         [Selection("event_type", COMMON_TYPE, events // 2)],
         _selections(events),
+        [Selection("all", None, events - events // _KINDS, blocked=True)],
     )
     async with shoal.open(data_dir=Path(directory)) as store:
         await _pages_rate(store, events)
@@ -190,14 +199,19 @@ async def _delivered_rate(store: LocalStore, selections: list[Selection], prefix
 
 async def _consume(store: LocalStore, selection: Selection, name: str) -> None:
     seen = 0
-    async with store.subscriptions.subscribe(selection.type, selection.selector, name) as consumer:
+    subscriptions = store.subscriptions
+    if selection.blocked:
+        await subscriptions.create(selection.type, selection.selector, name, ordered=True)
+        await subscriptions.nack(name, [each.lease for each in await subscriptions.pull(name, 1)], "park")
+        await subscriptions.leave(name, "default")
+    async with subscriptions.subscribe(selection.type, selection.selector, name) as consumer:
         async for event in consumer:
             await consumer.ack(event)
             seen += 1
             if seen == selection.events:
                 break
-    stats = await store.subscriptions.stats(name)
-    if stats.in_flight or stats.delivered != seen or stats.redeliveries:
+    stats = await subscriptions.stats(name)
+    if stats.in_flight or stats.delivered != seen + selection.blocked or stats.redeliveries:
         raise RuntimeError(
             f"{name}: {stats.in_flight} events not acked, {stats.delivered} delivered of {seen}"
         )

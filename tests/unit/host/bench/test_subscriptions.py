@@ -59,7 +59,7 @@ async def test_latency(bench: Bench, tmp_path: Path) -> None:
 @pytest.mark.slow
 async def test_catching_up(bench: Bench, tmp_path: Path) -> None:
     name = "subscription-catch-up"
-    check(await subscriptions.catch_up(bench), tmp_path, name, f"{name}-type", f"{name}-50")
+    check(await subscriptions.catch_up(bench), tmp_path, name, f"{name}-type", f"{name}-50", f"{name}-parked")
 
 
 @pytest.mark.slow
