@@ -127,12 +127,11 @@ class ParkedTable:
         delivery = self._delivery
         skipped = 0
         async with self.up_to_date():
-            # A new leader records a replay as parked while it delivers it.
-            being_delivered = delivery.window.positions()
             while found := await context.read_applied(
                 context.queries.parked_positions, self._name, after, REPLAY_ROWS, through
             ):
-                positions = [each for each in found if each not in being_delivered]
+                # A new leader records a replay as parked while it delivers it.
+                positions = [each for each in found if each not in delivery.window]
                 command = Settle(
                     context.name, self._name, delivery.generation, delivery.checkpoint, unpark=positions
                 )
