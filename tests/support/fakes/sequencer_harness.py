@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import Callable
 from typing import Any
 
-from msgspec import structs
-
 from shoal.model.machine.commands import Append, ProposedEvent, Write, decode
 from shoal.model.machine.head import Head
 from shoal.model.machine.machine import RowsAppended, StoreState, StreamDeleted
@@ -82,9 +80,7 @@ class SequencerHarness:
         self.fetches.append((needs, done))
 
     async def first_match(self, search):
-        self.searches.append(
-            structs.replace(search, hidden=dict(search.hidden))
-        )  # Record a copy of `search.hidden`, because the original changes later.
+        self.searches.append(search)
         found = self.found.pop(0)
         if isinstance(found, asyncio.Future):
             found = await found

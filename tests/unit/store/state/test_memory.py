@@ -194,9 +194,9 @@ def test_an_event_is_readable_until_a_delete_may_have_hidden_it(memory):
     assert memory.is_readable("elsewhere", 3, 1)
 
 
-def test_hidden_is_shared_without_copying_and_stays_valid_for_earlier_readers(memory):
+def test_what_a_reader_was_told_is_hidden_never_changes(memory):
     before = memory.hidden()
     memory.apply(7, StreamDeleted("a", Head(3, 4)))
-    assert memory.hidden() is before
+    during = memory.hidden()
     memory.forget(7, 6)
-    assert (memory.hidden(), before) == ({}, {"a": 4})
+    assert (before, during, memory.hidden()) == ({}, {"a": 4}, {})
