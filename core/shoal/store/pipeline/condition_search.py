@@ -8,8 +8,8 @@ far. New events always get higher positions, so the state machine only has to ch
 # 5,000 (`memory.base`), and the later ones are in memory.
 #
 # 1. `enqueue` *holds* the append outside its queue, while `_check` searches positions 101 to 5,000.
-# 2. The result goes into `pending.checked`. Its `hit` is the first match, if any, and nothing matches up to its
-#    `after`, here 5,000. The append is then *released* into its queue.
+# 2. The result goes into `pending.checked`. Its `hit` is the first match, if any, and no readable event matches up to
+#    its `after`, here 5,000. The append is then *released* into its queue.
 # 3. At its turn, `is_current` starts another search if unsearched events have left memory, or the hit may be deleted.
 # 4. `proposed_command` puts 5,000 into the condition in place of 100. A follower, which checks the committed entry with
 #    the function `look_up`, therefore has little or nothing to search.
@@ -150,9 +150,11 @@ class Conditions:
             return
         check_reached(condition.after, memory.state.position, "/condition/after")
         checked = pending.checked
-        # A repeated search continues where the earlier one ended, if that one was of the same store.
-        same = checked is not None and checked.since == memory.since
-        after = checked.after if checked is not None and same else condition.after
+        after = condition.after
+        # Only a search that found nothing is continued. One that found a readable event has not looked for removed
+        # ones, which may precede it.
+        if checked is not None and checked.since == memory.since and checked.hit is None:
+            after = checked.after
         base = memory.base
         deletes = memory.deletes
         if after >= base:

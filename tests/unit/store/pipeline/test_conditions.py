@@ -147,7 +147,7 @@ async def test_a_match_counts_only_if_no_delete_has_hidden_it_since(node):
     search.set_result(Hit(7, "s", 3))
     await node.through()
     assert refused.exception().position == 9
-    assert [(each.low, dict(each.hidden)) for each in node.searches] == [(1, {}), (7, {"s": 4})]
+    assert [(each.low, each.hidden) for each in node.searches] == [(1, {}), (1, {"s": 4})]
 
 
 async def test_a_delete_in_the_same_loop_iteration_is_decided_first(node):
