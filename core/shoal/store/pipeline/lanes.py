@@ -19,7 +19,7 @@ import msgspec
 
 from shoal.base.futures import fail
 from shoal.errors import NotFound, ShoalError, Timeout, TooBusy
-from shoal.model.machine.commands import Append, Command, CreateStore, DeleteStream, DropStore
+from shoal.model.machine.commands import Append, Command, CreateStore, CutStream, DeleteStream, DropStore
 from shoal.store.common.ports import Hit
 
 ENTRY_COMMANDS = 4_096
@@ -31,8 +31,8 @@ QUEUED_BYTES = 64 * 1024 * 1024
 class Checked(msgspec.Struct, frozen=True, gc=False):
     """The result of searching the database for events that match an append condition.
 
-    `hit` is the first match, or None. No event up to position `after` matches. `deletes` and `since` hold the values
-    that `StoreMemory` had during the search, so that an outdated result can be detected.
+    `hit` is the first match, or None. No readable event up to position `after` matches. `deletes` and `since` hold the
+    values that `StoreMemory` had during the search, so that an outdated result can be detected.
     """
 
     hit: Hit | None
@@ -156,7 +156,7 @@ class Lanes:
         """
         batch: list[Pending] = []
         size = 0
-        # The stores in which this batch deletes a stream, and those that it creates or drops. See `_must_wait`.
+        # The stores in which this batch removes events, and those that it creates or drops. See `_must_wait`.
         deleting: set[str] = set()
         remade: set[str] = set()
         queues = [queue for queue in self._queues.values() if queue]
@@ -249,8 +249,8 @@ class Lanes:
 
 
 def _note(command: Command, deleting: set[str], remade: set[str]) -> None:
-    """Add the command's store to `deleting` if it deletes a stream, or to `remade` if it creates or drops the store."""
-    if isinstance(command, DeleteStream):
+    """Add the command's store to `deleting` if it removes events, or to `remade` if it creates or drops the store."""
+    if isinstance(command, DeleteStream | CutStream):
         deleting.add(command.store)
     elif isinstance(command, CreateStore | DropStore):
         remade.add(command.store)
@@ -264,8 +264,8 @@ def _must_wait(command: Command, deleting: set[str], remade: set[str]) -> bool:
     `remade` lists the stores that the entry creates or drops. Any command for these stores waits, because it would be
     checked against the store's old state.
 
-    `deleting` lists the stores in which the entry deletes a stream. A conditional append to these stores waits, because
-    the delete could remove an event that matched the condition.
+    `deleting` lists the stores in which the entry removes events. A conditional append to these stores waits, because
+    each node searches its SQLite before the entry. A node that has committed more would see less of the removal.
     """
     if command.store in remade:
         return True
