@@ -3,7 +3,7 @@
 A stream's `Head` has its first readable version (`visible_from`) and its last one (`version`). A read takes from it the
 wanted versions, `low` to `high`, and divides them at `edge`. Versions up to that one come from SQLite, and later ones
 from the *tail* in memory. The rows of the tail are taken before the query is awaited, because a commit may drop them
-from memory meanwhile.
+from memory meanwhile. A read is repeated if some of its versions are removed during the query (`_at_one_moment`).
 
 `tail_stream` uses both words in another sense: it follows a stream without end, and its `head` is the store's last
 position.
@@ -17,8 +17,9 @@ position.
 
 from __future__ import annotations
 
-from collections.abc import AsyncIterator, Iterable
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterable
 from functools import partial
+from typing import TypeVar
 
 from shoal.accel.filter import filter_by_wildcard
 from shoal.errors import StreamNotFound
@@ -34,6 +35,7 @@ from shoal.store.pipeline.context import StoreContext
 from shoal.store.state.memory import StoreMemory
 from shoal.types import MAX_VERSION, Event, StreamPage
 
+T = TypeVar("T")
 PAYLOADS_PAGE = 1_000
 """How many payloads an aggregation reads at once. Processing them blocks the event loop for about a millisecond."""
 TAIL_PAGE = 500
@@ -81,23 +83,44 @@ async def read_rows(
         # The rows are of no use if the stream has changed meanwhile.
         if context.memory.heads.get(stream_id, stored_head) == stored_head:
             return require_live(stream_id, stored_head), rows
-    head = await live_head(context, stream_id)
-    low, high = head.versions_from(start, backward=backward)
-    edge = _last_stored(memory, stream_id, head)
-    in_tail = memory.tail.of_stream(stream_id, max(low, edge + 1), high, count, backward=backward)
-    rows = in_tail
-    # Ask SQLite if it has wanted versions, unless a backward read has already filled its page from memory.
-    if low <= min(high, edge) and (not backward or len(in_tail) < count):
-        if backward:
-            bounds = bounds._replace(limit=count - len(in_tail))
-        stored = await context.reader.run(
-            context.queries.stream_rows, stream_id, low, min(high, edge), bounds
-        )
-        rows = _join(stored, in_tail, edge - low + 1, count, backward=backward, last=min(high, edge))
-    # Apply the byte limit again if rows from memory were added. The SQLite query has applied it only to its own rows.
-    if in_tail:
-        rows, _ = take(rows, page_bytes)
-    return head, rows
+
+    async def read(head: Head, low: int, high: int) -> list[Row]:
+        edge = _last_stored(memory, stream_id, head)
+        in_tail = memory.tail.of_stream(stream_id, max(low, edge + 1), high, count, backward=backward)
+        rows = in_tail
+        # Ask SQLite if it has wanted versions, unless a backward read has already filled its page from memory.
+        if low <= min(high, edge) and (not backward or len(in_tail) < count):
+            left = bounds._replace(limit=count - len(in_tail)) if backward else bounds
+            stored = await context.reader.run(
+                context.queries.stream_rows, stream_id, low, min(high, edge), left
+            )
+            rows = _join(stored, in_tail, edge - low + 1, count, backward=backward, last=min(high, edge))
+        # Apply the byte limit again if rows from memory were added. The query has applied it only to its own rows.
+        return take(rows, page_bytes)[0] if in_tail else rows
+
+    return await _at_one_moment(context, stream_id, start, read, backward=backward)
+
+
+async def _at_one_moment(
+    context: StoreContext,
+    stream_id: str,
+    start: int | None,
+    read: Callable[[Head, int, int], Awaitable[T]],
+    *,
+    backward: bool,
+) -> tuple[Head, T]:
+    """Return a stream's head, and what `read(head, low, high)` finds while all those versions are still readable.
+
+    A query begins later than the head is taken, and SQLite may have dropped removed rows by then. With the earlier
+    head, such a page would look complete.
+    """
+    while True:
+        deletes = context.memory.deletes
+        head = await live_head(context, stream_id)
+        low, high = head.versions_from(start, backward=backward)
+        found = await read(head, low, high)
+        if context.memory.deletes == deletes or (await live_head(context, stream_id)).visible_from <= low:
+            return head, found
 
 
 async def read_page_within(
@@ -116,34 +139,41 @@ async def read_page_within(
     A page may have fewer events than requested even though more follow.
     """
     memory = context.memory
-    head = await live_head(context, stream_id)
-    low, high = head.versions_from(start, backward=backward)
-    edge = _last_stored(memory, stream_id, head)
-    candidates = memory.tail.of_stream(stream_id, max(low, edge + 1), high, MAX_VERSION, backward=backward)
-    in_tail = [row for row in candidates if when.has(happened(row))]
 
-    async def stored(limit: int, max_bytes: int) -> tuple[list[Row], int | None]:
-        if low > min(high, edge):
-            return [], None
-        bounds = Bounds(0, memory.base, "backward" if backward else "forward", limit, max_bytes, until_damage)
-        query = context.queries.stream_rows_within
-        return await context.reader.run(query, stream_id, low, min(high, edge), bounds, when)
+    async def read(head: Head, low: int, high: int) -> tuple[list[Row], int | None]:
+        edge = _last_stored(memory, stream_id, head)
+        candidates = memory.tail.of_stream(
+            stream_id, max(low, edge + 1), high, MAX_VERSION, backward=backward
+        )
+        in_tail = [row for row in candidates if when.has(happened(row))]
 
-    # The second source is read only once the first is exhausted, which a `next_version` of None shows.
-    next_version: int | None
-    if backward:
-        rows, full = take(in_tail[:count], page_bytes)
-        next_version = rows[-1][VERSION] - 1 if full or len(rows) == count else None
-        if next_version is None:
-            more, next_version = await stored(count - len(rows), page_bytes - sum(map(row_bytes, rows)))
-            rows += more
-    else:
-        rows, next_version = await stored(count, page_bytes)
-        if next_version is None:
-            rows, full = take(rows + in_tail[: count - len(rows)], page_bytes)
-            next_version = rows[-1][VERSION] + 1 if full or len(rows) == count else None
-    if next_version is not None and not low <= next_version <= high:
-        next_version = None
+        async def stored(limit: int, max_bytes: int) -> tuple[list[Row], int | None]:
+            if low > min(high, edge):
+                return [], None
+            bounds = Bounds(
+                0, memory.base, "backward" if backward else "forward", limit, max_bytes, until_damage
+            )
+            query = context.queries.stream_rows_within
+            return await context.reader.run(query, stream_id, low, min(high, edge), bounds, when)
+
+        # The second source is read only once the first is exhausted, which a `next_version` of None shows.
+        next_version: int | None
+        if backward:
+            rows, full = take(in_tail[:count], page_bytes)
+            next_version = rows[-1][VERSION] - 1 if full or len(rows) == count else None
+            if next_version is None:
+                more, next_version = await stored(count - len(rows), page_bytes - sum(map(row_bytes, rows)))
+                rows += more
+        else:
+            rows, next_version = await stored(count, page_bytes)
+            if next_version is None:
+                rows, full = take(rows + in_tail[: count - len(rows)], page_bytes)
+                next_version = rows[-1][VERSION] + 1 if full or len(rows) == count else None
+        if next_version is not None and not low <= next_version <= high:
+            next_version = None
+        return rows, next_version
+
+    head, (rows, next_version) = await _at_one_moment(context, stream_id, start, read, backward=backward)
     return StreamPage(
         stream_id, head.version, [Event.of_row(row) for row in rows], next_version, head.begins_at
     )
@@ -202,9 +232,8 @@ async def tail_stream(
     `head` is None while more pages remain. Once the read has caught up, `head` is the store's last position, and the
     caller must wait for new events before continuing.
     """
+    # This is None if SQLite does not know the stream yet, which is then read from its beginning.
     version = await context.reader.run(context.queries.version_after, stream_id, at)
-    if version is None:
-        version = context.memory.tail.first_version(stream_id)
     count = min(TAIL_PAGE, context.limits.page_events)
     page_bytes = min(TAIL_BYTES, context.limits.page_bytes)
     read = read_page if when == ALWAYS else partial(read_page_within, when=when)
