@@ -31,6 +31,7 @@ from shoal.types import (
     Direction,
     Moment,
     Snapshot,
+    StreamPage,
     decode_payload,
     timestamp,
 )
@@ -95,10 +96,27 @@ class Aggregation:
         self._consistency = consistency
         self._until_us = None if request.until is None else parse_timestamp(request.until, "until")
         self._decode = exact_value if request.exact else decode_payload
+        self._first = 0
+        """The stream's first readable version when the present attempt began."""
 
     async def result(self, find_snapshot: FindSnapshot) -> AggregateResult:
         """Compute and return the aggregate. Raises the errors of shoal.store.api.Store.aggregate."""
+        while True:
+            try:
+                return await self._attempt(find_snapshot)
+            except (BeginningRemoved, NotFound):
+                # Events that went during the attempt prove nothing: a newer snapshot may cover them, or the stream may
+                # have been deleted and begun again.
+                if self._first == (await self._first_page()).events[0].version:
+                    raise
+
+    async def _first_page(self) -> StreamPage:
+        """Return the stream's oldest readable event, in a page that also describes the whole stream."""
+        return await self._streams.read_page(self._request.stream_id, None, 1, consistency=self._consistency)
+
+    async def _attempt(self, find_snapshot: FindSnapshot) -> AggregateResult:
         request = self._request
+        self._keeps_slot = False
         async with self._held:
             async with self._turn():
                 last, snapshot_limit = await self._versions()
@@ -149,9 +167,11 @@ class Aggregation:
         until_us = self._until_us
         read = self._streams.read
         consistency = self._consistency
-        # The page has the oldest readable event, and describes the whole stream: `version` is the stream's last
-        # version, and `begins_at` is its first readable one if earlier events were removed, or else None.
-        page = await self._streams.read_page(stream_id, None, 1, consistency=consistency)
+        # `version` is the stream's last version, and `begins_at` is its first readable one if earlier events were
+        # removed, or else None.
+        page = await self._first_page()
+        oldest = page.events[0]
+        self._first = oldest.version
         last = page.version if at is None else min(at, page.version)
         if until_us is None:
             return last, last
@@ -159,7 +179,7 @@ class Aggregation:
         # The times of removed events are unknown. They count as having happened by `certain_us`, when the oldest
         # remaining event had both happened and been recorded. Either can be the later time: an imported event happened
         # long before its recording, and a sender's clock may be ahead.
-        certain_us = max((max(event.epoch_us, event.clock_us) for event in page.events), default=until_us)
+        certain_us = max(oldest.epoch_us, oldest.clock_us)
         if begins_at is not None and until_us < certain_us:
             raise BeginningRemoved(
                 stream_id,
@@ -264,11 +284,14 @@ class Aggregation:
         )
         # Raise an error if events that the aggregate needs have been removed. If there is no snapshot, the aggregate
         # needs the stream from its first event. Backward aggregation never uses a snapshot.
-        if at is None or direction == "backward":
-            if page.begins_at is not None:
-                raise BeginningRemoved(stream_id, page.begins_at)
-        elif page.events and page.events[0].version != at:
+        if (at is None or direction == "backward") and page.begins_at is not None:
+            raise BeginningRemoved(stream_id, page.begins_at)
+        # A delete leaves no `begins_at`, but the page then starts at a later version, or is empty if read backward.
+        start = self._first if at is None else at
+        if page.events and page.events[0].version != start:
             raise BeginningRemoved(stream_id, page.events[0].version)
+        if not page.events and start >= self._first:
+            raise BeginningRemoved(stream_id, start + 1)
         lost = [event.version for event in page.events if event.lost and event.version <= last]
         if lost:
             raise EventsLost(stream_id, max(lost))

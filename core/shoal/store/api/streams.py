@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import AsyncIterator, Mapping, Sequence
+from contextlib import suppress
 from typing import Any, Literal, Protocol, Self
 
 from msgspec.structs import replace
@@ -36,6 +37,10 @@ from shoal.types import (
     StreamsPage,
     StreamWrite,
 )
+
+
+class _Overtaken(Exception):
+    """The events of a read's next page were removed. The read starts again, so that its result has no gap."""
 
 
 class Tail(Protocol):
@@ -466,18 +471,28 @@ class Streams(Protocol):
     ) -> tuple[list[Event], int | None]:
         """Return the events, and the stream's first version if the read came upon removed events."""
         level = await self._page_consistency(consistency)
-        begins_at = None
+        begins_at: int | None
+        is_dense = since is None and until is None
+        # An event is removed only once. If a node's pages have a lasting gap, the read must still end.
+        missed: set[int | None] = {start}
 
         async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
             nonlocal begins_at
             page = await self.read_page(
                 stream_id, at, left, direction, since=since, until=until, consistency=level
             )
+            # The previous page has named `at` as its next version, so that event was readable then.
+            if is_dense and at not in missed and not (page.events and page.events[0].version == at):
+                missed.add(at)
+                raise _Overtaken
             if page.begins_at and (direction == "backward" or page.begins_at > (at or 0)):
                 begins_at = page.begins_at
             return page.events, page.next
 
-        return await follow(read, start, count), begins_at
+        while True:
+            begins_at = None
+            with suppress(_Overtaken):
+                return await follow(read, start, count), begins_at
 
     async def _read_to_the_end(
         self,
