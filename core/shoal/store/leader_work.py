@@ -7,7 +7,7 @@ from collections.abc import Callable, Mapping
 from typing import Generic, Protocol, TypeVar
 
 from shoal.base.clock import Clock
-from shoal.errors import NoLeader
+from shoal.errors import NoLeader, NotFound, Unavailable
 from shoal.model.time.outages import Outage
 from shoal.store.local import LocalStore
 
@@ -100,9 +100,14 @@ class LeaderRunner(Generic[T]):
                 self._woken.clear()
                 async with self._loading:
                     await self._close_outdated()
-                    for name in list(self._node.stores):
-                        if self._node.leads and name in self._node.stores:
-                            await self._load(name)
+                    for name, store in list(self._node.stores.items()):
+                        try:
+                            if self._leads(name, store):
+                                await self._load(name)
+                        except (NotFound, Unavailable):
+                            # A load that was overtaken by a drop or by another leader is no longer needed.
+                            if self._leads(name, store):
+                                raise
                 await self._woken.wait()
             raise self._failures.pop(0)
         finally:
@@ -112,6 +117,9 @@ class LeaderRunner(Generic[T]):
         """Stop the tasks of all stores."""
         while self._stores:
             await self._stores.popitem()[1].close()
+
+    def _leads(self, store_name: str, store: LocalStore) -> bool:
+        return self._node.leads and self._node.stores.get(store_name) is store
 
     async def _load(self, store_name: str) -> T:
         if store_name not in self._stores:

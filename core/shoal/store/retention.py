@@ -594,7 +594,11 @@ class LocalRetention(Retention):
         self._evaluation = None
         if task.cancelled():
             return
-        if (error := task.exception()) is not None:
+        error = task.exception()
+        # The evaluation of a dropped store ends with NotFound, and no later one would clear that finding.
+        if not self._context.is_open:
+            return
+        if error is not None:
             self._context.failures.report(self._job, error)
         else:
             self._context.failures.clear(self._job)
