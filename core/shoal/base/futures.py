@@ -4,7 +4,9 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
-from typing import Any
+from typing import Any, TypeVar
+
+T = TypeVar("T")
 
 
 def resolve(future: asyncio.Future[Any], outcome: object) -> None:
@@ -20,11 +22,11 @@ def fail(future: asyncio.Future[Any], error: BaseException) -> None:
         future.exception()
 
 
-async def uninterrupted(work: Coroutine[Any, Any, None]) -> None:
+async def uninterrupted(work: Coroutine[Any, Any, T]) -> T:
     """Await `work`, shielded from cancellation. If the caller is cancelled, raise only after `work` has finished."""
     task = asyncio.ensure_future(work)
     try:
-        await asyncio.shield(task)
+        return await asyncio.shield(task)
     except asyncio.CancelledError:
         await asyncio.wait({task})
         raise

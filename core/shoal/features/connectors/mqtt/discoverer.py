@@ -25,6 +25,7 @@ import msgspec
 from msgspec.structs import replace
 
 from shoal.base.backoff import backoff
+from shoal.base.futures import uninterrupted
 from shoal.errors import Unavailable
 from shoal.features.connectors.connector import ConnectorContext
 from shoal.features.connectors.definitions import InputDefinition
@@ -210,10 +211,17 @@ class Discoverer:
         """Learn from the messages, and return them with `discovered` set."""
         topics = [_text(each.topic) for each in messages]
         pairs = zip(messages, topics, strict=True)
-        if sum(len(each.payload) for each, topic in pairs if description_limit(topic)) > _INLINE_BYTES:
-            result = await asyncio.to_thread(_read, self._catalogue, messages, topics)
-        else:
-            result = _read(self._catalogue, messages, topics)
+        if sum(len(each.payload) for each, topic in pairs if description_limit(topic)) <= _INLINE_BYTES:
+            return self._take(_read(self._catalogue, messages, topics), topics)
+
+        async def read_on_thread() -> list[Message]:
+            return self._take(await asyncio.to_thread(_read, self._catalogue, messages, topics), topics)
+
+        # The thread changes the catalogue, which reports each change only once, and outlives a broken connection.
+        return await uninterrupted(read_on_thread())
+
+    def _take(self, result: _Read, topics: Sequence[str]) -> list[Message]:
+        """Act on what the catalogue has learnt, and return the messages."""
         marked = []
         for message, topic in zip(result.messages, topics, strict=True):
             self._note(message, topic)
