@@ -105,6 +105,25 @@ async def test_a_subscription_that_works_through_an_old_backlog_keeps_it(store, 
     assert (await scavenge(store), await records(store)) == (2, [])
 
 
+async def test_the_hold_ends_only_for_the_part_of_a_backlog_that_was_passed(store, clock):
+    await append(store, "abaaa")
+    clock.advance(HOLD_MS * 1.2)
+    await append(store, "b")
+    await store.subscriptions.ack_leases("sub", leases(await store.subscriptions.pull("sub", 2))[1:])
+    assert await scavenge(store) == 1
+
+
+async def test_a_replay_that_was_removed_by_force_holds_nothing(store):
+    await append(store, "aa")
+    first, second = leases(await store.subscriptions.pull("sub"))
+    await store.subscriptions.nack("sub", [first], "park")
+    await store.subscriptions.ack_leases("sub", [second])
+    await store.subscriptions.replay_parked("sub")
+    await store.subscriptions.pull("sub")
+    await scavenge(store, force=True)
+    assert (await store.subscriptions.stats("sub")).holds_after != 0
+
+
 async def test_old_events_have_not_waited_for_a_subscription_that_was_just_reset(store, clock):
     await append(store, "aab")
     clock.advance(2 * HOLD_MS)
@@ -146,6 +165,22 @@ async def test_a_removed_event_is_lost_when_its_consumer_gives_it_back(store, cl
     clock.advance(60_000)
     assert places(await subscriptions.pull("sub")) == ([4] if how == "scavenge" else [])
     assert await records(store) == expected
+
+
+async def test_an_event_that_is_deleted_between_its_lease_and_its_read_is_recorded(store, monkeypatch):
+    context = store.subscriptions._context
+    read = context.read_applied
+
+    async def delete_first(query, *arguments):
+        if query is context.queries.events_at:
+            await store.streams.delete("a")
+        return await read(query, *arguments)
+
+    await append(store, "a")
+    await store.subscriptions.nack("sub", leases(await store.subscriptions.pull("sub")), delay_ms=0)
+    monkeypatch.setattr(context, "read_applied", delete_first)
+    assert await store.subscriptions.pull("sub") == []
+    await eventually(lambda: records(store), equal_to([Loss("sub", "a", 0, 0, events=1)]))
 
 
 async def test_a_node_that_stops_records_the_removed_events_in_flight(tmp_path):

@@ -187,3 +187,24 @@ async def test_a_replay_that_is_requested_while_a_pull_reads_is_delivered_by_tha
 
     monkeypatch.setattr(EventCursor, "peek", slow)
     assert places(await store.subscriptions.pull("sub")) == [1]
+
+
+@pytest.mark.parametrize("is_stored", [False, True])
+async def test_each_new_event_is_parked_behind_the_first(store, is_stored):
+    await append(store, "a")
+    await park_next(store)
+    if is_stored:
+        await stored(store)
+    for _ in range(2):
+        await append(store, "a")
+        assert await store.subscriptions.pull("sub") == []
+
+
+async def test_a_stream_is_asked_about_again_if_an_event_before_its_parked_one_is_retried(store):
+    await append(store, "aa")
+    first, second = leases(await store.subscriptions.pull("sub"))
+    await store.subscriptions.nack("sub", [second], "park")
+    await store.subscriptions.nack("sub", [first], delay_ms=0)
+    assert await drained(store) == [1]
+    await append(store, "a")
+    assert await drained(store) == []
