@@ -12,6 +12,7 @@ import msgspec
 
 from shoal.errors import ConfigError
 from shoal.testing.history import HistoryEvent, Operation
+from shoal_host.lab.rounds import LossRecord, RoundRecord
 
 
 class RunRecord(msgspec.Struct, frozen=True, tag_field="line", tag="run"):
@@ -103,6 +104,8 @@ Line = (
     | ReplacementRecord
     | FinalEventRecord
     | ViolationRecord
+    | RoundRecord
+    | LossRecord
 )
 
 

@@ -32,6 +32,9 @@ from shoal_host.lab.recorder import (
     SubscriptionRecord,
     ViolationRecord,
 )
+from shoal_host.lab.round_checks import check_round
+from shoal_host.lab.round_counts import RoundCounts, count_rounds
+from shoal_host.lab.rounds import LossRecord, RoundRecord
 from shoal_host.lab.schedule import NATS_KINDS, NONE
 
 MIN_TOLERANT_NODES: Final = 3
@@ -69,6 +72,7 @@ class Report(msgspec.Struct, frozen=True):
     - `is_complete` is false if the run could not continue, so that its history was not checked.
     - `program_ends` and `subscriptions` are about the user's programs. What they leave is no violation, because a
       program may park an event on purpose, and is stopped in the middle of its work.
+    - `ordered` is what the ordered consumer has exercised, or None if the history has no round.
     """
 
     seed: int
@@ -93,6 +97,7 @@ class Report(msgspec.Struct, frozen=True):
     is_complete: bool = True
     program_ends: tuple[ProgramRecord, ...] = ()
     subscriptions: tuple[SubscriptionRecord, ...] = ()
+    ordered: RoundCounts | None = None
 
 
 def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: str = "") -> Report:
@@ -101,12 +106,15 @@ def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: st
     operations = [line.operation for line in lines if isinstance(line, OperationRecord)]
     final = [line.event for line in lines if isinstance(line, FinalEventRecord)]
     faults = [line for line in lines if isinstance(line, FaultRecord)]
+    rounds = [line for line in lines if isinstance(line, RoundRecord)]
+    losses = [line for line in lines if isinstance(line, LossRecord)]
     rows = fault_rows(operations, faults, parameters)
     violations = [line.what for line in lines if isinstance(line, ViolationRecord)]
     outage_us, outage_at = _longest_outage(_acks_us(operations), faults)
     is_complete = not any(isinstance(line, ViolationRecord) and line.fatal for line in lines)
     if is_complete:
         violations += [*untested_faults(rows, parameters.nodes), *check(History(operations, final))]
+        violations += [what for record in rounds for what in check_round(record, losses, faults)]
     return Report(
         seed=parameters.seed,
         nodes=parameters.nodes,
@@ -130,6 +138,7 @@ def evaluate(lines: Sequence[Line], *, elections: int | None = None, history: st
         # The programs are stopped in the reverse order of their start.
         program_ends=tuple(line for line in reversed(lines) if isinstance(line, ProgramRecord)),
         subscriptions=tuple(line for line in lines if isinstance(line, SubscriptionRecord)),
+        ordered=count_rounds(rounds, losses) if rounds else None,
     )
 
 
@@ -241,6 +250,10 @@ def verdict(report: Report) -> list[str]:
     ]
     if report.consumers:
         checked.append(f"whether consumers ({', '.join(report.consumers)}) keep running and get every event")
+    if report.ordered:
+        checked.append(
+            "whether an ordered consumer that fails keeps its order, and loses no event in silence"
+        )
     checked += [f"whether `{command}` avoids ending with an error" for command in report.programs]
     during = f", during {report.longest_outage_at}" if report.longest_outage_at else ""
     return [
