@@ -38,6 +38,7 @@ def test_three_nodes_keep_their_guarantees_under_every_fault(tmp_path: Path) -> 
     assert report["outcomes"]["pull: applied"] > 10
     assert report["outcomes"]["ack: applied"] > 10
     assert report["acked"] > 100
+    assert all(report["ordered"][count] for count in ("failures", "replays", "removed"))
     assert any(each["later_leader"] and not each["copied"] for each in report["replacements"])
     assert not [child for child in psutil.Process().children() if "shoal_host.lab.node" in child.cmdline()]
 

@@ -34,10 +34,10 @@ async def read_final(
     return stores[0], found
 
 
-async def read_subscriptions(node: LabNode, own_store: str) -> list[SubscriptionRecord]:
+async def read_subscriptions(node: LabNode, own_stores: set[str]) -> list[SubscriptionRecord]:
     """Return what is left in the subscriptions of all stores but the lab's own. Raises Unavailable."""
     found = []
-    for store in sorted({each["name"] for each in (await _page(node, "/v1/stores"))["stores"]} - {own_store}):
+    for store in sorted({each["name"] for each in (await _page(node, "/v1/stores"))["stores"]} - own_stores):
         for listed in (await _page(node, f"/v1/stores/{store}/subscription-stats"))["subscriptions"]:
             path = f"/v1/stores/{store}/subscriptions/{quote(listed['name'], safe='')}"
             stats = listed

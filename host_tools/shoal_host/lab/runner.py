@@ -22,6 +22,7 @@ from shoal_host.lab.final import note_forks, read_final, read_subscriptions
 from shoal_host.lab.guide_consumers import KINDS, GuideConsumers
 from shoal_host.lab.injector import Injector
 from shoal_host.lab.network import Network, Proxies
+from shoal_host.lab.ordered_consumer import OrderedConsumer
 from shoal_host.lab.programs import environ_for, running_program
 from shoal_host.lab.recorder import FaultRecord, FinalEventRecord, Recorder, RunRecord, ViolationRecord
 from shoal_host.lab.replacement import Replacer, watch_removals
@@ -39,6 +40,8 @@ RECOVERY_S: Final = 30.0
 """How long the next fault waits for an acknowledged append. A member that has crashed may abstain for half of that."""
 STORE: Final = "lab"
 """The store of the checked history. It leaves the store `main` to the user's programs."""
+ORDERED_STORE: Final = "lab-ordered"
+"""The store of the ordered consumer. Its events are removed, whereas those of `STORE` must all stay."""
 _HTTP_PORT: Final = 4589
 _PEER_PORT: Final = 4590
 
@@ -93,7 +96,7 @@ async def run(plan: Plan, log: Callable[[str], None]) -> Report:
             try:
                 steps = _Run(plan, cluster, authority, recorder, log)
                 await steps.prepare()
-                async with steps.consumers.running(plan.data_dir / "consumers.log"):
+                async with steps.consumers.running(plan.data_dir / "consumers.log"), steps.ordered.running():
                     await steps.inject(episodes)
                     elections = cluster.elections_since(first_term)
                     await steps.finish()
@@ -131,6 +134,7 @@ class _Run:
         self._replacer = Replacer(cluster, authority, recorder, self._log_with_time)
         self._injector = Injector(cluster, self._replacer, self._log_with_time)
         self.consumers = GuideConsumers(cluster.nodes, STORE, self._ended)
+        self.ordered = OrderedConsumer(cluster.nodes, ORDERED_STORE, plan.seed, recorder, self._ended)
 
     def _log_with_time(self, what: str) -> None:
         self._log(f"{self._recorder.now_us() / 1e6:6.1f} s  {what}")
@@ -156,7 +160,8 @@ class _Run:
 
     async def prepare(self) -> None:
         """Create the stores."""
-        await self._cluster.prepare("PUT", f"/v1/stores/{STORE}")
+        for store in (STORE, ORDERED_STORE):
+            await self._cluster.prepare("PUT", f"/v1/stores/{store}")
         if "replace" in self._plan.kinds:
             self._log("storing some megabytes of events, which new nodes will have to fetch")
             await self._replacer.write_past()
@@ -231,9 +236,10 @@ class _Run:
         self._log("killing and restarting all nodes, then comparing their events")
         self._injector.last = "the final kill of all nodes"
         await _restart_all(self._cluster)
+        await self.ordered.finish()
         final, found = await read_final(nodes, STORE)
         if self._plan.programs:
-            for subscription in await read_subscriptions(nodes[0], STORE):
+            for subscription in await read_subscriptions(nodes[0], {STORE, ORDERED_STORE}):
                 recorder.add(subscription)
         self._log("waiting until the consumers have handled all events")
         try:

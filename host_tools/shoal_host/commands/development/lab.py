@@ -120,6 +120,10 @@ def lab(
     again after its consumer acknowledged it. Consumers that are written as in the guide must not end. Every new or
     rolled-back node must catch up, a new one must vote, and none may say that it was removed or its history has forked.
 
+    An ordered consumer sometimes fails, while its parked events are replayed and its streams are shortened. It must get
+    each stream in order, and may lose only parked events, unless a disk is full. $retention must record the losses, and
+    nothing may stay parked after the last replay. The report counts the failures, replays and removals.
+
     The shell starts each command of --run once the nodes are ready. The store `main` is empty, and only these programs
     use it. A program may end with exit code 0. Otherwise it must run until the lab stops it and its children, which
     happens before all nodes are killed. The report gives each program's exit code and its log, which is always kept,
@@ -256,6 +260,7 @@ def _gap(gap_ms: int) -> str:
 
 def _show(report: Report, *, as_json: bool) -> None:
     from shoal_host.lab.report import describe_programs, describe_replacements, fields, verdict
+    from shoal_host.lab.round_counts import describe_rounds
 
     if as_json:
         print_json(fields(report))
@@ -278,5 +283,7 @@ def _show(report: Report, *, as_json: bool) -> None:
         f"{report.operations:,} operations, {report.events:,} events at the end{elections}"
     )
     click.echo(describe_replacements(report))
+    for line in describe_rounds(report.ordered) if report.ordered else ():
+        click.echo(line)
     if Path(report.history).exists():
         click.echo(f"history: {report.history}")

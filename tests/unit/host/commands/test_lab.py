@@ -19,6 +19,7 @@ from shoal_host.lab.recorder import (
     RunRecord,
     ViolationRecord,
 )
+from shoal_host.lab.rounds import HandlerCall, RoundRecord, StreamHistory
 from tests.support.fixtures.cli import run
 from tests.support.fixtures.histories import append, read_all, stored
 from tests.support.waiting import containing, eventually
@@ -67,6 +68,16 @@ def test_the_report_says_under_which_conditions_nodes_were_replaced(history) -> 
         "3 nodes replaced: 1 under the old name, 2 from the whole log, 1 from a copy of the databases, "
         "2 under a leader that joined later"
     ) in result.stdout
+
+
+def test_the_report_shows_what_the_ordered_consumer_has_exercised(history) -> None:
+    stream = StreamHistory(1, [HandlerCall(0, failed=True), HandlerCall(0)])
+    result = run(
+        "lab", "--check", history([append(1, 0, 10, A)], stored(A), [RoundRecord("r", {"s": stream})])
+    )
+    assert result.exit_code == 0
+    assert "ordered consumer: 1 events, 1 failures" in result.stdout
+    assert "The ordered consumer met no replay" in result.stdout
 
 
 def test_the_last_lines_of_a_program_are_shown_as_text(history) -> None:
@@ -149,8 +160,10 @@ def test_a_real_node_under_faults_keeps_its_promises(
     assert ("append: not-applied, disk-full" in report["outcomes"]) is ("full-disk" in faults)
     assert report["acked"] > 100
     assert report["elections"] >= 1
+    assert report["ordered"]["events"] > 0
     assert (directory / "n1.log").exists()
     assert "kill at n1" in result.stderr
     assert [child for child in psutil.Process().children() if "shoal_host.lab.node" in child.cmdline()] == []
     again = run("lab", "--check", str(directory / "history.ndjson"), "--json")
     assert json.loads(again.stdout)["faults"] == report["faults"]
+    assert json.loads(again.stdout)["ordered"] == report["ordered"]
