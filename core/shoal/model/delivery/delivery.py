@@ -291,9 +291,12 @@ class Delivery:
             self._events.add(item)
             self._honour_extension(item)
 
-    def replay(self) -> None:
+    def replay(self, positions: Iterable[int]) -> None:
         """Note that parked events were marked for a replay."""
         self.replays_after = 0
+        # A new leader records a replay as parked while it delivers it, so it may be requested again.
+        for item in self._window.at(positions):
+            item.forgiven = item.failures
         # Only a replay that was inherited from the former leader can have crashed it, and this one is new.
         self._maybe_poison_replays_through = 0
 

@@ -132,7 +132,7 @@ def parked_among(connection: apsw.Connection, name: str, positions: Sequence[int
 
 @reads(no_payloads)
 def first_parked_of_streams(
-    connection: apsw.Connection, name: str, streams: Collection[str], ignored: Collection[int]
+    connection: apsw.Connection, name: str, stream_ids: Collection[str], ignored: Collection[int]
 ) -> list[Parked] | None:
     """Return the first parked event of each stream that has one, apart from the `ignored` positions.
 
@@ -145,7 +145,7 @@ def first_parked_of_streams(
         "SELECT position FROM parked INDEXED BY parked_by_stream WHERE stream = s.value AND subscription = ?1 "
         "AND position NOT IN (SELECT value FROM json_each(?3)) ORDER BY position LIMIT 1)"
     )
-    return _records(connection.execute(sql, (name, json.dumps([*streams]), json.dumps([*ignored]))))
+    return _records(connection.execute(sql, (name, json.dumps([*stream_ids]), json.dumps([*ignored]))))
 
 
 def _records(rows: apsw.Cursor) -> list[Parked]:

@@ -592,7 +592,7 @@ class Queries(Protocol):
         """Return those of `positions` that the subscription `name` has parked."""
 
     def first_parked_of_streams(
-        self, connection: Any, name: str, streams: Collection[str], ignored: Collection[int]
+        self, connection: Any, name: str, stream_ids: Collection[str], ignored: Collection[int]
     ) -> list[Parked] | None:
         """Return each stream's first parked event apart from the `ignored` positions, or None if nothing is parked."""
 

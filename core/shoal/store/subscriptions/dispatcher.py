@@ -490,7 +490,7 @@ class Dispatcher:
         if change.park:
             self.parked.forget(each.stream_id for each in change.park)
         if change.replay:
-            self.delivery.replay()
+            self.delivery.replay(change.replay)
             self._wake()
 
     def _restart(self, state: SubscriptionState) -> None:

@@ -136,8 +136,7 @@ class Leader:
         self.delivery.change(state_of(**self.options()).options)
 
     def replay(self) -> None:
-        self.replica.replay()
-        self.delivery.replay()
+        self.delivery.replay(self.replica.replay())
         loaded = self.delivery.window.positions()
         self.delivery.offer_parked(each for each in self.replica.replaying() if each.position not in loaded)
 

@@ -273,6 +273,18 @@ def test_a_replay_gets_fresh_retries_and_is_then_parked_again() -> None:
     assert bench.lease() == []
 
 
+def test_a_replay_that_a_new_leader_lists_as_parked_can_be_granted_fresh_retries() -> None:
+    bench = parked("a", 1, max_retries=1)
+    bench.replay()
+    bench.restart()
+    bench.nack(*bench.lease(), delay_ms=0)
+    bench.lease()
+    bench.settle()
+    bench.replay()
+    bench.nack(1, delay_ms=0)
+    assert bench.lease() == [1]
+
+
 def test_an_overtaken_event_is_passed_only_once_that_is_stored() -> None:
     bench = Bench("ab")
     bench.lease()
@@ -337,8 +349,7 @@ def test_a_replay_requested_while_the_event_is_being_parked_again_is_not_missed(
 
 def test_replays_of_an_ordered_stream_stop_where_one_is_parked_again() -> None:
     bench = parked("aaa", 1, ordered=True, max_retries=0)
-    bench.replica.replay()
-    bench.delivery.replay()
+    bench.delivery.replay(bench.replica.replay())
     bench.delivery.offer_parked(bench.replica.replaying()[:2])
     assert bench.lease(count=1) == [1]
     bench.nack(1)
@@ -412,7 +423,7 @@ def test_a_slow_stream_stays_in_order_when_the_checkpoint_passes_a_part_of_it() 
 
 def test_new_events_are_parked_while_part_of_a_stream_is_replayed() -> None:
     bench = parked("aa", 1, ordered=True)
-    bench.delivery.replay()
+    bench.delivery.replay([1])
     bench.delivery.offer_parked(bench.replica.records()[:1])
     bench.append("a")
     bench.lease()
