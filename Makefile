@@ -194,7 +194,7 @@ sync: $(LINT)  ## Generate the blocking calls of shoal.sync from shoal.store.api
 .PHONY: sim
 sim: $(TEST)  ## Simulated nodes and subscriptions. SEEDS=1000 runs that many of nodes, SEED=7 shows one.
 	$(if $(SEED),SHOAL_SIM_SEED=$(SEED)) SHOAL_SIM_SEEDS=$(or $(SEEDS),$(SHOAL_SIM_SEEDS),100) $(BIN)/pytest \
-		$(if $(SEED)$(SEEDS),-s tests/sim/test_nodes.py -k 'one_seed or stays_true',tests/sim) $(ARGS)
+		$(if $(SEED)$(SEEDS),-s tests/sim/test_nodes.py -k 'one_seed or stays_true',tests/sim -m 'not rare') $(ARGS)
 
 .PHONY: power-cut
 power-cut: $(TEST)  ## The power-cut suite over IMAGES=50000 disk images.

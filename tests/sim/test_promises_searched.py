@@ -1,0 +1,75 @@
+"""Every sequence of steps on one subscription, within bounds, keeps the promises of the manual."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.promises.apart import apart
+from tests.support.promises.search import Report, search
+from tests.support.promises.world import DELAY_MS, Setting
+
+APPENDED = ("append",) * 3
+PARKED = (*APPENDED, "pull: x 1", "park: x")
+REPLAYED = (*PARKED, "replay")
+DEEP_STATES = 10_000
+
+
+def _require_kept(report: Report, least_states: int) -> None:
+    print(f"{report.states} states")  # noqa: T201 - for `pytest -s`
+    assert not report.broken, "\n\n".join(report.broken.values())
+    # Too few states would mean that the search mistakes different ones for the same.
+    assert report.states >= least_states
+
+
+def test_a_removal_at_any_moment_of_a_delivery_keeps_the_promises() -> None:
+    _require_kept(apart(search, Setting(), 1, ("delete", "force"), start=APPENDED), 25)
+
+
+def test_a_failure_or_a_removal_during_a_replay_keeps_the_promises() -> None:
+    start = (*APPENDED, "pull: x 3", "park last: x", "replay")
+    _require_kept(apart(search, Setting(), 1, ("retry", "park", "scavenge"), start=start), 25)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1_800)
+@pytest.mark.parametrize(("consumers", "disturbances"), [("xy", 1), ("x", 2)])
+def test_all_sequences_keep_the_promises(consumers: str, disturbances: int) -> None:
+    _require_kept(apart(search, Setting(consumers), disturbances), 1_500)
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("start", [PARKED, REPLAYED], ids=["parked", "replayed"])
+@pytest.mark.parametrize(
+    "setting",
+    [Setting(lazy=True), Setting(tiny=True), Setting(tiny=True, ordered=False)],
+    ids=["lazy", "tiny", "unordered"],
+)
+def test_all_sequences_after_a_parked_event_keep_the_promises(
+    setting: Setting, start: tuple[str, ...]
+) -> None:
+    _require_kept(apart(search, setting, 1, start=start), 40)
+
+
+@pytest.mark.slow
+def test_leases_that_are_extended_across_a_change_of_leader_end_in_a_redelivery() -> None:
+    start = (*APPENDED, "pull: x 3", "failover")
+    _require_kept(apart(search, Setting("xy", tiny=True), 2, ("extend", "timeout"), start=start), 100)
+
+
+@pytest.mark.slow
+def test_events_that_have_waited_too_long_are_lost_with_a_record() -> None:
+    setting = Setting(events="aaba", hold_ms=DELAY_MS // 2, tiny=True)
+    start = ("append", "append", "pull: x 1", "timeout")
+    _require_kept(apart(search, setting, 1, ("scavenge", "retention"), start=start), 40)
+
+
+@pytest.mark.rare
+@pytest.mark.timeout(0)
+@pytest.mark.parametrize(
+    "setting",
+    [Setting("xy"), Setting(tiny=True), Setting(lazy=True), Setting("xy", ordered=False, tiny=True)],
+    ids=["two", "tiny", "lazy", "unordered"],
+)
+def test_deeper_sequences_keep_the_promises(setting: Setting) -> None:
+    report = apart(search, setting, 4, start=APPENDED, most_states=DEEP_STATES)
+    _require_kept(report, DEEP_STATES)
