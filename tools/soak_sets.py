@@ -68,6 +68,13 @@ SETS: Final = (
         {"SHOAL_SIM_SEEDS": "160"},
     ),
     LongSet(
+        "promises",
+        1,
+        "200 runs in which removals overlap workers, conditions and tails",
+        ("tests/sim/test_promises_overlapping.py", "-k", "many_runs"),
+        expected_s=150,
+    ),
+    LongSet(
         "alike",
         1,
         "22,500 random calls of embedded, remote and in-memory stores",
