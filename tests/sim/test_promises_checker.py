@@ -105,7 +105,7 @@ def broken(history: History) -> set[str]:
         ("caught up", [*processed(A0), wait()]),
         ("caught up", [("stats", {"lag": 0}, {})]),
         ("behind", [*BOTH, wait(Timeout)]),
-        ("read", [("read", [A1], {})]),
+        ("read", [("read", [A1], {"stream": None})]),
         ("tail", [("tail", A1, {"after": 0})]),
     ],
 )

@@ -44,7 +44,8 @@ class Actors:
             (self._remove, 0.3),
             (self._retain, 0.5),
             (self._attend_to_parked, 0.4),
-            (self._look, 0.15),
+            (self._read, 0.15),
+            (self._watch_progress, 0.03),
             *((partial(self._work, name), 0.05) for name in self.consumers),
         ]
         async with asyncio.TaskGroup() as group:
@@ -88,10 +89,15 @@ class Actors:
 
         await asyncio.gather(removal, insist(), insist())
 
-    async def _look(self) -> None:
-        observer = self._observer
-        wait = partial(observer.wait_for, self._rng.choice((0, 100)), self._rng.choice((None, "a", "b")))
-        await self._rng.choice((observer.read, observer.is_idle, wait))()
+    async def _read(self) -> None:
+        await self._observer.read(self._rng.choice((None, *STREAMS)))
+
+    async def _watch_progress(self) -> None:
+        if self._happens(0.3):
+            await self._observer.is_idle()
+        # A wait makes acknowledgements durable, so lazy ones would hardly occur if there was always one.
+        elif self._options.ack_durability == "durable" or self._happens(0.1):
+            await self._observer.wait_for(self._rng.choice((0, 200)), self._rng.choice((None, *STREAMS)))
 
     # -- the operator ----------------------------------------------------------------------------
 

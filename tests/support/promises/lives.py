@@ -99,7 +99,9 @@ def lives_of(history: History) -> dict[Ref, Life]:
     _add_discards(history, lives)
     reads = [(call, {*call.result}) for call in history.of("read")]
     for life in lives.values():
-        _add_removals(history, life, reads)
+        _add_removals(
+            history, life, [each for each in reads if each[0]["stream"] in (None, life.event.stream)]
+        )
         for handout in life.handouts:
             _add_end_of_lease(history, life, handout)
     return lives

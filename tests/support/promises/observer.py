@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Final, Literal, NamedTuple
 
 from msgspec.structs import asdict
@@ -111,10 +112,17 @@ class Observer:
             first = await self.store.streams.read(stream, count=1)
             call.result = first[0].version if first else None
 
-    async def read(self) -> list[Ref]:
-        """Read all events that the drivers have appended."""
-        with self.history.record("read") as call:
-            call.result = [*map(_ref, await self.store.streams.read_by_event_types([TYPE], None))]
+    async def read(self, stream: str | None = None) -> list[Ref]:
+        """Read one stream, or all events that the drivers have appended."""
+        streams = self.store.streams
+        events: list[Event] = []
+        with self.history.record("read", stream=stream) as call:
+            if stream is None:
+                events = await streams.read_by_event_types([TYPE], None)
+            else:
+                with suppress(StreamNotFound):  # For the checker, that is a read without events.
+                    events = await streams.read(stream, count=10_000)
+            call.result = [*map(_ref, events)]
         return list(call.result)
 
     async def follow(self, after: int, pause: Callable[[], Awaitable[None]]) -> None:

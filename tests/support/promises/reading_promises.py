@@ -12,6 +12,8 @@ from tests.support.promises.lives import Life, first
 def visibility(facts: Facts, life: Life) -> Iterator[Finding]:
     """Reads and tails leave out no event that exists, and a read has none that was removed before."""
     for call in facts.history.of("read"):
+        if call["stream"] not in (None, life.event.stream):
+            continue
         if life.event in call.result:
             if life.gone_by < call.began:
                 yield "read", "is read although it was removed", call
