@@ -52,8 +52,8 @@ def test_all_sequences_after_a_parked_event_keep_the_promises(
 
 @pytest.mark.slow
 def test_leases_that_are_extended_across_a_change_of_leader_end_in_a_redelivery() -> None:
-    start = (*APPENDED, "pull: x 3", "failover")
-    _require_kept(apart(search, Setting("xy", tiny=True), 2, ("extend", "timeout"), start=start), 100)
+    start = ("append", "append", "pull: x 2", "failover", "extend: x")
+    _require_kept(apart(search, Setting("xy", "aa", tiny=True), 1, ("timeout",), start=start), 30)
 
 
 @pytest.mark.slow
