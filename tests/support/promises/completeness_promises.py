@@ -83,7 +83,7 @@ def losses(facts: Facts) -> Iterator[Violation]:
     if recorded < len(lost):
         yield Violation("loss", f"{len(lost)} events are lost, but {recorded} are recorded", call, lost[0])
     # Removals that overlap may each record the same event.
-    most = sum(len(life.removals) for life in removed if _may_be_lost(life))
+    most = sum(len(life.removals) for life in removed if _may_be_lost(facts, life))
     if recorded > most:
         yield Violation(
             "false loss", f"at most {most} events are lost, but {recorded} are recorded", call, None
@@ -100,9 +100,10 @@ def _is_hidden(facts: Facts, life: Life) -> bool:
     )
 
 
-def _may_be_lost(life: Life) -> bool:
+def _may_be_lost(facts: Facts, life: Life) -> bool:
     """Return false if the removed event was finished before, or was held meanwhile and then finished in time."""
-    is_spared = any(each.pull.ended < life.may_be_gone and each.did("ack", "skip") for each in life.handouts)
+    answers = (each.did("ack", "skip") for each in life.handouts if each.pull.ended < life.may_be_gone)
+    is_spared = any(answer and not facts.may_be_forgotten(answer, NEVER) for answer in answers)
     return not is_spared and life.may_be_gone < life.discarded_by
 
 

@@ -8,7 +8,7 @@ from itertools import combinations, pairwise
 from shoal.errors import LeaseExpired
 from tests.support.promises.facts import Facts, Finding, Violation, awaits
 from tests.support.promises.history import NEVER, Call
-from tests.support.promises.lives import FORGETTING, INTERRUPTING, Handout, Life, earlier_handouts, first
+from tests.support.promises.lives import INTERRUPTING, Handout, Life, earlier_handouts, first
 
 
 def order(facts: Facts, life: Life) -> Iterator[Finding]:
@@ -96,7 +96,7 @@ def no_repeat(facts: Facts, life: Life) -> Iterator[Finding]:
     ]
     waits = [call for call in facts.history.of("wait") if awaits(call, life)]
     for pull in (each.pull for each in life.handouts):
-        durable = [each for each in answers if not _may_be_forgotten(facts, each, pull.ended)]
+        durable = [each for each in answers if not facts.may_be_forgotten(each, pull.ended)]
         if first([life.discarded_by, *(call.ended for call in (*durable, *waits))]) < pull.began:
             yield "repeat", "is handed out although it was finished", pull
         if life.gone_by < pull.began:
@@ -112,7 +112,7 @@ def stays_parked(facts: Facts, life: Life) -> Iterator[Finding]:
             each
             for each in failures
             if not facts.happens(("replay",), each.began, again.pull.ended)
-            and not _may_be_forgotten(facts, each, again.pull.ended)
+            and not facts.may_be_forgotten(each, again.pull.ended)
             # The retries of an event that is listed as being replayed are counted only in the leader's memory.
             and (each["action"] == "park" or not facts.happens(INTERRUPTING, each.began, again.pull.ended))
         ]
@@ -128,8 +128,3 @@ def limit_in_flight(facts: Facts) -> Iterator[Violation]:
         held = sum(start <= pull.ended < end for start, end in spans)
         if held > facts.options.max_in_flight:
             yield Violation("in flight", f"{held} events are held", pull, None)
-
-
-def _may_be_forgotten(facts: Facts, answer: Call, until: float) -> bool:
-    """Return whether a lazy answer may have been lost before `until`."""
-    return facts.options.ack_durability == "lazy" and facts.happens(FORGETTING, answer.began, until)

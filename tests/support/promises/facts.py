@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from tests.support.promises.history import Call, History, Ref
-from tests.support.promises.lives import Life, lives_of
+from tests.support.promises.lives import FORGETTING, Life, lives_of
 from tests.support.promises.parking import Parking
 
 Finding = tuple[str, str, Call]
@@ -35,6 +35,10 @@ class Facts:
     def happens(self, kinds: tuple[str, ...], start: float, end: float) -> bool:
         """Return whether a call of one of these kinds may take effect between two ticks."""
         return any(start < call.ended and call.began < end for call in self.history.of(*kinds))
+
+    def may_be_forgotten(self, answer: Call, until: float) -> bool:
+        """Return whether a lazy answer may have been lost before `until`."""
+        return self.options.ack_durability == "lazy" and self.happens(FORGETTING, answer.began, until)
 
 
 def awaits(wait: Call, life: Life) -> bool:
