@@ -63,6 +63,12 @@ def test_events_that_have_waited_too_long_are_lost_with_a_record() -> None:
     _require_kept(apart(search, setting, 1, ("scavenge", "retention"), start=start), 40)
 
 
+@pytest.mark.slow
+def test_a_replay_under_a_new_leader_grants_fresh_retries() -> None:
+    start = ("append", "pull: x 1", "park: x", "replay", "failover", "pull: x 1", "retry: x", "timeout")
+    _require_kept(apart(search, Setting(events="a"), 2, ("replay", "retry"), start=start), 5)
+
+
 @pytest.mark.rare
 @pytest.mark.timeout(0)
 @pytest.mark.parametrize(
