@@ -61,25 +61,40 @@ def after_next(store, monkeypatch, query_name, act):
     monkeypatch.setattr(context, "read_applied", slow)
 
 
-async def test_other_streams_keep_the_fast_path_with_one_question_for_each(store, monkeypatch):
-    await append(store, "a")
-    await park_next(store)
-    await stored(store)
-    await append(store, "bcbcbc")
+def questions(store, monkeypatch):
+    """Return a list that gets the streams of each further question."""
     context = store.subscriptions._context
     read, asked = context.read_applied, []
 
     async def counting(query, *arguments):
         if query is context.queries.first_parked_of_streams:
-            asked.append(set(arguments[1]) - {"a"})
+            asked.append(set(arguments[1]))
         return await read(query, *arguments)
 
     monkeypatch.setattr(context, "read_applied", counting)
+    return asked
+
+
+async def test_other_streams_keep_the_fast_path_with_one_question_for_each(store, monkeypatch):
+    await append(store, "a")
+    await park_next(store)
+    await stored(store)
+    await append(store, "bcbcbc")
+    asked = questions(store, monkeypatch)
     for _ in range(2):
         batch = await store.subscriptions.pull("sub", 3)
         await store.subscriptions.ack_leases("sub", leases(batch))
-    assert asked == [{"b", "c"}]
-    assert not context.delivery_of("sub").window
+    assert [each - {"a"} for each in asked] == [{"b", "c"}]
+    assert not store.subscriptions.progress.delivery_of("sub").window
+
+
+async def test_a_small_pull_passes_a_long_blocked_stream_with_few_questions(store, monkeypatch):
+    await store.streams.append("a", ANY_VERSION, [NewEvent("p", {})] * 500)
+    await append(store, "b")
+    await park_next(store)
+    asked = questions(store, monkeypatch)
+    assert places(await store.subscriptions.pull("sub", 1)) == [501]
+    assert len(asked) < 10
 
 
 async def test_a_new_event_does_not_pass_one_that_is_parked_during_the_question(store, monkeypatch):

@@ -31,6 +31,8 @@ from shoal.types import Delivered
 
 CHECKPOINT_LAG_POSITIONS = 100_000
 """Save the checkpoint once it is this many positions behind, to limit the events rescanned after a restart."""
+BLOCKED_ROWS = 256
+"""How many rows are taken at once behind a parked event, so that small pulls do not ask the table for each of them."""
 
 _log = logging.getLogger("shoal.store.subscriptions.dispatcher")
 
@@ -145,7 +147,7 @@ class Batches:
             if items or not self.can_read_more():
                 return [], items
             await self.parked.load_replays()
-            wanted = count
+            wanted = max(count, BLOCKED_ROWS) if parked else count
 
     async def _peek(self, count: int) -> list[Row]:
         try:
