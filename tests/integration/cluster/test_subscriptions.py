@@ -18,7 +18,7 @@ from tests.support.fixtures.cluster import InProcessCluster, Member, in_process_
 from tests.support.fixtures.consumers import leases, pull
 from tests.support.fixtures.tokens import add, bearer
 from tests.support.simulation.seeds import quick_first
-from tests.support.waiting import containing, eventually
+from tests.support.waiting import containing, equal_to, eventually
 
 ONE = "/v1/subscriptions/s"
 ALL = {"type": "all"}
@@ -299,7 +299,7 @@ async def test_a_wait_through_a_follower_outlasts_a_change_of_leader(cluster: In
 
 
 @pytest.mark.slow
-async def test_a_delete_at_a_follower_counts_no_event_in_flight_and_the_next_leader_reports_the_loss(
+async def test_a_delete_at_a_follower_counts_the_events_in_flight_only_when_their_leader_stops(
     cluster: InProcessCluster,
 ) -> None:
     leader = await cluster.grow()
@@ -311,11 +311,15 @@ async def test_a_delete_at_a_follower_counts_no_event_in_flight_and_the_next_lea
         assert (
             await follower.call("DELETE", "/v1/streams/cart", headers={"If-Match": f'"{version}"'})
         ).status == status
+
+    async def lost() -> list[int]:
+        store = (await cluster.leader()).node.node.store("main")
+        await store.read_barrier(None)
+        return [each.data["count"] for each in await store.subscriptions.progress.findings(lambda *_: True)]
+
+    assert await lost() == [1]
     await cluster.stop("n1")
-    store = (await cluster.leader()).node.node.store("main")
-    await store.read_barrier(None)
-    findings = await store.subscriptions.progress.findings(lambda *_: True)
-    assert [each.data["count"] for each in findings] == [1]
+    await eventually(lost, equal_to([3]))
 
 
 @pytest.mark.slow
