@@ -474,7 +474,7 @@ class Streams(Protocol):
         begins_at: int | None
         is_dense = since is None and until is None
         # An event is removed only once. If a node's pages have a lasting gap, the read must still end.
-        missed: set[int | None] = {start}
+        missed: list[int | None] = [start]
 
         async def read(at: int | None, left: int) -> tuple[list[Event], int | None]:
             nonlocal begins_at
@@ -483,7 +483,7 @@ class Streams(Protocol):
             )
             # The previous page has named `at` as its next version, so that event was readable then.
             if is_dense and at not in missed and not (page.events and page.events[0].version == at):
-                missed.add(at)
+                missed.append(at)
                 raise _Overtaken
             if page.begins_at and (direction == "backward" or page.begins_at > (at or 0)):
                 begins_at = page.begins_at
