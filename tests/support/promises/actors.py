@@ -142,7 +142,7 @@ class Actors:
             for stream in dict.fromkeys(each.event.stream for each in batch):
                 own = [each for each in batch if each.event.stream == stream]
                 lanes[stream] = asyncio.create_task(self._handle(own))
-        # The lanes go on, so their answers come late, like those of a worker that has lost its connection.
+        # The lanes continue, so their answers come late, like those of a worker that has lost its connection.
         if self._happens(0.3):
             await self._observer.leave(consumer)
         await asyncio.gather(*lanes.values())

@@ -36,7 +36,7 @@ async def come_to_rest(
 
 async def _work_off(observer: Observer, pause: Pause) -> Listing:
     pauses = 0
-    # A store that hands out the same events for ever must not keep the checker from saying so.
+    # A store that hands out the same events endlessly must not keep the checker from saying so.
     for _ in range(10 * observer.head + PAUSES):
         if batch := await observer.pull(CONSUMER, 100):
             await observer.answer("ack", *batch)

@@ -200,7 +200,7 @@ class World:
         hand.remove(leased)
         is_accepted = await self._observer.answer(action, leased)
         if self._setting.ordered and (action in ("retry", "park") or not is_accepted):
-            # Like the client's consumer, this one does not go on with a stream in which an event has failed.
+            # Like the client's consumer, this one does not continue with a stream in which an event has failed.
             failed = leased.event
             hand[:] = [each for each in hand if each.event.stream != failed.stream or each.event < failed]
 
