@@ -1,13 +1,55 @@
-"""Socket options. Those for multicast exist everywhere with different arguments, so the system's name decides."""
+"""Socket options. Some exist on several systems with different arguments, so the system's name decides."""
 
 from __future__ import annotations
 
 import socket
 import struct
 import sys
-from typing import Final
+from contextlib import suppress
+from typing import Any, Final, NamedTuple
 
 _SYSTEM: Final[str] = sys.platform
+_TCP_INFO: Final = 11
+_TCP_INFO_FIELDS: Final = struct.Struct("=68xI48xQQ8xI44xI4xQQ8xI")
+"""Of Linux's `struct tcp_info`: rtt, bytes_acked, bytes_received, notsent_bytes, delivered, bytes_sent, bytes_retrans
+and rcv_ooopack."""
+
+
+class TcpCounts(NamedTuple):
+    """What the kernel knows about a connection.
+
+    `received` and `taken` grow with each new byte that this side and the peer have got. A packet that arrives behind a
+    lost one adds 1. `unsent` and `unacknowledged` are the bytes that wait in the kernel's queue.
+    """
+
+    received: int
+    taken: int
+    unsent: int
+    unacknowledged: int
+    trip_s: float
+
+
+def tcp_counts(sock: Any) -> TcpCounts | None:
+    """Return the counters of a TCP socket, or None if it is closed, or the system is not Linux."""
+    if sock is None or _SYSTEM != "linux":
+        return None
+    try:
+        info = sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_FIELDS.size)
+    except (OSError, ValueError):  # uvloop raises ValueError for a closed socket
+        return None
+    # An old kernel leaves out the last fields.
+    fields = _TCP_INFO_FIELDS.unpack(info.ljust(_TCP_INFO_FIELDS.size, b"\0"))
+    trip_us, acknowledged, received, unsent, delivered, sent, resent, out_of_order = fields
+    in_flight = max(0, sent - resent - acknowledged)
+    return TcpCounts(received + out_of_order, acknowledged + delivered, unsent, in_flight, trip_us / 1e6)
+
+
+def reset_at_close(sock: Any) -> None:
+    """Make closing a socket discard its queue. Otherwise the kernel would still send that, however long it takes."""
+    if sock is not None:
+        with suppress(OSError, ValueError):  # it is closed already
+            linger = struct.pack("hh" if _SYSTEM == "win32" else "ii", 1, 0)
+            sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, linger)
 
 
 def nonblocking_socket(family: int, kind: int) -> socket.socket:
