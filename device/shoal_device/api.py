@@ -77,7 +77,7 @@ class DeviceApi:
         self._paths = paths
         self._updates = updates
         self._router = Router(ROUTES)
-        self._bodies = BodyReader(_LIMITS, timeout_s=30)
+        self._bodies = BodyReader(_LIMITS)
         self._budget = MemoryBudget(_LIMITS)
         self._app_uploads = Uploads(paths.app_uploads, max_bytes=apps.ARCHIVE_BYTES, max_files=2)
         self._app_lock = asyncio.Lock()

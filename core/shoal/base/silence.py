@@ -31,17 +31,15 @@ _CURRENT: Final = ContextVar["Traffic | None"]("traffic", default=None)
 class Traffic:
     """Knows when one exchange has last moved. All times are those of the event loop.
 
-    - `trip_s` is the round-trip time to assume, unless the kernel knows better.
-    - `whole` is a larger task, which moves whenever this exchange does.
+    - `whole` is a larger task, which moves whenever this exchange does. It lends this one its `trip_s`.
     - `later_bytes` returns how many bytes of other exchanges have followed this one on its connection.
     """
 
-    def __init__(
-        self, trip_s: float = 0.0, whole: Traffic | None = None, later_bytes: Callable[[], int] = int
-    ) -> None:
+    def __init__(self, whole: Traffic | None = None, later_bytes: Callable[[], int] = int) -> None:
         self._loop = asyncio.get_running_loop()
         self.began_s = self.moved_s = self._looked_s = self._loop.time()
-        self.trip_s = trip_s
+        self.trip_s = 0.0
+        """The round-trip time, or 0 if it is unknown."""
         self.socket: Any = None
         self._whole = whole
         self._later_bytes = later_bytes
@@ -59,8 +57,13 @@ class Traffic:
         if self._whole is not None:
             self._whole.moved(self.moved_s)
 
-    def left_s(self, limit_s: float, wait_s: float = 0.0) -> float:
-        """Return in how many seconds the exchange will have been silent for `limit_s`, beyond an agreed `wait_s`.
+    @property
+    def silent_s(self) -> float:
+        """How long ago the exchange was last seen to move."""
+        return self._loop.time() - self.moved_s
+
+    def left_s(self, limit_s: float, since_s: float = 0.0) -> float:
+        """Return in how many seconds the exchange will have been silent for `limit_s`, counted from `since_s` on.
 
         Call this at least `LOOKS` times within the limit.
         """
@@ -77,7 +80,11 @@ class Traffic:
                 counts.unsent > 0 or counts.unacknowledged > self._later_bytes() + _PACKET_BYTES
             )
             self._counts, self._looked_s, self.trip_s = counts, now_s, counts.trip_s
-        return self.moved_s + wait_s + max(limit_s, TRIPS * self.trip_s) - now_s
+        return max(self.moved_s, since_s) + max(limit_s, TRIPS * self._known_trip_s) - now_s
+
+    @property
+    def _known_trip_s(self) -> float:
+        return self.trip_s or (self._whole._known_trip_s if self._whole else 0.0)  # noqa: SLF001 - the same class
 
 
 class unless_silent:  # noqa: N801 - it is used like `asyncio.timeout`
@@ -94,7 +101,9 @@ class unless_silent:  # noqa: N801 - it is used like `asyncio.timeout`
     async def __aenter__(self) -> None:
         await self._timeout.__aenter__()
         self._token = _CURRENT.set(self._traffic)
-        self._timer = asyncio.get_running_loop().call_later(self._limit_s / LOOKS, self._look)
+        loop = asyncio.get_running_loop()
+        self._began_s = loop.time()
+        self._timer = loop.call_later(self._limit_s / LOOKS, self._look)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -104,7 +113,7 @@ class unless_silent:  # noqa: N801 - it is used like `asyncio.timeout`
         await self._timeout.__aexit__(kind, error, trace)
 
     def _look(self) -> None:
-        if (left_s := self._traffic.left_s(self._limit_s)) > 0:
+        if (left_s := self._traffic.left_s(self._limit_s, self._began_s)) > 0:
             self._timer = asyncio.get_running_loop().call_later(
                 min(left_s, self._limit_s / LOOKS), self._look
             )

@@ -1,6 +1,7 @@
 """How long the client, the commands and the board's agent wait for each other and for a node.
 
 A short limit only decides when to turn to another address. Only a long limit decides that nobody responds.
+The limits of requests measure silence (see `silence`), so they hold for bodies of any size.
 """
 
 from __future__ import annotations
@@ -36,6 +37,9 @@ TRANSFER_MS: Final = 60_000
 """For one piece of an upload or a download."""
 BACKUP_PAUSE_MS: Final = 300_000
 """For a pause in a backup that has begun. The node sends nothing while it reads all tables other than the events."""
+
+LOWEST_BYTES_PER_S: Final = 1_000
+"""A node does not keep memory and a connection for a body that moves more slowly."""
 
 AGENT_READ_MS: Final = 20_000
 """How long a node waits for the board's agent on behalf of a caller. This is less than `RESPONSE_MS`."""

@@ -7,6 +7,7 @@ retries, deadline and errors as any other call.
 from __future__ import annotations
 
 import asyncio
+from math import inf
 from typing import Final
 
 import msgspec
@@ -52,8 +53,8 @@ class Appends:
         began_ms = now_ms = self._now_ms()
         transport.require_home()
         if self._slots.locked():
-            await self._wait_for_slot()
-            now_ms = self._now_ms()
+            await self._wait_for_slot(began_ms)
+            began_ms, now_ms = transport.options.counted_from_ms(began_ms, transport.traffic), self._now_ms()
         else:
             await self._slots.acquire()
         try:
@@ -69,13 +70,18 @@ class Appends:
                 return await self._resume(
                     _request(write, reuse_ids, skip_known=skip_known), began_ms, channel.node
                 )
-            left_ms = began_ms + transport.options.call_ms() - now_ms
+            left_ms = (
+                inf
+                if (timeout_ms := transport.options.timeout_ms) is None
+                else began_ms + timeout_ms - now_ms
+            )
             # The result is one of four things: `Stored` for a success, None if the node has not applied the append, an
             # error, or a future if the node has not responded in time. All but the first continue in `_resume`.
-            progress = await channel.send(encoded, now_ms, min(transport.options.attempt_ms, left_ms))
+            progress = await channel.send(encoded, now_ms, transport.options.attempt_ms, left_ms)
             if isinstance(progress, Stored):
                 transport.record_history(channel.history)
                 return progress
+            began_ms = transport.options.counted_from_ms(began_ms, channel.traffic)
             request = _request(write, reuse_ids, skip_known=skip_known)
             # Nothing has happened at the node, so the first request does not count as a retry.
             if progress is None:
@@ -94,10 +100,10 @@ class Appends:
         finally:
             self._slots.release()
 
-    async def _wait_for_slot(self) -> None:
+    async def _wait_for_slot(self, began_ms: int) -> None:
         timeout_ms = self._transport.options.call_ms()
         try:
-            async with asyncio.timeout(timeout_ms / 1000):
+            async with self._transport.options.limit(began_ms, self._transport.traffic):
                 await self._slots.acquire()
         except TimeoutError as error:
             raise Timeout(
@@ -140,7 +146,7 @@ class Appends:
         url = channel.node.url
         timeout_ms = transport.options.call_ms()
         try:
-            async with asyncio.timeout((began_ms + timeout_ms - self._now_ms()) / 1000):
+            async with transport.options.limit(began_ms, channel.traffic):
                 outcome = await late
         except TimeoutError as error:
             channel.close()
@@ -148,6 +154,7 @@ class Appends:
                 f"{url} did not respond within {timeout_ms} ms", outcome="unknown", url=url
             ) from error
         if outcome is None:
+            began_ms = transport.options.counted_from_ms(began_ms, channel.traffic)
             return await transport.send_once(
                 channel.node, request, max(1, began_ms + timeout_ms - self._now_ms())
             )

@@ -8,8 +8,7 @@ import os
 import socket
 from collections.abc import AsyncIterator, Coroutine, Mapping
 from contextlib import asynccontextmanager, suppress
-from functools import lru_cache, partial
-from io import BytesIO
+from functools import cached_property, lru_cache, partial
 from math import inf
 from pathlib import Path
 from types import SimpleNamespace
@@ -19,7 +18,9 @@ from weakref import WeakSet
 from shoal.base import timeouts
 from shoal.base.futures import cancel_and_wait, run_detached
 from shoal.base.portable.machine import IS_POSIX
+from shoal.base.portable.sockets import reset_at_close
 from shoal.base.processes import Home, own
+from shoal.base.silence import Traffic, unless_silent
 from shoal.base.transports import abort
 from shoal.client.http_messages import HISTORY, HttpRequest, Response
 from shoal.client.problems import error_of
@@ -36,19 +37,23 @@ if TYPE_CHECKING:
     from aiohappyeyeballs import AddrInfoType
     from yarl import URL
 
-_LARGE_BYTES = 2**20
+_PIECE_BYTES = 64 * 1024
 _CLOSING_TURNS = 10
 _OTHER_HOST = frozenset({62, 64})
 """OpenSSL's error codes for a host name mismatch and an IP address mismatch in a certificate."""
 
 
 class SendState:
-    """Records whether a request obtained a connection. If not, the node cannot have received the request."""
+    """Records how far a request has come. With `is_total`, its time limit also runs while it moves."""
 
-    __slots__ = ("connected",)
+    __slots__ = ("connected", "is_total", "traffic")
 
-    def __init__(self) -> None:
+    def __init__(self, whole: Traffic | None = None, *, is_total: bool = False) -> None:
+        self.is_total = is_total
         self.connected = False
+        """Whether the request obtained a connection. If not, the node cannot have received it."""
+        self.traffic = Traffic(whole)
+        """Begins with the connection, and moves while a body is on its way, but not when a response is complete."""
 
 
 class HttpExchange:
@@ -74,6 +79,11 @@ class HttpExchange:
     def for_child(self) -> HttpExchange:
         """Return an exchange with the same settings and no connections."""
         return HttpExchange(*self._given)
+
+    @cached_property
+    def traffic(self) -> Traffic:
+        """Moves whenever any request does or succeeds. Its `trip_s` is the time that the latest connection took."""
+        return Traffic()
 
     def require_home(self) -> None:
         """Raise unless this is the process and the event loop of the first call."""
@@ -142,23 +152,22 @@ class HttpExchange:
     ) -> Response:
         """Send a request to the node at `url`, and record in `sending` whether a connection was obtained.
 
-        Raises the error that the node returns, Timeout after `timeout_ms`, or Unreachable.
+        Raises the error that the node returns, Timeout after `timeout_ms` of silence, or Unreachable.
         """
         import aiohttp
 
-        sending = sending or SendState()
+        sending = sending or SendState(self.traffic)
         try:
             reply = await self._request(url, outgoing, timeout_ms, connect_ms, sending)
         except aiohttp.ConnectionTimeoutError as error:
             raise _unreachable(url, error, outgoing, sending) from error
         except TimeoutError as error:
-            raise Timeout(
-                f"{url} did not respond within {timeout_ms} ms", outcome=_outcome(outgoing, sending), url=url
-            ) from error
+            raise _late(url, timeout_ms, outgoing, sending) from error
         except (aiohttp.ClientError, OSError) as error:
             raise _unreachable(url, error, outgoing, sending) from error
         if reply.status >= 300:
             raise _with_headers(error_of(reply.status, reply.body), reply.headers)
+        self.traffic.moved()
         return reply
 
     async def _request(
@@ -167,26 +176,36 @@ class HttpExchange:
         import aiohttp
 
         headers = {**self._headers, **_history_header(outgoing.history), **outgoing.headers}
-        if outgoing.body is not None:
-            headers = headers | {"Content-Type": outgoing.content_type}
+        body, traffic = outgoing.body, sending.traffic
+        if body is not None:
+            headers |= {"Content-Type": outgoing.content_type, "Content-Length": str(len(body))}
+        is_large = body is not None and len(body) > _PIECE_BYTES
         timeout = aiohttp.ClientTimeout(
-            total=timeout_ms / 1000,
+            total=timeout_ms / 1000 if sending.is_total else None,
             sock_connect=min(connect_ms, timeout_ms) / 1000,
             ceil_threshold=inf,  # otherwise aiohttp rounds long timeouts up to whole seconds
         )
-        async with self._open().request(
-            outgoing.method,
-            _url(url, outgoing.path),
-            params=outgoing.params,
-            data=_payload(outgoing.body),
-            headers=headers,
-            timeout=timeout,
-            allow_redirects=False,
-            ssl=self._tls,
-            middlewares=None if outgoing.method == "POST" else (_send_once,),
-            trace_request_ctx=sending,
-        ) as response:
-            return Response(response.status, response.headers, await response.read())
+        try:
+            async with (
+                unless_silent(timeout_ms / 1000, traffic),
+                self._open().request(
+                    outgoing.method,
+                    _url(url, outgoing.path),
+                    params=outgoing.params,
+                    data=_pieces(body, traffic) if body and is_large else body,
+                    headers=headers,
+                    timeout=timeout,
+                    allow_redirects=False,
+                    ssl=self._tls,
+                    middlewares=None if outgoing.method == "POST" else (_send_once,),
+                    trace_request_ctx=sending,
+                ) as response,
+            ):
+                return Response(response.status, response.headers, await _received(response.content, traffic))
+        except (TimeoutError, asyncio.CancelledError):
+            if is_large:
+                self._discard(traffic)
+            raise
 
     @asynccontextmanager
     async def stream(
@@ -278,6 +297,14 @@ class HttpExchange:
                     abort(response.connection.transport)
                 response.close()
 
+    def _discard(self, traffic: Traffic) -> None:
+        """Reset the connection of an abandoned request. Its queued bytes would compete with the next attempt."""
+        for each in list(self._sockets):
+            if traffic.socket is not None and each.fileno() == traffic.socket.fileno():
+                reset_at_close(each)
+                with suppress(OSError):  # it is closed already
+                    each.shutdown(socket.SHUT_RDWR)
+
     def _make_socket(self, address: AddrInfoType) -> socket.socket:
         family, kind, protocol, _, _ = address
         made = socket.socket(family, kind, protocol)
@@ -307,7 +334,7 @@ class HttpExchange:
         return self._session
 
     def _connection_trace(self) -> aiohttp.TraceConfig:
-        """Return an aiohttp trace config that sets `SendState.connected` and `short`."""
+        """Return an aiohttp trace config that notes each request's connection, and the time that a new one takes."""
         import aiohttp
 
         now_s = asyncio.get_running_loop().time
@@ -316,10 +343,13 @@ class HttpExchange:
             context.began_s = now_s()
 
         async def measure(_session: aiohttp.ClientSession, context: SimpleNamespace, _given: object) -> None:
-            self.short = timeouts.short_limits(round((now_s() - context.began_s) * 1000))
+            self.traffic.trip_s = now_s() - context.began_s
+            self.short = timeouts.short_limits(round(self.traffic.trip_s * 1000))
 
         async def note(_session: aiohttp.ClientSession, context: SimpleNamespace, _given: object) -> None:
-            context.trace_request_ctx.connected = True
+            sending: SendState = context.trace_request_ctx
+            sending.connected = True
+            sending.traffic.began_s = sending.traffic.moved_s = now_s()
 
         trace = aiohttp.TraceConfig()
         trace.on_connection_create_start.append(begin)
@@ -360,9 +390,30 @@ def _url(base: str, path: str) -> URL:
     return URL(f"{base}{path}", encoded=True)
 
 
-def _payload(body: bytes | None) -> bytes | BytesIO | None:
-    """Wrap a large body in a stream, so that aiohttp sends it in chunks and does not block the event loop."""
-    return BytesIO(body) if body is not None and len(body) > _LARGE_BYTES else body
+async def _pieces(body: bytes, traffic: Traffic) -> AsyncIterator[memoryview]:
+    """Yield a large body in pieces, which do not block the event loop, and which show that the connection moves."""
+    for start in range(0, len(body), _PIECE_BYTES):
+        yield memoryview(body)[start : start + _PIECE_BYTES]
+        traffic.moved()
+
+
+async def _received(content: aiohttp.StreamReader, traffic: Traffic) -> bytes:
+    parts = [await content.readany()]
+    while not content.at_eof():
+        traffic.moved()
+        parts.append(await content.readany())
+    return b"".join(parts)
+
+
+def _late(url: str, timeout_ms: int, outgoing: HttpRequest, sending: SendState) -> Timeout:
+    traffic = sending.traffic
+    if traffic.moved_s == traffic.began_s or not sending.is_total or traffic.silent_s > timeout_ms / 2000:
+        message = f"{url} did not respond within {timeout_ms} ms"
+    else:
+        message = (
+            f"the link to {url} was too slow to finish within {timeout_ms} ms; increase or omit timeout_ms"
+        )
+    return Timeout(message, outcome=_outcome(outgoing, sending), url=url)
 
 
 def _unreachable(url: str, error: Exception, outgoing: HttpRequest, sending: SendState) -> Unreachable:

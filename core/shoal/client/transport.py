@@ -1,7 +1,7 @@
 """Sends calls to the nodes of a store, and tracks the leader and the highest event position seen so far.
 
 A *call* is one `Request` with all its retries. An *attempt* sends it to one node, and a *round* is as many attempts as
-there are nodes. To *hedge* is to start another attempt while a slow one is still in flight. A call takes these steps:
+there are nodes. To *hedge* is to start another attempt while a silent one is still in flight. A call takes these steps:
 
 1. `_outgoing` builds the HTTP request. With several nodes, a read names `seen_position`, so that a lagging node catches
    up before it responds.
@@ -24,7 +24,7 @@ import logging
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
-from contextlib import asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -33,6 +33,7 @@ import msgspec
 from shoal.base import timeouts
 from shoal.base.clock import Clock
 from shoal.base.futures import run_detached
+from shoal.base.silence import LOOKS, Traffic, unless_silent
 from shoal.client import wire
 from shoal.client.channel import Channel
 from shoal.client.http_messages import HISTORY, HttpRequest, Response
@@ -90,6 +91,17 @@ class Options(msgspec.Struct, frozen=True):
         """Return the time limit of a call."""
         return default_ms if self.timeout_ms is None else self.timeout_ms
 
+    def limit(self, began_ms: int, traffic: Traffic) -> AbstractAsyncContextManager[object]:
+        """Return the time limit for a wait of a call. By default, it begins again whenever `traffic` moves."""
+        left_s = (began_ms + self.call_ms() - self.clock.monotonic_ms()) / 1000
+        return unless_silent(left_s, traffic) if self.timeout_ms is None else asyncio.timeout(left_s)
+
+    def counted_from_ms(self, began_ms: int, traffic: Traffic) -> int:
+        """Return from when the time limit counts for a call that has waited for `traffic`."""
+        if self.timeout_ms is not None:
+            return began_ms
+        return max(began_ms, self.clock.monotonic_ms() - round(traffic.silent_s * 1000))
+
     @property
     def retry_ms(self) -> int:
         """For how long a call that fails is repeated."""
@@ -120,6 +132,7 @@ class Request(NamedTuple):
     - `history`, if set, is sent instead of the history id that the client knows.
     - `default_ms` is the time limit of the call, unless the client has an explicit one.
     - `lingers` lets the slower copies of a hedged request finish, because the node would take cancelling for an exit.
+    - `traffic` moves whenever an attempt does. It must be a part of the transport's `traffic`.
     """
 
     method: str
@@ -138,6 +151,7 @@ class Request(NamedTuple):
     of_leader: bool = False
     default_ms: int = timeouts.RESPONSE_MS
     lingers: bool = False
+    traffic: Traffic | None = None
 
 
 class Attempt(NamedTuple):
@@ -194,6 +208,11 @@ class HttpTransport:
             self.require_home()
             await self.members.close()
         await self._exchange.close()
+
+    @property
+    def traffic(self) -> Traffic:
+        """Moves whenever any call of this client does."""
+        return self._exchange.traffic
 
     @property
     def has_several_nodes(self) -> bool:
@@ -259,6 +278,8 @@ class HttpTransport:
             await self._slots.acquire()
         elif reply := await self._wait_for_slot(request.effect, began_ms, first):
             return reply
+        else:
+            began_ms = self.options.counted_from_ms(began_ms, self.traffic)
         try:
             attempts = self._attempts(request, outgoing, began_ms)
             return await (attempts.resume(first) if isinstance(first, Attempt) else attempts.run(first))
@@ -270,11 +291,15 @@ class HttpTransport:
             self.nodes,
             self.options,
             partial(self._send, outgoing),
+            partial(self._send_state, request.traffic),
             self.members.refresh_soon,
             lambda: self._exchange.closed,
             request,
             began_ms,
         )
+
+    def _send_state(self, whole: Traffic | None = None) -> SendState:
+        return SendState(whole or self.traffic, is_total=self.options.timeout_ms is not None)
 
     def open_channel(self, node: Endpoint, *, on_trial: bool) -> Channel:
         """Begin to open an append channel to `node`, which refuses it if the current span is outdated."""
@@ -295,12 +320,12 @@ class HttpTransport:
         # `on_trial` says that the node has refused a channel before. This one then takes no appends until it has
         # connected, so that another refusal delays none.
         return Channel(
-            socket, exchange.start, self.nodes, node, options.clock.monotonic_ms, history, on_trial=on_trial
+            socket, exchange, self.nodes, node, options.clock.monotonic_ms, history, on_trial=on_trial
         )
 
     async def send_once(self, node: Endpoint, request: Request, timeout_ms: int) -> Response:
         """Send a request once, with no retry, ignoring the `MAX_CONCURRENT_CALLS` limit. Raises ShoalError."""
-        return await self._send(self._outgoing(request), node, timeout_ms, SendState())
+        return await self._send(self._outgoing(request), node, timeout_ms, self._send_state())
 
     def _outgoing(self, request: Request) -> HttpRequest:
         """Prepare a request, and refresh the member list if that is due."""
@@ -330,7 +355,7 @@ class HttpTransport:
         """
         timeout_ms = self.options.call_ms()
         try:
-            async with asyncio.timeout((began_ms + timeout_ms - self.options.clock.monotonic_ms()) / 1000):
+            async with self.options.limit(began_ms, self.traffic):
                 await self._slots.acquire()
         except TimeoutError as cause:
             error: ShoalError = Timeout(
@@ -393,7 +418,7 @@ class HttpTransport:
     async def _cluster(self, node: Endpoint) -> bytes:
         limit_ms = self.options.call_ms()
         reply = await self._exchange.send(
-            node.url, HttpRequest("GET", "/v1/cluster"), limit_ms, self._connect_ms()
+            node.url, HttpRequest("GET", "/v1/cluster"), limit_ms, self._connect_ms(), self._send_state()
         )
         return reply.body
 
@@ -461,14 +486,15 @@ class HttpTransport:
 class _InFlight(NamedTuple):
     node: Endpoint
     sending: SendState
+    started_s: float
 
 
 class _Attempts:
     """Sends one client request, with retries, and returns the first successful response.
 
-    If a node has not responded after `attempt_ms` plus the long-poll time `wait_ms`, the request is also sent to
-    another node. This is not done for requests that must not be executed twice (`Effect.ONCE`). `on_failure` is called
-    when a node fails.
+    If a node has been silent for `attempt_ms`, beyond the long-poll time `wait_ms`, the request is also sent to another
+    node. This is not done for requests that must not be executed twice (`Effect.ONCE`). `on_failure` is called when a
+    node fails.
     """
 
     def __init__(
@@ -476,6 +502,7 @@ class _Attempts:
         nodes: NodePool,
         options: Options,
         send: Callable[[Endpoint, int, SendState], Awaitable[Response]],
+        send_state: Callable[[], SendState],
         on_failure: Callable[[], None],
         closed: Callable[[], bool],
         request: Request,
@@ -484,6 +511,7 @@ class _Attempts:
         self._nodes = nodes
         self._options = options
         self._send = send
+        self._send_state = send_state
         self._on_failure = on_failure
         self._closed = closed
         self._effect = request.effect
@@ -498,6 +526,8 @@ class _Attempts:
         self._deadline_ms = began_ms + options.call_ms(request.default_ms)
         self._grace_ms = options.call_ms(request.default_ms) - options.retry_ms
         """The last part of the time limit, which is only for nodes that may be slow."""
+        self._transfer_ms = 0
+        """The longest time for which an attempt has moved. A default deadline is postponed by that much."""
         self._waited_for: set[Endpoint] = set()
         """The nodes that were tried while there was no alternative, and so got the long timeout for connecting."""
         # This becomes true when an attempt fails after it has obtained a connection.
@@ -526,7 +556,7 @@ class _Attempts:
 
     async def resume(self, first: Attempt) -> Response:
         """Continue like `run`, after the attempt `first` has failed or has taken too long."""
-        sending = SendState()
+        sending = self._send_state()
         sending.connected = True  # the first attempt may have reached the node, so assume that it did
         self._add(first.reply, first.node, sending)
         return await self._continue(overdue=not first.reply.done())
@@ -534,7 +564,7 @@ class _Attempts:
     async def _continue(self, *, overdue: bool = False) -> Response:
         """Wait for the attempts in flight and start further ones, until the call succeeds or fails."""
         try:
-            if overdue and self._hedge_after_s() is not None:
+            if overdue and self._may_hedge():
                 self._mark_unresponsive()
                 self._start()
             while True:
@@ -568,29 +598,65 @@ class _Attempts:
             # This request must not be executed twice, so nodes are tried one at a time. Give each node only a share of
             # the timeout, so that a hanging node leaves time to try the others.
             timeout_ms = min(timeout_ms, max(1, self._options.timeout_ms // len(self._nodes)))
-        sending = SendState()
+        sending = self._send_state()
         self._add(asyncio.ensure_future(self._send(node, timeout_ms + self._wait_ms, sending)), node, sending)
 
     def _add(self, reply: asyncio.Future[Response], node: Endpoint, sending: SendState) -> None:
         self._tried.add(node)
         self._attempt_count += 1
-        self._open[reply] = _InFlight(node, sending)
+        self._open[reply] = _InFlight(node, sending, sending.traffic.began_s)
 
-    def _hedge_after_s(self) -> float | None:
-        """Return how long to wait before another node is tried too, or None if no other node may be tried."""
-        if self._effect is Effect.ONCE or len(self._nodes) <= len(self._open) or self._exhausted():
-            return None
-        return (self._options.attempt_ms + self._wait_ms) / 1000
+    def _may_hedge(self) -> bool:
+        """Return whether another node may be tried too."""
+        return not (self._effect is Effect.ONCE or len(self._nodes) <= len(self._open) or self._exhausted())
 
     async def _wait_for_attempt(self) -> asyncio.Future[Response] | None:
         """Wait until one of the requests in flight finishes, and return it. If several finish, prefer a success.
 
-        Returns None if none has finished by the time that another node should be tried as well.
+        Returns None if all have been silent for so long that another node should be tried as well.
         """
-        done, _ = await asyncio.wait(
-            self._open, timeout=self._hedge_after_s(), return_when=asyncio.FIRST_COMPLETED
-        )
-        return min(done, key=lambda future: future.exception() is not None, default=None)
+        limit_s, wait_s = self._options.attempt_ms / 1000, self._wait_ms / 1000
+        # Nothing needs to be watched if the request can never have a second copy.
+        is_watched = self._effect is not Effect.ONCE and len(self._nodes) > 1
+        left_s = step_s = (limit_s + wait_s) / LOOKS
+        while True:
+            done, _ = await asyncio.wait(
+                self._open,
+                timeout=(left_s if 0 < left_s < step_s else step_s) if is_watched else None,
+                return_when=asyncio.FIRST_COMPLETED,
+            )
+            if not done:
+                traffics = [each.sending.traffic for each in self._open.values()]
+                left_s = max(traffic.left_s(limit_s, traffic.began_s + wait_s) for traffic in traffics)
+            self._allow_for_transfers()
+            if done:
+                return min(done, key=lambda future: future.exception() is not None)
+            if left_s <= 0 and self._may_hedge():
+                return None
+            await self._drop_needless_copies()
+
+    def _allow_for_transfers(self) -> None:
+        """Postpone a default deadline by the longest transfer. Their sum would let failures repeat without end."""
+        for _, sending, _ in self._open.values():
+            moving_ms = round((sending.traffic.moved_s - sending.traffic.began_s) * 1000)
+            if moving_ms > self._transfer_ms and not sending.is_total:
+                self._deadline_ms += moving_ms - self._transfer_ms
+                self._transfer_ms = moving_ms
+
+    async def _drop_needless_copies(self) -> None:
+        """Cancel the copies that were started while an earlier one only paused. They would compete for its link."""
+        moved_s = 0.0
+        needless = []
+        for reply, (node, sending, started_s) in list(self._open.items()):
+            if started_s < moved_s and not self._lingers:
+                needless.append(reply)
+                del self._open[reply]
+                self._unknown |= sending.connected
+                self._attempt_count -= 1
+                self._tried.discard(node)
+            elif sending.traffic.moved_s > sending.traffic.began_s:
+                moved_s = max(moved_s, sending.traffic.moved_s)
+        await _cancel(needless)
 
     def _exhausted(self, pause_ms: int = 0) -> bool:
         """Return whether no further attempt may begin after a pause."""
@@ -616,7 +682,7 @@ class _Attempts:
         """Mark the nodes that have not responded to this call as failed, so that other calls avoid them."""
         now_ms = self._options.clock.monotonic_ms()
         self._extend(now_ms)
-        for node, _ in self._open.values():
+        for node, *_ in self._open.values():
             if node.avoid_until_ms <= now_ms:
                 self._nodes.failed(node, now_ms)
         self._on_failure()
@@ -626,7 +692,7 @@ class _Attempts:
 
         Raises the call's final error if no further attempt is allowed.
         """
-        node, sending = self._open.pop(ended)
+        node, sending, _ = self._open.pop(ended)
         error = ended.exception()
         if not isinstance(error, ShoalError):
             raise error or AssertionError("a failed attempt has no exception")

@@ -300,7 +300,11 @@ CONFIGURATION: Final[tuple[Key, ...]] = (
     Key("limits.selector_bytes", whole(16, 1_000_000), "maximum size of a subscription's selector"),
     Key("limits.subscription_name_bytes", whole(1, 256), "maximum length of a subscription's name"),
     Key("http.header_timeout_ms", _MS, "how long a client may take to send the headers of a request"),
-    Key("http.body_timeout_ms", _MS, "how long a client may take to send the body of a request"),
+    Key(
+        "http.body_timeout_ms",
+        _MS,
+        "how long a client may take to send a body; by default, for as long as it keeps up 8 kbit/s",
+    ),
     Key("http.max_connections", whole(1, 65_536), "maximum number of open connections"),
     Key("http.heartbeat_ms", _MS, "interval between keep-alive comments on an idle event stream (SSE)"),
     Key("http.max_stores", whole(1, 1024), "maximum number of stores on a node"),

@@ -65,7 +65,7 @@ class HttpConfig(msgspec.Struct, frozen=True):
     """Timeouts, limits and certificates of the HTTP server."""
 
     header_timeout_ms: int = 10_000
-    body_timeout_ms: int = 30_000
+    body_timeout_ms: int | None = None
     max_connections: int = 1024
     heartbeat_ms: int = 15_000
     max_stores: int = 64

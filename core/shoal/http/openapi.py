@@ -68,7 +68,10 @@ _HEADERS: Final[dict[str, tuple[str, dict[str, Any]]]] = {
         {"type": "string"},
     ),
     PULL_ID: (
-        "A new value for each pull. If the consumer's previous pull had the same value, its events are sent again.",
+        (
+            "A new value for each pull. If the consumer's previous pull had the same value, its events are sent again. "
+            "On `attend`, it names a pull whose response is still arriving, and restarts the ack timeout of its events."
+        ),
         {"type": "string"},
     ),
     ACTIVE_CONSUMER: (

@@ -12,12 +12,15 @@ from __future__ import annotations
 import asyncio
 import logging
 from collections import ChainMap
+from collections.abc import Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 from urllib.parse import quote
 from uuid import uuid4
 
+from shoal.base.silence import Traffic
 from shoal.client import wire
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
@@ -35,6 +38,8 @@ CLUSTER_KEEP_ALIVE_MS: Final = 2_000
 """With several nodes there are short polls too, so that a new leader soon hears from the active consumer."""
 OVERLAP_MS: Final = 750
 """The next poll begins this long before the previous one is due to end."""
+ARRIVING_MS: Final = 2_000
+"""How often the node is told that the response to a pull is still arriving, so that its leases do not expire."""
 REFUSED_PAUSE_MS: Final = 100
 ABANDONED_MS: Final = 5_000
 """How long an abandoned pull is assumed to outlive its wait, on a node that does not say which pull is open."""
@@ -77,14 +82,23 @@ class ConsumerRequests:
         # Retries repeat this pull id, so that the leader sends the events of a lost response again. Otherwise a later
         # `ack_through` would acknowledge events that the consumer has never seen.
         key = f"{self._id}-{uuid4().hex}"
-        path = f"/subscriptions/{path_segment(name)}/pull"
+        path = f"/subscriptions/{path_segment(name)}"
         known = self._running.get((name, str(fields["consumer"]))) or _Known()
         headers = ChainMap({PULL_ID: key}, known.headers)
+        traffic = Traffic(self._transport.traffic)
+        request = Request(
+            "POST",
+            f"{path}/pull",
+            Effect.LEASED,
+            body=body,
+            wait_ms=wait_ms,
+            headers=headers,
+            traffic=traffic,
+        )
         while True:
+            reporting = asyncio.create_task(self._report_arrival(path, fields["consumer"], headers, traffic))
             try:
-                events = await self._send(
-                    Request("POST", path, Effect.LEASED, body=body, wait_ms=wait_ms, headers=headers)
-                )
+                events = await self._send(request)
             except AlreadyExists as refusal:
                 # Retry only if the open pull is this consumer's own. With a generated name, it cannot be another's.
                 if not (known.is_unique or self._is_abandoned(refusal.facts.get("pull_id"))):
@@ -94,6 +108,22 @@ class ConsumerRequests:
                 if events:
                     known.see_active(fields["consumer"])
                 return events
+            finally:
+                reporting.cancel()
+
+    async def _report_arrival(
+        self, path: str, consumer: str, headers: Mapping[str, str], traffic: Traffic
+    ) -> None:
+        """Keep the leases of a pull while its response moves. Only the client can see that, if there is a proxy."""
+        reported_s = traffic.moved_s
+        while True:
+            await asyncio.sleep(ARRIVING_MS / 1_000)
+            if traffic.moved_s > reported_s:
+                reported_s = traffic.moved_s
+                body = wire.plain_body({"consumer": consumer, "wait_ms": 0})
+                request = Request("POST", f"{path}/attend", Effect.KEYED, body=body, headers=headers)
+                with suppress(ShoalError):  # At worst, the events are delivered again.
+                    await briefly(partial(self._transport.call, request))
 
     async def _send(self, request: Request) -> list[Delivered]:
         """Send a pull, and note whether a copy of it may have been left open."""

@@ -19,6 +19,7 @@ import msgspec
 from aiohttp import web
 from msgspec import Meta
 
+from shoal.base.timeouts import LOWEST_BYTES_PER_S
 from shoal.errors import BodyTooLarge, InvalidRequest, TooBusy, UnsupportedMediaType
 from shoal.http.protocol import params
 from shoal.http.protocol.budget import FREE_BYTES, NoMemory, Share
@@ -39,6 +40,9 @@ SentObject = Annotated[msgspec.Raw, Meta(extra_json_schema={"type": ["object", "
 LARGE_BYTES: Final = 256 * 1024
 """Bodies above this size are decoded in a thread, because they would block the event loop for milliseconds."""
 
+PAUSE_S: Final = 30.0
+"""How long a body may pause, or how far it may fall behind the lowest rate."""
+
 _COPIES: Final = 3
 """How many copies of a body exist while it is stored: the events, their log entry, and its record in the journal."""
 _VALUE_BYTES: Final = 80
@@ -54,12 +58,16 @@ _CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 
 
 class BodyReader:
-    """Reads and decodes the bodies of a server's requests, and charges each to its request's share of the budget."""
+    """Reads and decodes the bodies of a server's requests, and charges each to its request's share of the budget.
 
-    def __init__(self, limits: Limits, timeout_s: float) -> None:
+    A body may take `total_ms`. Without that limit, it only has to keep moving.
+    """
+
+    def __init__(self, limits: Limits, total_ms: int | None = None) -> None:
         self._limit = limits.body_bytes
         self._max_events = limits.events_per_append
-        self._timeout_s = timeout_s
+        self._is_total = total_ms is not None
+        self._timeout_s = PAUSE_S if total_ms is None else total_ms / 1000
         self._decoding = asyncio.Lock()
 
     async def parse(
@@ -159,6 +167,9 @@ class BodyReader:
                             size = body.tell() + len(chunk)
                             if size > limit:
                                 raise _too_large(size, limit)
+                            if not self._is_total and timeout.when() == end:
+                                end = min(end + len(chunk) / LOWEST_BYTES_PER_S, loop.time() + PAUSE_S)
+                                timeout.reschedule(end)
                             # Nothing is reserved for a mere announcement, but only once the client is really sending.
                             if size > max(FREE_BYTES, share.size):
                                 # Stop the client's timeout while this request waits for memory, which is not its fault.
@@ -172,7 +183,7 @@ class BodyReader:
             except TimeoutError as error:
                 # Any other deadline was set by `_expire`, which the budget calls to cut off a slow client.
                 if timeout.when() == end:
-                    raise SlowBody(f"the body did not arrive within {self._timeout_s:g} s") from error
+                    raise self._too_slow() from error
                 refusal: TooBusy = TooBusy(
                     "the body arrived too slowly while other requests needed its memory: "
                     "try again, or send smaller requests",
@@ -187,6 +198,16 @@ class BodyReader:
                 async with asyncio.timeout(self._timeout_s):
                     await request.protocol.skip(request.content, limit)
         raise refusal
+
+    def _too_slow(self) -> SlowBody:
+        if self._is_total:
+            return SlowBody(
+                f"the body did not arrive within {self._timeout_s:g} s, which is http.body_timeout_ms"
+            )
+        return SlowBody(
+            f"the body paused for {PAUSE_S:g} s, or arrived at less than {LOWEST_BYTES_PER_S * 8 // 1000} kbit/s: "
+            "use a faster link, or send fewer requests at once"
+        )
 
 
 def _next_chunk(request: web.BaseRequest, reserved_bytes: int) -> Awaitable[bytes]:

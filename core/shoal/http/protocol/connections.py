@@ -22,6 +22,8 @@ from typing import Any, Final, cast
 from aiohttp import StreamReader, web
 
 from shoal import errors
+from shoal.base.portable.sockets import tcp_counts
+from shoal.base.timeouts import LOWEST_BYTES_PER_S
 from shoal.base.transports import abort
 from shoal.http.protocol import event_source, problems
 from shoal.system.aiohttp_private import Handler, RawRequestMessage, RequestLoop
@@ -193,7 +195,7 @@ class Connection(RequestLoop):
         # A handler can learn of a disconnect in two ways: it awaits `_lost`, or its task is the `_cancellable_task`.
         self._lost: asyncio.Future[None] | None = None
         # This timer runs while the send buffer is full, except in a live response. It aborts the connection if the
-        # buffer has not shrunk within `stall_s`.
+        # client has not kept reading within `stall_s`.
         self._stall_timer: asyncio.TimerHandle | None = None
         self._cancellable_task: asyncio.Task[Any] | None = None
         self._writable: asyncio.Event | None = None
@@ -424,16 +426,25 @@ class Connection(RequestLoop):
         transport = self._plain or self.transport
         return 0 if transport is None else transport.get_write_buffer_size()
 
-    def _watch_stall(self) -> None:
-        self._stall_timer = self.loop.call_later(self._server.stall_s, self._check_stall, self._unsent())
-
-    def _check_stall(self, before: int) -> None:
+    def _taken(self) -> int:
+        """Return how many bytes the client has acknowledged, or 0 if the system does not say."""
         transport = self._plain or self.transport
-        unsent = self._unsent()
-        if transport is not None and unsent >= before:
+        counts = tcp_counts(transport and transport.get_extra_info("socket"))
+        return 0 if counts is None else counts.taken
+
+    def _watch_stall(self) -> None:
+        self._stall_timer = self.loop.call_later(
+            self._server.stall_s, self._check_stall, self._unsent(), self._taken()
+        )
+
+    def _check_stall(self, unsent: int, taken: int) -> None:
+        transport = self._plain or self.transport
+        # On a slow link, the kernel's queue takes minutes to make room for more.
+        keeps_up = self._taken() - taken >= LOWEST_BYTES_PER_S * self._server.stall_s
+        if transport is not None and self._unsent() >= unsent and not keeps_up:
             abort(transport)
         else:
-            self._stall_timer = self.loop.call_later(self._server.stall_s, self._check_stall, unsent)
+            self._watch_stall()
 
 
 def _drop_buffered(body: StreamReader) -> None:

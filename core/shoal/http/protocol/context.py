@@ -308,7 +308,7 @@ class Context:
         self.browsers = BrowserGuard(config.http.allowed_hosts, config.http.allowed_origins)
         self.ids = EventIds(now_ms=now_ms)
         self.now_ms = now_ms
-        self.bodies = BodyReader(config.limits, config.http.body_timeout_ms / 1000)
+        self.bodies = BodyReader(config.limits, config.http.body_timeout_ms)
         self.budget = MemoryBudget(config.limits)
         self.catching_up = asyncio.Semaphore(_CATCHING_UP)
         """Limits how many live event streams read old events at once, to keep reader threads free for other reads."""

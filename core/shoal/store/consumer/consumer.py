@@ -90,10 +90,11 @@ class BatchSizer:
         self._renewed_ms = 0
         self._got = 0
 
-    def fetched(self, got: int, now_ms: int) -> None:
-        """Note that `got` events were leased at `now_ms`."""
+    def fetched(self, got: int, now_ms: int, pull_ms: int = 0) -> None:
+        """Note that `got` events were leased at `now_ms`, by a pull that took `pull_ms`."""
         self._got = got
-        self._fetched_ms = now_ms
+        # A full batch was most likely waiting, so the time went into its transfer.
+        self._fetched_ms = now_ms - (pull_ms if got >= self.count else 0)
         self.renewed(now_ms)
 
     def renewed(self, now_ms: int) -> None:
@@ -166,7 +167,7 @@ class PullingConsumer(Consumer):
         self._current: Delivered | None = None
         self._last_lease = ""
         """The lease of the batch's last event, whose ack is sent at once."""
-        self._pulling: asyncio.Task[tuple[list[Delivered], int]] | None = None
+        self._pulling: asyncio.Task[tuple[list[Delivered], int, int]] | None = None
         # These count the subscription's resets and the store's refusals of leases. The default, `int`, always gives 0.
         self._resets = resets
         self._refusals = 0
@@ -344,19 +345,21 @@ class PullingConsumer(Consumer):
         done, self._pulling = self._pulling, None
         if done.cancelled():  # another task has closed the consumer
             raise RuntimeError(_LEFT)
-        events, fetched_ms = done.result()
+        events, began_ms, fetched_ms = done.result()
         if events:
             self._buffer.extend(events)
             self._last_lease = events[-1].lease
             # `fetched` restarts the clock of the leases, which must not hide that the workers' older ones are overdue.
             if not (busy_streams and self.is_overdue):
                 self._sizer.consumed(fetched_ms)
-                self._sizer.fetched(len(events), fetched_ms)
+                self._sizer.fetched(len(events), fetched_ms, fetched_ms - began_ms)
             self._acks.limit = max(WAITING_ACKS, self._sizer.count)
         # Restart the timer for sending acks, so that the wait for events does not make the next ack due at once.
         self._acks.idle()
 
-    async def _pull(self, most: int, busy_streams: Sequence[str]) -> tuple[list[Delivered], int]:
+    async def _pull(self, most: int, busy_streams: Sequence[str]) -> tuple[list[Delivered], int, int]:
+        """Return the events of one pull, and when it began and ended."""
+        began_ms = self._now_ms()
         count = min(most, self._sizer.count)
         # A pull that names busy streams does not wait, because they may be free at any moment.
         wait_ms = 0 if busy_streams else WAIT_MS
@@ -364,7 +367,7 @@ class PullingConsumer(Consumer):
         if busy_streams:
             pull = partial(pull, busy_streams=busy_streams)
         # `briefly` makes the client give up after a few attempts, so that `_retrying` decides whether to continue.
-        return await self._retrying(partial(briefly, pull), is_pull=True), self._now_ms()
+        return await self._retrying(partial(briefly, pull), is_pull=True), began_ms, self._now_ms()
 
     async def _retrying(
         self,

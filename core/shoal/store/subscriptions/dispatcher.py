@@ -150,11 +150,16 @@ class Dispatcher:
                 self._set_timer()
 
     async def keep_alive(
-        self, consumer: str, wait_ms: int, former: str, proves_exit: Callable[[], bool]
+        self, consumer: str, wait_ms: int, former: str, proves_exit: Callable[[], bool], arriving: str
     ) -> str | None:
-        """Hold a keep-alive open for `wait_ms`. With the strategy `single`, return the active consumer's name."""
+        """Hold a keep-alive open for `wait_ms`. With the strategy `single`, return the active consumer's name.
+
+        `arriving` is the key of a pull whose response is still on its way, so that its ack timeout must begin again.
+        """
         self._require_running()
         self._recall(consumer, former)
+        if self.delivery.consumers.has_pulled(consumer, arriving):
+            self.delivery.leased_by_pull(consumer, arriving, self._context.now_ms())
         await self._keep_alives.hold(consumer, wait_ms, proves_exit)
         is_single = self.delivery.options.strategy == "single" and self._end_error is None
         return self.delivery.consumers.active() if is_single else None

@@ -443,11 +443,14 @@ class LocalSubscriptions(Subscriptions):
         wait_ms: int,
         former: str = "",
         proves_exit: Callable[[], bool] = lambda: True,
+        arriving: str = "",
     ) -> str | None:
         """Hold a keep-alive open for `wait_ms` (see `KeepAlives`), and return the active consumer, if there is one."""
         check_text(consumer, CONSUMER_BYTES, "consumer")
         check_range("wait_ms", wait_ms, 0, MAX_WAIT_MS)
-        return await (await self._dispatcher(name)).keep_alive(consumer, wait_ms, former, proves_exit)
+        return await (await self._dispatcher(name)).keep_alive(
+            consumer, wait_ms, former, proves_exit, arriving
+        )
 
     async def leave(self, name: str, consumer: str) -> None:
         check_text(consumer, CONSUMER_BYTES, "consumer")

@@ -320,7 +320,7 @@ async def extend(call: Call, query: NoQuery) -> web.StreamResponse:
     "Hold a connection open, so that the server notices at once if the consumer exits",
     Response("The connection stayed open for `wait_ms`", Attended),
     Body(bodies.SentKeepAlive, max_bytes=FREE_BYTES),
-    headers=(ACTIVE_CONSUMER,),
+    headers=(PULL_ID, ACTIVE_CONSUMER),
     by_leader=True,
 )
 async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
@@ -337,7 +337,7 @@ async def keep_alive(call: Call, query: NoQuery) -> web.StreamResponse:
 
     subscriptions = await _own(call)
     attending = subscriptions.keep_alive(
-        call.subscription, sent.consumer, sent.wait_ms, _former(call), proves_exit
+        call.subscription, sent.consumer, sent.wait_ms, _former(call), proves_exit, call.header(PULL_ID) or ""
     )
     return call.respond(Attended(await cancellation.run(call, attending, None)))
 
