@@ -24,6 +24,7 @@ LOOKS: Final = 8
 TRIPS: Final = 4
 """Silence is no sign of failure before this many round trips, in which TCP repairs the loss of a packet."""
 _PACKET_BYTES: Final = 1_500
+_SHORTEST_STEP_S: Final = 0.01
 
 _CURRENT: Final = ContextVar["Traffic | None"]("traffic", default=None)
 
@@ -95,6 +96,7 @@ class unless_silent:  # noqa: N801 - it is used like `asyncio.timeout`
 
     def __init__(self, limit_s: float, traffic: Traffic | None = None) -> None:
         self._limit_s = limit_s
+        self._step_s = max(limit_s / LOOKS, _SHORTEST_STEP_S)
         self._traffic = traffic or Traffic(whole=_CURRENT.get())
         self._timeout = asyncio.timeout(None)
 
@@ -103,7 +105,7 @@ class unless_silent:  # noqa: N801 - it is used like `asyncio.timeout`
         self._token = _CURRENT.set(self._traffic)
         loop = asyncio.get_running_loop()
         self._began_s = loop.time()
-        self._timer = loop.call_later(self._limit_s / LOOKS, self._look)
+        self._timer = loop.call_later(min(self._limit_s, self._step_s), self._look)
 
     async def __aexit__(
         self, kind: type[BaseException] | None, error: BaseException | None, trace: TracebackType | None
@@ -114,9 +116,7 @@ class unless_silent:  # noqa: N801 - it is used like `asyncio.timeout`
 
     def _look(self) -> None:
         if (left_s := self._traffic.left_s(self._limit_s, self._began_s)) > 0:
-            self._timer = asyncio.get_running_loop().call_later(
-                min(left_s, self._limit_s / LOOKS), self._look
-            )
+            self._timer = asyncio.get_running_loop().call_later(min(left_s, self._step_s), self._look)
         else:
             self._timeout.reschedule(0)
 

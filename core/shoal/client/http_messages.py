@@ -28,3 +28,5 @@ class Response(NamedTuple):
     status: int
     headers: Mapping[str, str]
     body: bytes
+    transfer_ms: int = 0
+    """How long the body took to arrive after the headers."""

@@ -201,7 +201,7 @@ class HttpExchange:
                     trace_request_ctx=sending,
                 ) as response,
             ):
-                return Response(response.status, response.headers, await _received(response.content, traffic))
+                return await _received(response, traffic)
         except (TimeoutError, asyncio.CancelledError):
             if is_large:
                 self._discard(traffic)
@@ -397,12 +397,14 @@ async def _pieces(body: bytes, traffic: Traffic) -> AsyncIterator[memoryview]:
         traffic.moved()
 
 
-async def _received(content: aiohttp.StreamReader, traffic: Traffic) -> bytes:
-    parts = [await content.readany()]
-    while not content.at_eof():
+async def _received(response: aiohttp.ClientResponse, traffic: Traffic) -> Response:
+    now_s = asyncio.get_running_loop().time
+    began_s = now_s()
+    parts = [await response.content.readany()]
+    while not response.content.at_eof():
         traffic.moved()
-        parts.append(await content.readany())
-    return b"".join(parts)
+        parts.append(await response.content.readany())
+    return Response(response.status, response.headers, b"".join(parts), round((now_s() - began_s) * 1000))
 
 
 def _late(url: str, timeout_ms: int, outgoing: HttpRequest, sending: SendState) -> Timeout:

@@ -22,6 +22,7 @@ from uuid import uuid4
 
 from shoal.base.silence import Traffic
 from shoal.client import wire
+from shoal.client.http_messages import Response
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
 from shoal.client.transport import HttpTransport, Request
@@ -55,6 +56,7 @@ class _Known:
     """
 
     is_unique: bool = False
+    transfer_ms: int = 0
     headers: dict[str, str] = field(default_factory=dict)
 
     def see_active(self, name: str) -> None:
@@ -98,18 +100,24 @@ class ConsumerRequests:
         while True:
             reporting = asyncio.create_task(self._report_arrival(path, fields["consumer"], headers, traffic))
             try:
-                events = await self._send(request)
+                response = await self._send(request)
             except AlreadyExists as refusal:
                 # Retry only if the open pull is this consumer's own. With a generated name, it cannot be another's.
                 if not (known.is_unique or self._is_abandoned(refusal.facts.get("pull_id"))):
                     raise
                 await self._transport.options.sleep(REFUSED_PAUSE_MS / 1_000)
             else:
+                known.transfer_ms = response.transfer_ms
+                events = [event.event() for event in wire.decode(response.body, wire.Pulled).events]
                 if events:
                     known.see_active(fields["consumer"])
                 return events
             finally:
                 reporting.cancel()
+
+    def transfer_ms(self, name: str, consumer: str) -> int:
+        """Return how long the response to a running consumer's latest pull was on its way."""
+        return self._running.get((name, consumer), _Known()).transfer_ms
 
     async def _report_arrival(
         self, path: str, consumer: str, headers: Mapping[str, str], traffic: Traffic
@@ -125,7 +133,7 @@ class ConsumerRequests:
                 with suppress(ShoalError):  # At worst, the events are delivered again.
                     await briefly(partial(self._transport.call, request))
 
-    async def _send(self, request: Request) -> list[Delivered]:
+    async def _send(self, request: Request) -> Response:
         """Send a pull, and note whether a copy of it may have been left open."""
         options = self._transport.options
         key = request.headers[PULL_ID]
@@ -134,7 +142,7 @@ class ConsumerRequests:
         is_answered = False
         self._in_flight.add(key)
         try:
-            pulled = await self._transport.fetch(request, wire.Pulled)
+            response = await self._transport.call(request)
             is_answered = True
         except ShoalError as error:
             is_answered = error.outcome != "unknown"
@@ -145,7 +153,7 @@ class ConsumerRequests:
                 self._abandoned_until_ms = max(
                     self._abandoned_until_ms, now_ms + request.wait_ms + ABANDONED_MS
                 )
-        return [event.event() for event in pulled.events]
+        return response
 
     def _is_abandoned(self, pull_id: object) -> bool:
         """Return whether the pull that is open at the leader is one that this client has given up."""

@@ -130,16 +130,18 @@ class RemoteSubscriptions(Subscriptions):
             creating = self._create_or_use(type, selector, name, start_from, given)
             return await (despite_selector(creating, self) if any_selector else creating)
 
+        own_name = unique_consumer_name() if consumer is None else consumer
         return PullingConsumer(
             self,
             partial(despite_pool_size, create, named),
             name,
-            unique_consumer_name() if consumer is None else consumer,
+            own_name,
             store_id=self._store_id,
             now_ms=self._transport.options.clock.monotonic_ms,
             on_attempt=_RetryDelay(self._transport.options, name).on_attempt,
             keep_alive=partial(self._requests.keep_alive, is_unique=consumer is None),
             resets=lambda: self._resets,
+            transfer_ms=partial(self._requests.transfer_ms, name, own_name),
         )
 
     async def _create_or_use(

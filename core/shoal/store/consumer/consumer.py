@@ -90,11 +90,10 @@ class BatchSizer:
         self._renewed_ms = 0
         self._got = 0
 
-    def fetched(self, got: int, now_ms: int, pull_ms: int = 0) -> None:
-        """Note that `got` events were leased at `now_ms`, by a pull that took `pull_ms`."""
+    def fetched(self, got: int, now_ms: int, transfer_ms: int = 0) -> None:
+        """Note that `got` leased events arrived at `now_ms`, after `transfer_ms` on their way."""
         self._got = got
-        # A full batch was most likely waiting, so the time went into its transfer.
-        self._fetched_ms = now_ms - (pull_ms if got >= self.count else 0)
+        self._fetched_ms = now_ms - transfer_ms
         self.renewed(now_ms)
 
     def renewed(self, now_ms: int) -> None:
@@ -106,7 +105,7 @@ class BatchSizer:
         return now_ms - self._renewed_ms >= self._lease_ms
 
     def consumed(self, now_ms: int) -> None:
-        """Adjust the batch size, based on how long each event of the last batch took to process."""
+        """Adjust the batch size, based on how long each event of the last batch took to arrive and be processed."""
         if not self._got:
             return
         took_ms = now_ms - self._fetched_ms
@@ -128,6 +127,7 @@ class PullingConsumer(Consumer):
     - The `keep_alive` function runs in the background during the `async with` block.
     - After a lease is refused, as happens after a reset, the buffered events are checked with the store before any more
       are handed out. The same happens when the result of `resets` changes, which lets a store report a reset at once.
+    - `transfer_ms` returns how long the latest batch was on its way. A slow link thus makes the batches smaller.
     - Entering twice, iterating outside of `async with`, or iterating in two tasks raises RuntimeError.
     """
 
@@ -143,6 +143,7 @@ class PullingConsumer(Consumer):
         on_attempt: OnAttempt | None = None,
         keep_alive: KeepAlive | None = None,
         resets: Callable[[], int] = int,
+        transfer_ms: Callable[[], int] = int,
     ) -> None:
         self.name = name
         self.consumer = consumer
@@ -154,6 +155,7 @@ class PullingConsumer(Consumer):
         self._now_ms = now_ms
         self._options = SubscriptionOptions()
         self._sizer = BatchSizer(self._options)
+        self._transfer_ms = transfer_ms
         self._on_attempt = on_attempt
         self._keep_alive = keep_alive
         self._keep_alive_task: asyncio.Task[None] | None = None
@@ -167,7 +169,7 @@ class PullingConsumer(Consumer):
         self._current: Delivered | None = None
         self._last_lease = ""
         """The lease of the batch's last event, whose ack is sent at once."""
-        self._pulling: asyncio.Task[tuple[list[Delivered], int, int]] | None = None
+        self._pulling: asyncio.Task[tuple[list[Delivered], int]] | None = None
         # These count the subscription's resets and the store's refusals of leases. The default, `int`, always gives 0.
         self._resets = resets
         self._refusals = 0
@@ -345,21 +347,19 @@ class PullingConsumer(Consumer):
         done, self._pulling = self._pulling, None
         if done.cancelled():  # another task has closed the consumer
             raise RuntimeError(_LEFT)
-        events, began_ms, fetched_ms = done.result()
+        events, fetched_ms = done.result()
         if events:
             self._buffer.extend(events)
             self._last_lease = events[-1].lease
             # `fetched` restarts the clock of the leases, which must not hide that the workers' older ones are overdue.
             if not (busy_streams and self.is_overdue):
                 self._sizer.consumed(fetched_ms)
-                self._sizer.fetched(len(events), fetched_ms, fetched_ms - began_ms)
+                self._sizer.fetched(len(events), fetched_ms, self._transfer_ms())
             self._acks.limit = max(WAITING_ACKS, self._sizer.count)
         # Restart the timer for sending acks, so that the wait for events does not make the next ack due at once.
         self._acks.idle()
 
-    async def _pull(self, most: int, busy_streams: Sequence[str]) -> tuple[list[Delivered], int, int]:
-        """Return the events of one pull, and when it began and ended."""
-        began_ms = self._now_ms()
+    async def _pull(self, most: int, busy_streams: Sequence[str]) -> tuple[list[Delivered], int]:
         count = min(most, self._sizer.count)
         # A pull that names busy streams does not wait, because they may be free at any moment.
         wait_ms = 0 if busy_streams else WAIT_MS
@@ -367,7 +367,7 @@ class PullingConsumer(Consumer):
         if busy_streams:
             pull = partial(pull, busy_streams=busy_streams)
         # `briefly` makes the client give up after a few attempts, so that `_retrying` decides whether to continue.
-        return await self._retrying(partial(briefly, pull), is_pull=True), began_ms, self._now_ms()
+        return await self._retrying(partial(briefly, pull), is_pull=True), self._now_ms()
 
     async def _retrying(
         self,
