@@ -284,9 +284,9 @@ def connect(
       takes a complete TLS context. By default, the system's certificates are used.
     - `timeout_ms`: for how long a call keeps trying, as during a restart of its node. This includes the start of a tail
       or a consumer. A write that may or may not have been applied raises OutcomeUnknown. By default, failures are
-      retried for 5 s, or for about a second if no node has ever responded, and a response may take 30 s (a series:
-      3 minutes).
-    - `attempt_ms`: if a node has not responded after this time, the request is also sent to another node.
+      retried for 5 s, or for about a second if no node has ever responded, and a node may be silent for 30 s (a
+      series: 3 minutes). A transfer that keeps moving has no default limit, whereas `timeout_ms` includes it.
+    - `attempt_ms`: if a node has been silent for this long, the request is also sent to another node.
     - `connect_timeout_ms`: the time limit for connecting. By default, 1 s, or 10 s if no other node is left to try.
     - `heartbeat_timeout_ms`: a live read (`tail`) reconnects if it receives nothing for this long.
     - `retry`: limits the number of attempts too, and sets the pauses between them.
