@@ -21,6 +21,8 @@ from shoal.client.subscriptions import consumer_requests
 from shoal.errors import OutcomeUnknown, Timeout
 from shoal.http.protocol import bodies
 from shoal.http.protocol.connections import Connections, limit_unsent
+from shoal.store.transfer.exporting import Export
+from shoal.types import EventFilter
 from tests.support.fakes.scripted_node import ScriptedNode, json_response, never_respond
 from tests.support.fakes.slow_link import SlowLink
 from tests.support.fixtures.http_node import running_node
@@ -201,6 +203,19 @@ async def test_a_slow_link_makes_a_consumers_batches_smaller(node, link):
             arrivals.append(link.carried // 20_000)
     # The first batch has 32 events, and the last 32 must not have come in one batch too.
     assert arrivals[63] - arrivals[32] >= 2
+
+
+async def test_an_export_travels_in_small_pages(tmp_path):
+    photos = [f"{number}{PHOTO}" for number in range(12)]
+    async with running_node(tmp_path) as node:
+        for photo in photos:
+            await node.append("s", photo)
+    async with running_node(tmp_path) as node, shoal.connect(node.url) as store:
+        export = Export(store, EventFilter())
+        await export.start()
+        pages = [[event.data for event in page] async for page in export.pages()]
+    assert [photo for page in pages for photo in page] == photos
+    assert max(map(len, pages)) <= 3
 
 
 async def trickle(node, bytes_per_s, size):

@@ -12,6 +12,7 @@ from shoal.errors import Ambiguous, BodyTooLarge, InvalidRequest, NotFound
 from shoal.http.formats import responses, sse
 from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
+from shoal.http.protocol.pacing import STREAMED_PAGE_BYTES
 from shoal.http.protocol.params import (
     PageLimit,
     Pattern,
@@ -26,6 +27,7 @@ from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.model import event_json
 from shoal.model.encoding.names import check_event_id
 from shoal.model.reads.query import check_filter, check_query, scoped, without_board_readings
+from shoal.store.common.copying import COPYING
 from shoal.types import Direction, EventFilter, Limits, Query, QueryItem
 
 _READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.SSE)
@@ -130,6 +132,9 @@ async def read(call: Call, query: EventsRead) -> web.StreamResponse:
     if call.media == negotiation.SSE:
         sse.check_live(query.direction, query.limit)
         return await sse.tail_all(call, selection, (query.after or 0) if resumed is None else resumed)
+    if COPYING.get() and query.direction == "forward":
+        # On a slow link, a full page of an export would hide its progress, and hold memory until it is cut off.
+        call.reads.page_bytes = STREAMED_PAGE_BYTES
     page = await call.store.streams.read_events(
         selection, query.after, call.page_limit(query.limit), query.direction, consistency="local"
     )
