@@ -23,7 +23,7 @@ from shoal.http.protocol import bodies
 from shoal.http.protocol.connections import Connections, limit_unsent
 from shoal.store.transfer.exporting import Export
 from shoal.types import EventFilter
-from tests.support.fakes.scripted_node import ScriptedNode, json_response, never_respond
+from tests.support.fakes.scripted_node import ScriptedNode, hang_up, json_response, never_respond
 from tests.support.fakes.slow_link import SlowLink
 from tests.support.fixtures.http_node import running_node
 from tests.support.waiting import at_least, eventually
@@ -120,6 +120,14 @@ async def test_an_append_whose_link_stops_halfway_fails(node, link, size):
         link.is_open.clear()
         with pytest.raises(OutcomeUnknown):
             await sending
+
+
+@on_linux
+async def test_a_call_is_retried_although_its_first_transfer_has_outlasted_the_limit(link):
+    async with ScriptedNode(hang_up, STORED) as node, shoal.connect(link.to(node.url)) as store:
+        link.bytes_per_s = 100_000
+        await send(store, PHOTO * 2)
+    assert len(node.seen) == 2
 
 
 async def test_later_appends_do_not_hide_that_a_node_hangs():
