@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import json
+import socket
 import sys
 from contextlib import AsyncExitStack
 
@@ -20,7 +21,7 @@ from shoal.client import appends, transport
 from shoal.client.subscriptions import consumer_requests
 from shoal.errors import OutcomeUnknown, Timeout
 from shoal.http.protocol import bodies
-from shoal.http.protocol.connections import Connections, limit_unsent
+from shoal.http.protocol.connections import Connections
 from shoal.store.transfer.exporting import Export
 from shoal.types import EventFilter
 from tests.support.fakes.scripted_node import ScriptedNode, hang_up, json_response, never_respond
@@ -135,8 +136,7 @@ async def test_later_appends_do_not_hide_that_a_node_hangs():
     async with ScriptedNode(never_respond) as node, shoal.connect(node.url) as store:
 
         async def accept(request):
-            socket = web.WebSocketResponse()
-            await socket.prepare(request)
+            await web.WebSocketResponse().prepare(request)
             await asyncio.Event().wait()
 
         node.channel = accept
@@ -267,7 +267,7 @@ async def test_a_configured_limit_for_bodies_is_a_total(tmp_path):
 @on_linux
 async def test_a_reader_is_not_cut_off_while_it_empties_the_kernels_queue(link):
     async def respond(request):
-        limit_unsent(request.transport)
+        request.transport.get_extra_info("socket").setsockopt(socket.SOL_SOCKET, socket.SO_SNDBUF, 200_000)
         return web.Response(body=b"x" * 600_000)
 
     link.bytes_per_s = 100_000
