@@ -505,7 +505,6 @@ class ClusterNode(Others):
 
     def _on_broken(self, node_id: str) -> None:
         """Handle a broken connection to a peer, which may still be running."""
-        self._driver.unreachable(node_id)
         self._tokens.lost(node_id)
         self.node.sequencer.connection_broke()
         self._on_moved()

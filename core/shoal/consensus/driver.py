@@ -31,7 +31,7 @@ from shoal.errors import DiskFull, NoLeader
 from shoal.raft.entries import LogStart
 from shoal.raft.errors import ChangeRefused, Forked, NotLeader, ProtocolViolation
 from shoal.raft.log import Configuration, Member
-from shoal.raft.messages import Append, Entry, Message, Ready, Role
+from shoal.raft.messages import Append, AskArrived, Entry, Message, Ready, Role
 from shoal.raft.node import RaftNode
 from shoal.raft.retired import MARK_BYTES
 from shoal.raft.state import NEVER_MS, Own, RandomSource
@@ -251,11 +251,6 @@ class RaftDriver:
         self.core.leader_lost(node_id, self._clock.monotonic_ms())
         self._schedule_processing()
 
-    def unreachable(self, node_id: str) -> None:
-        """Tell the Raft core that a connection to a member broke. Recent messages to the member may be lost."""
-        self.core.unreachable(node_id, self._clock.monotonic_ms())
-        self._schedule_processing()
-
     # -- reads -----------------------------------------------------------------------------------
 
     async def read_index(self, *, confirmed: bool) -> int:
@@ -436,7 +431,8 @@ class RaftDriver:
     def _carry_out(self, ready: Ready) -> None:
         send = self.peers.send
         for node_id, message in ready.messages:
-            send(node_id, message, bulk=bool(getattr(message, "entries", None)))
+            is_bulk = isinstance(message, AskArrived) or bool(getattr(message, "entries", None))
+            send(node_id, message, bulk=is_bulk)
         if ready.must_persist:
             self._worker.submit(
                 partial(self._writer.persist, ready), partial(self._persisted, self.core, ready)

@@ -64,6 +64,13 @@ class Append(msgspec.Struct, frozen=True, array_like=True, tag=3, gc=False):
     replicated: int = 0
 
 
+class AskArrived(Append, frozen=True, tag=3, gc=False):
+    """An empty `Append` that asks whether the entries up to `prev_index` have arrived. It must not overtake them.
+
+    It is encoded as an ordinary `Append`, which the member rejects if the entries were lost.
+    """
+
+
 class Appended(msgspec.Struct, frozen=True, array_like=True, tag=4, gc=False):
     """The response to `Append`: the sender's log matches the leader's *and is durable* up to `matched`.
 

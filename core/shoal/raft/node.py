@@ -386,13 +386,6 @@ class RaftNode:
             self._election.leader_lost()
             self._update()
 
-    def unreachable(self, node_id: str, now_ms: int) -> None:
-        """Report that messages to a member were lost, so that the entries in flight are sent again."""
-        self._state.now_ms = now_ms
-        progress = None if self._leading is None else self._leading.progress.get(node_id)
-        if progress is not None and progress.in_flight:
-            progress.resend()
-
     def fetched(self, node_id: str, entries: Sequence[Entry], now_ms: int) -> None:
         """Supply the entries that `Ready.fetch` requested. `entries` is empty if the journal has dropped them."""
         self._state.now_ms = now_ms

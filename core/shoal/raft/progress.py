@@ -32,15 +32,15 @@ class Progress:
         self.mode = SendMode.PROBE
         self.matched = 0
         self.next_index = next_index
-        self.probing = False
-        """Whether a probe is in flight."""
         self.fetching = False
         """Whether entries are being read from the journal for the member. Only the end of that read clears this."""
         self.denied = False
         """Whether the member's latest response has rejected the entry `matched`."""
         self.last_seen_ms = now_ms
         self.moved_ms = now_ms
-        """When replication last made progress: `matched` advanced, or sending resumed after being idle."""
+        """When `matched` last advanced, sending resumed after being idle, or the member was sent `AskArrived`."""
+        self.resent_round = 0
+        """The `read_round` since the last rejection. Messages of earlier rounds precede what was sent again."""
         self.preferred_timeout_ms = 0
         self.read_round = 0
         """The latest round of heartbeats for confirming reads to which the member has responded."""
@@ -57,27 +57,24 @@ class Progress:
             return False
         if self.mode is SendMode.REPLICATE:
             return len(self._in_flight) < IN_FLIGHT_MESSAGES and self._in_flight_bytes < IN_FLIGHT_BYTES
-        return self.mode is SendMode.PROBE and not self.probing
+        return self.mode is SendMode.PROBE and not self._in_flight
 
     @property
     def in_flight(self) -> bool:
         """Whether entries were sent that the member has not acknowledged yet."""
-        return bool(self._in_flight) or self.probing
+        return bool(self._in_flight)
 
     def sent(self, last_index: int, size: int, now_ms: int) -> None:
         """Record that entries up to `last_index` were sent."""
-        if self.mode is not SendMode.REPLICATE:
-            self.probing = True
-            return
         if not self._in_flight:
             self.moved_ms = now_ms
         self._in_flight.append((last_index, size))
         self._in_flight_bytes += size
-        self.next_index = last_index + 1
+        if self.mode is SendMode.REPLICATE:
+            self.next_index = last_index + 1
 
     def match(self, index: int, now_ms: int) -> bool:
         """Record that the member's log matches up to `index`. Returns whether `matched` advanced."""
-        self.probing = False
         while self._in_flight and self._in_flight[0][0] <= index:
             self._in_flight_bytes -= self._in_flight.popleft()[1]
         moved = index > self.matched
@@ -87,23 +84,19 @@ class Progress:
         self.next_index = max(self.next_index, index + 1)
         if self.mode is not SendMode.REPLICATE and self.matched >= self.next_index - 1:
             self.mode = SendMode.REPLICATE
+            if self._in_flight:  # a heartbeat has overtaken the probe, whose entries are still on their way
+                self.next_index = self._in_flight[-1][0] + 1
         return moved
 
     def probe(self, next_index: int) -> None:
         """Enter probe mode, to find where the follower's log matches the leader's, from `next_index` downwards."""
         self.mode = SendMode.PROBE
-        self.probing = False
         self.next_index = max(next_index, self.matched + 1)
         self._in_flight.clear()
         self._in_flight_bytes = 0
 
-    def resend(self) -> None:
-        """Treat the entries in flight as lost and return to probing, so that they are sent again."""
-        self.probe(self.matched + 1 if self.mode is SendMode.REPLICATE else self.next_index)
-
     def fall_behind(self) -> None:
         """Record that the member needs entries that the leader has already deleted from its log."""
         self.mode = SendMode.BEHIND
-        self.probing = False
         self._in_flight.clear()
         self._in_flight_bytes = 0

@@ -2,10 +2,10 @@
 
 # The leader has a `Progress` for each other member. `matched` is the last entry known to be durable there, and
 # `next_index` the next one to send. A member is in one of three modes:
-# - PROBE: it is not known where the logs agree, so one message is sent at a time. `probing` is true while that message
-#   is in flight. `probe` enters this mode, and clears `probing`.
+# - PROBE: it is not known where the logs agree, so one message with entries is sent at a time. The response to that
+#   message or to a heartbeat leads to the next probe, or to REPLICATE.
 # - REPLICATE: an acknowledgement has shown where the logs agree, so further entries are sent without waiting, up
-#   to a limit. A rejection or lost messages lead back to PROBE.
+#   to a limit. Only a rejection leads back to PROBE, because entries that take long may be on a slow link.
 # - BEHIND: the journal has dropped the entries that the member needs. It gets `Behind` in place of heartbeats, which
 #   tells it to fetch a Raft snapshot.
 
@@ -17,7 +17,17 @@ from collections.abc import Callable, Sequence
 from shoal.raft.entries import encode_configuration
 from shoal.raft.log import Configuration
 from shoal.raft.membership import has_quorum, matched_by_quorum
-from shoal.raft.messages import CONFIGURATION, NO_OP, NORMAL, Append, Appended, Behind, Entry, TimeoutNow
+from shoal.raft.messages import (
+    CONFIGURATION,
+    NO_OP,
+    NORMAL,
+    Append,
+    Appended,
+    AskArrived,
+    Behind,
+    Entry,
+    TimeoutNow,
+)
 from shoal.raft.progress import Progress, SendMode
 from shoal.raft.state import NEVER_MS, TIMEOUT_MS_MAX, TIMEOUT_MS_MIN, State
 
@@ -39,7 +49,10 @@ class Replication:
         """The index of this term's no-op entry. Committing it also commits the entries of earlier terms (5.4.2)."""
         self.progress: dict[str, Progress] = {}
         self.read_round = 0
-        """The number of the latest round of heartbeats that was started to confirm the leadership for reads."""
+        """The number of the latest round of heartbeats that confirms the leadership for reads.
+
+        Responses repeat it. A rejection raises it too, which tells later rejections from those of earlier messages.
+        """
         self.confirmed_round = 0
         self.target: str | None = None
         """The member to which leadership is being transferred."""
@@ -145,10 +158,10 @@ class Replication:
             size = sum(len(entry.data) for entry in entries)
             progress.sent(entries[-1].index, size, self._state.now_ms)
 
-    def _message(self, prev_index: int, entries: list[Entry]) -> Append:
+    def _message(self, prev_index: int, entries: list[Entry], kind: type[Append] = Append) -> Append:
         state = self._state
         prev_term = state.log.term_at(prev_index) or 0
-        return Append(
+        return kind(
             state.term,
             prev_index,
             prev_term,
@@ -174,14 +187,12 @@ class Replication:
     def heartbeat(self) -> None:
         """Send a heartbeat to every member. For a member in probe mode, the heartbeat also serves as a probe."""
         state = self._state
-        self.heartbeat_ms = state.now_ms + max(1, state.timeout_ms // HEARTBEATS)
+        interval_ms = max(1, state.timeout_ms // HEARTBEATS)
+        self.heartbeat_ms = state.now_ms + interval_ms
         for node_id, progress in self.progress.items():
             if progress.mode is SendMode.BEHIND:
                 self._send_behind(node_id)
                 continue
-            if progress.in_flight and state.now_ms - progress.moved_ms > 2 * state.timeout_ms:
-                progress.resend()  # the entries were lost, or the member's disk has stalled
-                progress.moved_ms = state.now_ms
             # In replicate mode, the heartbeat's `prev_index` is the last acknowledged index, because later entries may
             # not have reached the member yet.
             replicating = progress.mode is SendMode.REPLICATE
@@ -190,6 +201,14 @@ class Replication:
                 progress.fall_behind()
                 continue
             self._send(node_id, progress, [], prev_index)
+            if state.now_ms - progress.moved_ms >= interval_ms:
+                self._ask_arrived(node_id, progress)
+
+    def _ask_arrived(self, node_id: str, progress: Progress) -> None:
+        """Ask whether the entries in flight were lost. The link or the member's disk may only be slow."""
+        if progress.mode is SendMode.REPLICATE and progress.in_flight:
+            self._state.send(node_id, self._message(progress.next_index - 1, [], AskArrived))
+            progress.moved_ms = self._state.now_ms
 
     @property
     def has_commit_to_announce(self) -> bool:
@@ -238,8 +257,12 @@ class Replication:
             self.forget(sender)
         elif response.rejected:
             self._rejected(progress, response)
-        elif progress.match(response.matched, self._state.now_ms):
-            self.count_commit()
+        else:
+            was_probing = progress.mode is SendMode.PROBE
+            if progress.match(response.matched, self._state.now_ms):
+                self.count_commit()
+            if was_probing:
+                self._ask_arrived(sender, progress)
         self._continue_transfer()
 
     def _rejected(self, progress: Progress, response: Appended) -> None:
@@ -247,16 +270,23 @@ class Replication:
         if progress.mode is SendMode.BEHIND:
             # The hint is the last entry at which the logs may agree. If the journal reaches it, entries suffice again.
             if response.hint_index >= log.first_index - 1:
-                progress.probe(response.hint_index + 1)
+                self._probe(progress, response.hint_index + 1)
             return
-        if response.rejected <= progress.matched or (
-            progress.mode is SendMode.PROBE and response.rejected != progress.next_index - 1
+        if (
+            response.rejected <= progress.matched
+            or response.read_round < progress.resent_round
+            or (progress.mode is SendMode.PROBE and response.rejected != progress.next_index - 1)
         ):
             return  # a stale response to an earlier message
         # Up to the hint, the member has no term above `hint_term`. So skip all entries of later terms, which cannot
         # match, instead of going back by one entry for each rejection.
         hint = log.last_of_term_at_most(min(response.hint_index, response.rejected - 1), response.hint_term)
-        progress.probe(hint + 1)
+        self._probe(progress, hint + 1)
+
+    def _probe(self, progress: Progress, next_index: int) -> None:
+        progress.probe(next_index)
+        self.read_round += 1
+        progress.resent_round = self.read_round
 
     def _matched(self) -> dict[str, int]:
         """Map each member to its match index. The leader's own is the last index that its journal has synced."""

@@ -86,7 +86,6 @@ class Scenario:
             assert board.node is not None
             now_ms = board.clock(self.sim.now_ms)
             board.node.leader_lost(gone.name, now_ms)
-            board.node.unreachable(gone.name, now_ms)
             self.sim.process_ready(board)
 
     def _partition(self) -> None:

@@ -8,6 +8,7 @@ from shoal.raft.log import Configuration, Kind
 from shoal.raft.messages import (
     Append,
     Appended,
+    AskArrived,
     AskRead,
     AskVote,
     Behind,
@@ -33,6 +34,9 @@ def format_message(message: Message) -> str:  # noqa: PLR0911 - one return for e
             return f"[{message.term}] {what}? my log ends at {message.last_index}/{message.last_term}{asked}"
         case Vote():
             return f"[{message.term}] {'would ' if message.pre else ''}{'yes' if message.granted else 'no'}"
+        case AskArrived():
+            arrived = f"has {message.prev_index}/{message.prev_term} arrived?"
+            return f"[{message.term}] {arrived} {message.commit} committed, round {message.read_round}"
         case Append():
             after = f"after {message.prev_index}/{message.prev_term}"
             held = f"{format_entries(message.entries)}; {message.commit} committed"

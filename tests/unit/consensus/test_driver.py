@@ -14,7 +14,7 @@ from shoal.consensus.driver import RaftDriver
 from shoal.errors import DiskFull, NoLeader
 from shoal.raft.errors import ProtocolViolation
 from shoal.raft.log import HardState, Kind
-from shoal.raft.messages import NORMAL, Append, Appended, AskVote, Entry, TimeoutNow, Vote
+from shoal.raft.messages import NORMAL, Append, Appended, AskArrived, AskVote, Entry, TimeoutNow, Vote
 from shoal.raft.node import RaftNode
 from shoal.raft.state import Own
 from shoal.store.common.ports import Proposed, Superseded
@@ -31,6 +31,7 @@ class FakeNode:
         self.clock = FakeClock()
         core = RaftNode(own, journal.start(1), journal.hard_state, random=Random(1), now_ms=0)
         self.actions: list[tuple[Any, ...]] = []
+        self.bulk: list[Any] = []
         self.jobs: list[tuple[Callable[[], object], Callable[[Any], None]]] = []
         self.error: BaseException | None = None
         self.failures: list[BaseException] = []
@@ -56,6 +57,8 @@ class FakeNode:
 
     def send(self, node_id: str, message: Any, *, bulk: bool = False) -> bool:
         self.actions.append(("send", node_id, message))
+        if bulk:
+            self.bulk.append(message)
         return True
 
     # -- test steps -------------------------------------------------------------------------------
@@ -135,6 +138,16 @@ async def test_entries_are_sent_while_the_leader_writes_them() -> None:
     node.propose()
     assert [e.index for m in node.sent(Append) for e in m.entries] == [3]
     assert "write" not in [action[0] for action in node.actions]
+
+
+async def test_the_question_for_entries_queues_behind_them_and_heartbeats_do_not() -> None:
+    node = FakeNode()
+    await node.acknowledge(await node.lead())
+    node.bulk.clear()
+    node.propose()
+    node.clock.advance(300)
+    node.driver._on_timer()
+    assert [(type(m), len(m.entries)) for m in node.bulk] == [(Append, 1), (AskArrived, 0)]
 
 
 async def test_a_proposal_completes_when_it_is_committed_and_locally_durable() -> None:

@@ -16,9 +16,9 @@ def test_a_follower_acknowledges_only_what_is_durable() -> None:
     index = cluster.propose("A")
     cluster.deliver(Append, to="B")
     assert cluster.waiting(Appended, "B") == []
-    cluster.due("A")  # The response to a heartbeat acknowledges only the durable entries.
+    cluster.due("A")  # The response to a heartbeat, or to `AskArrived`, covers only the durable entries.
     cluster.deliver(Append, to="B")
-    assert [ack.matched for ack in cluster.waiting(Appended, "B")] == [index - 1]
+    assert [ack.matched for ack in cluster.waiting(Appended, "B")] == [index - 1, index - 1]
     cluster.persist("B")
     assert cluster.waiting(Appended, "B")[-1].matched == index
 
@@ -128,7 +128,6 @@ def test_entries_lost_in_a_power_cut_are_sent_again() -> None:
     cluster.slow.discard("B")
     cluster.restart("B")
     assert cluster["B"].log.last_index == index - 1
-    cluster["A"].unreachable("B", cluster.now_ms)
     cluster.run(600)
     assert cluster.boards["B"].applied == index
 

@@ -46,7 +46,6 @@ def test_a_configuration_counts_from_when_it_is_appended() -> None:
     assert cluster["B"].configuration == configuration("ABCD")
     assert cluster["A"].log.commit == index - 1, "two of four are not a majority"
     cluster.heal()
-    cluster["A"].unreachable("C", cluster.now_ms)
     cluster.due("A")
     cluster.deliver()
     assert cluster["A"].log.commit == index

@@ -4,10 +4,11 @@ from __future__ import annotations
 
 import pytest
 
+from shoal.cluster.codec import decode_message, encode_message
 from shoal.raft.errors import Forked, ProtocolViolation
-from shoal.raft.messages import NO_OP, NORMAL, Append, Appended, Behind, Entry
+from shoal.raft.messages import NO_OP, NORMAL, Append, Appended, AskArrived, Behind, Entry
 from shoal.raft.progress import IN_FLIGHT_BYTES, IN_FLIGHT_MESSAGES
-from tests.support.raft.cluster import Cluster, configuration, incarnation, led_by_a
+from tests.support.raft.cluster import Cluster, Sent, configuration, incarnation, led_by_a
 
 
 def append(term: int, prev: tuple[int, int], *entries: tuple[int, int], commit: int = 1) -> Append:
@@ -341,6 +342,7 @@ def test_a_heartbeat_that_overtakes_entries_causes_no_retransmission() -> None:
     cluster = led_by_a()
     late = [cluster.propose("A"), *cluster.take(Append, to="B")][1:]
     cluster.due("A")
+    late += cluster.take(AskArrived, to="B")
     cluster.deliver(Append, to="B")
     assert [a.rejected for a in cluster.waiting(Appended, "B")] == [0]
     for sent in late:
@@ -349,17 +351,33 @@ def test_a_heartbeat_that_overtakes_entries_causes_no_retransmission() -> None:
     assert cluster["A"].followers()["B"][0] == cluster["A"].log.last_index
 
 
-def test_lost_entries_are_sent_again_when_the_driver_reports_the_loss() -> None:
-    """The driver calls `unreachable` when a connection closes with messages in flight."""
+def with_entries(cluster: Cluster, to: str) -> list[Append]:
+    return [message for message in cluster.waiting(Append, to=to) if message.entries]
+
+
+def beat_past_the_queue(cluster: Cluster, queue: list[Sent], times: int) -> None:
+    """Exchange heartbeats, while entries and questions for B wait in `queue`, as on a slow bulk connection."""
+    for _ in range(times):
+        cluster.due("A")
+        while cluster.wire:
+            sent = cluster.wire.pop(0)
+            is_bulk = isinstance(sent.message, AskArrived) or getattr(sent.message, "entries", None)
+            if is_bulk and sent.to == "B":
+                queue.append(sent)
+            else:
+                cluster.step(sent)
+
+
+def test_lost_entries_are_sent_again_at_the_next_heartbeat() -> None:
     cluster = led_by_a()
     cluster.propose("A")
-    cluster.take()
     cluster.propose("A")
-    cluster.take()
-    cluster["A"].unreachable("B", cluster.now_ms)
-    cluster.work("A")
-    assert [len(m.entries) for m in cluster.waiting(Append, to="B")] == [2]
-    assert cluster.waiting(Append, to="C") == []
+    cluster.take(to="B")
+    cluster.deliver()
+    cluster.due("A")
+    cluster.deliver(rounds=2)
+    assert [len(m.entries) for m in with_entries(cluster, "B")] == [2]
+    assert with_entries(cluster, "C") == []
 
 
 def test_a_lost_probe_is_sent_again_as_it_was() -> None:
@@ -368,9 +386,61 @@ def test_a_lost_probe_is_sent_again_as_it_was() -> None:
     cluster.due("A")
     cluster.deliver(rounds=4)
     [probe] = [sent.message for sent in cluster.take(Append, to="B")]
-    cluster["A"].unreachable("B", cluster.now_ms)
-    cluster.work("A")
-    assert cluster.waiting(Append, to="B") == [probe]
+    queue: list[Sent] = []
+    beat_past_the_queue(cluster, queue, 3)
+    cluster.step(queue[0])
+    cluster.deliver(Appended)
+    assert [(m.prev_index, m.entries) for m in with_entries(cluster, "B")] == [
+        (probe.prev_index, probe.entries)
+    ]
+
+
+@pytest.mark.parametrize("probes", [False, True])
+def test_entries_on_a_slow_link_are_sent_once(probes: bool) -> None:
+    cluster = Cluster()
+    cluster.due("A")
+    if probes:
+        cluster.deliver(rounds=4)
+    else:
+        cluster.deliver()
+        cluster.propose("A")
+    queue = cluster.take(Append, to="B")
+    beat_past_the_queue(cluster, queue, 40)
+    assert sum(len(sent.message.entries) for sent in queue) == 1
+    for sent in queue:
+        cluster.step(sent)
+    cluster.deliver(Appended)
+    assert with_entries(cluster, "B") == []
+    assert cluster["A"].followers()["B"][0] == cluster["A"].log.last_index
+
+
+def test_many_rejections_of_one_loss_send_the_entries_once() -> None:
+    """The later rejections arrive while the second copy is on its way, and say nothing about that copy."""
+    cluster = led_by_a()
+    cluster.propose("A")
+    cluster.take(to="B")
+    queue: list[Sent] = []
+    beat_past_the_queue(cluster, queue, 5)
+    copies = 0
+    while queue and cluster["B"].log.last_index < cluster["A"].log.last_index:
+        copies += len(queue[0].message.entries)
+        cluster.step(queue.pop(0))
+        beat_past_the_queue(cluster, queue, 1)
+    assert copies == 1
+    assert not any(sent.message.entries for sent in queue)
+
+
+def test_entries_that_were_just_sent_are_not_asked_for() -> None:
+    cluster = led_by_a()
+    cluster.propose("A")
+    cluster.read("A")
+    assert cluster.waiting(AskArrived) == []
+
+
+def test_earlier_releases_read_the_question_as_a_heartbeat() -> None:
+    assert decode_message(encode_message(AskArrived(2, 5, 2, [], 4, 1, 300))) == Append(
+        2, 5, 2, [], 4, 1, 300
+    )
 
 
 def test_lost_entries_are_sent_again_after_a_while() -> None:
@@ -394,7 +464,6 @@ def test_a_member_behind_the_log_is_notified_and_gets_no_entries() -> None:
     cluster.heal()
     cluster.crash("C")
     cluster.boards["C"].journal.entries = cluster.boards["C"].journal.entries[:3]
-    cluster["A"].unreachable("C", cluster.now_ms)
     cluster.start("C")
     cluster.run(3_000)
     assert cluster["C"].log.last_index == 3
