@@ -334,9 +334,14 @@ class CatchUp:
 
     # -- both ------------------------------------------------------------------------------------
 
-    def tick(self) -> None:
-        """Tell the other node of each transfer if this one has worked on it. Called once a second."""
-        if self._has_worked and self.source:
+    def tick(self, *, is_arriving: bool) -> None:
+        """Tell the other node of each transfer if this one has worked on it. Called once a second.
+
+        `is_arriving` says that a message from `source` is on its way over a slow link, so neither node may give up.
+        """
+        if is_arriving:
+            self._chunks.put_nowait(CopyTaken(self._transfer, self._taken))
+        if (self._has_worked or is_arriving) and self.source:
             self._has_worked = False
             self._send(self.source, CopyTaken(self._transfer, self._taken))
         for sending, _ in self._sending.values():

@@ -344,6 +344,10 @@ class ClusterNode(Others):
         """The peer address of a node, or None while it is not connected."""
         return self.transport.address_of(node_id)
 
+    def rtt_ms(self, node_id: str) -> float | None:
+        """The usual round-trip time to a node, or None until one is measured."""
+        return self.transport.rtt_ms(node_id)
+
     def why_leaderless(self) -> Unavailable:
         return self.monitor.why_unavailable() or NoLeader("no leader is known at the moment: try again")
 
@@ -404,7 +408,7 @@ class ClusterNode(Others):
             await asyncio.sleep(TICK_S)
             self._measure()
             self._on_change()  # the members or their addresses may have changed
-            self._copies.tick()
+            self._copies.tick(is_arriving=self.transport.is_arriving(self._copies.source))
             self.monitor.tick()
             self.stale_members.tick()
             self._forks.committed()  # A witness has no databases, whose commits would do this.

@@ -13,6 +13,7 @@ from typing import Final
 
 from shoal.base.address import join_address
 from shoal.base.futures import cancel_and_wait
+from shoal.base.silence import unless_silent, uses
 from shoal.peers.link import TLS_SHUTDOWN_S, Link
 from shoal.system.listening import bind_address
 
@@ -20,6 +21,8 @@ UNPROVEN_MAX: Final = 32
 """The limit on simultaneous connections that are not yet trusted."""
 UNPROVEN_PER_SECOND_MAX: Final = 20
 """The limit on new connections per second from one host. A connection stops counting once it is trusted."""
+HANDSHAKE_S_MAX: Final = 15.0
+"""The total time for a TLS handshake, so that a caller that trickles cannot hold a connection."""
 PAUSE_S: Final = 0.1
 """The pause after a failed accept, for example when file descriptors have run out."""
 _BACKLOG: Final = 128
@@ -118,7 +121,8 @@ class Acceptor:
     async def _handshake(self, connection: socket.socket, link: Link) -> None:
         loop = asyncio.get_running_loop()
         try:
-            async with asyncio.timeout(self._handshake_timeout_s):
+            async with asyncio.timeout(HANDSHAKE_S_MAX), unless_silent(self._handshake_timeout_s):
+                uses(connection)
                 await loop.connect_accepted_socket(
                     lambda: link, connection, ssl=self._context(), ssl_shutdown_timeout=TLS_SHUTDOWN_S
                 )

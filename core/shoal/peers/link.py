@@ -4,7 +4,7 @@ Each side sends a hello and checks the other's. The accepting side then sends a 
 
 Only TLS is parsed until the certificate is verified against the cluster's CA, and frames are limited to 64 KiB until
 the hello is accepted. Timeouts count one-second ticks instead of clock time, so they pause while the process is
-suspended.
+suspended. They measure silence: a connection whose bytes still move stays open, however slow it is.
 """
 
 from __future__ import annotations
@@ -13,6 +13,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
 
+from shoal.base.portable.sockets import reset_at_close
+from shoal.base.silence import TRIPS, Traffic
 from shoal.base.transports import abort
 from shoal.model.time.shared_time import TimeMessage
 from shoal.peers.frames import FRAME_BYTES_MAX, ControlMessage, Decoder, FrameError, encode, pack, unpack
@@ -23,7 +25,8 @@ from shoal.security.identity import ENROLMENT, HTTP, PEERS
 HELLO_BYTES_MAX: Final = 64 * 1024
 BUFFER_BYTES_MAX: Final = 8 * 1024 * 1024
 """The limit of the send buffer. Further messages are dropped, and Raft sends them again."""
-HELLO_TICKS: Final = 5
+HELLO_TICKS_MAX: Final = 30
+"""The total time for the hellos, so that a peer that trickles cannot hold a connection."""
 ENROLMENT_TICKS: Final = 15
 SILENT_TICKS: Final = 5
 
@@ -107,13 +110,17 @@ class Link(asyncio.Protocol):
         """Whether the connection has been handed over to the HTTP or enrolment protocol."""
         self.age_ticks = 0
         self.silent_ticks = 0
-        """The number of ticks since data was last received."""
+        """The number of ticks since bytes last moved."""
+        self.is_arriving = False
+        """Whether one large message has been arriving throughout the last tick."""
         self.ended: Final = asyncio.get_running_loop().create_future()
         self._wanted = wanted
         self._owner = owner
         self._loop = asyncio.get_running_loop()
         self._transport: asyncio.Transport | None = None
         self._decoder = Decoder(HELLO_BYTES_MAX)
+        self._has_new_value = False
+        self._traffic = Traffic()
         self._out: list[bytes] = []
         self._out_bytes = 0
         self._welcome = not dialled
@@ -126,6 +133,7 @@ class Link(asyncio.Protocol):
     def connection_made(self, transport: asyncio.BaseTransport) -> None:
         """After the TLS handshake, determine the peer's identity and the purpose of the connection."""
         self._transport = cast("asyncio.Transport", transport)
+        self._traffic.uses(transport.get_extra_info("socket"))
         self._owner.link_opened(self)
         tls = transport.get_extra_info("ssl_object")
         self._protocol = tls.selected_alpn_protocol()
@@ -156,6 +164,7 @@ class Link(asyncio.Protocol):
             for value in self._decoder.feed(data):
                 if self._ending:
                     return
+                self._has_new_value = True
                 self._on_value(value)
         except FrameError as error:
             self.end(str(error))
@@ -205,12 +214,26 @@ class Link(asyncio.Protocol):
         elif self._protocol == ENROLMENT:
             if self.age_ticks > ENROLMENT_TICKS:
                 abort(self._transport)
-        elif not self.ready:
-            if self.age_ticks > HELLO_TICKS:
-                self.end("the peer has not sent a hello message")
-        elif self.silent_ticks > SILENT_TICKS:
-            self.end("the peer has stopped sending")
-        elif self.silent_ticks == 1 and not self.dialled and self._decoder.unfinished:
+        else:
+            self._check_silence()
+
+    def _check_silence(self) -> None:
+        # The kernel sees bytes that TLS has not passed on yet, and those of a transfer that the peer has acknowledged.
+        traffic = self._traffic
+        moved_s = traffic.moved_s
+        traffic.left_s(SILENT_TICKS)
+        if traffic.moved_s > moved_s:
+            self.silent_ticks = 1
+        is_receiving = self.ready and self.silent_ticks == 1 and self._decoder.unfinished
+        self.is_arriving = is_receiving and not self._has_new_value
+        self._has_new_value = False
+        is_silent = self.silent_ticks > max(SILENT_TICKS, TRIPS * traffic.trip_s)
+        if is_silent or (not self.ready and self.age_ticks > HELLO_TICKS_MAX):
+            reset_at_close(traffic.socket)  # or the kernel's queue would compete with the next connection
+            self.end(
+                "the peer has stopped sending" if self.ready else "the peer has not sent a hello message"
+            )
+        elif is_receiving and not self.dialled:
             # A large message from the peer is still arriving, and delays the peer's pings. Send a pong without waiting
             # for a ping, to show that this node is alive.
             self._send_control(Pong(0))

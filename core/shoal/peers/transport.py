@@ -26,6 +26,7 @@ from typing import Any, Final, Protocol
 
 from shoal.base.address import split_address
 from shoal.base.clock import Clock
+from shoal.base.silence import TRIPS
 from shoal.errors import ConfigError
 from shoal.model.time.shared_time import TimeMessage
 from shoal.peers.acceptor import Acceptor
@@ -211,6 +212,10 @@ class PeerTransport:
         """Return whether the peer `node_id` has dialled this node and is still connected."""
         peers = (link.peer for link in self._links if link.ready and not link.dialled)
         return any(peer is not None and peer.hello.node_id == node_id for peer in peers)
+
+    def is_arriving(self, node_id: str) -> bool:
+        """Return whether a large message from `node_id` has been arriving for the last second, and still is."""
+        return any(link.is_arriving and _node_id(link) == node_id for link in self._links)
 
     def last_contact_of_duplicate(self, seen: PeerSeen) -> tuple[int, str] | None:
         """Look for a duplicate of the peer `seen`: another connected process with the same id and incarnation.
@@ -402,7 +407,9 @@ class PeerTransport:
 
     async def _connect(self, address: str, node_id: str) -> Link:
         link = Link(self, address, dialled=True, wanted=node_id)
-        return await open_link(link, self.identity.dial, self._handshake_timeout_s)
+        # The socket cannot be watched before the handshake ends, so a congested link is known by its earlier pings.
+        timeout_s = max(self._handshake_timeout_s, TRIPS * (self.rtt_ms(node_id) or 0) / 1000)
+        return await open_link(link, self.identity.dial, timeout_s)
 
     async def _probe(self, address: str) -> None:
         link = Link(self, address, dialled=True, probes=True)
