@@ -3,6 +3,8 @@
 TLS is reduced to its result: each end learns the other's certificate. When a connection is reset, some data in flight
 is lost, and the rest may arrive late. Writes can also be duplicated (`repeats`) or lost (`drops`) on a working
 connection. TCP would prevent that, but the Raft core must tolerate it.
+
+A link with a limited rate carries writes in pieces, and its connections take turns.
 """
 
 from __future__ import annotations
@@ -24,6 +26,7 @@ from tests.support.simulation.sim_loop import SimLoop, SimProcess, current_proce
 
 PORT: Final = 4590
 BYTES_S: Final = 10e6
+PIECE_BYTES: Final = 4_096
 RETRY_S: Final = 0.1
 """How often TCP tries again to reach a board that does not respond."""
 
@@ -62,6 +65,11 @@ class _End(asyncio.Transport):
         self.closed = False
         self._network = network
 
+    @property
+    def pair(self) -> tuple[str, str]:
+        """The boards from and to which this end sends."""
+        return self.process.name, self.other.process.name
+
     def write(self, data: Any) -> None:
         if not self.closed:
             self._network.carry(self, bytes(data))
@@ -96,6 +104,9 @@ class SimNetwork:
         self._loop = loop
         self._rng = rng
         self.cuts: set[tuple[str, str]] = set()
+        self.rates: dict[tuple[str, str], float] = {}
+        """The bytes per second of the (from, to) pairs with a limited rate. Do not combine this with `repeats`."""
+        self._busy_until_s: dict[tuple[str, str], float] = {}
         self.delay_s = (0.0002, 0.003)
         self.slow = 0.01
         """The probability that a write is delayed by up to 200 ms."""
@@ -158,14 +169,26 @@ class SimNetwork:
         if data and self._rng.random() < self.drops:
             return
         at_s = max(self._loop.time() + self.rest_s(), end.in_flight[-1][0] if end.in_flight else 0)
-        end.in_flight.append((at_s + len(data) / BYTES_S, data))
-        if len(end.in_flight) == 1:
-            self._loop.call_at(end.in_flight[0][0], self._deliver_next, end, context=self._context)
+        was_idle = not end.in_flight
+        if data and end.pair in self.rates:
+            end.in_flight += ((at_s, data[at : at + PIECE_BYTES]) for at in range(0, len(data), PIECE_BYTES))
+        else:
+            end.in_flight.append((at_s + len(data) / BYTES_S, data))
+        if was_idle:
+            self._schedule_next(end)
         if data and self._rng.random() < self.repeats:
             self._loop.call_later(self._rng.random() * 2, self._repeat, end, data, context=self._context)
 
+    def _schedule_next(self, end: _End) -> None:
+        at_s, data = end.in_flight[0]
+        if rate := self.rates.get(end.pair):
+            begins_s = max(self._loop.time(), self._busy_until_s.get(end.pair, 0))
+            self._busy_until_s[end.pair] = begins_s + len(data) / rate
+            at_s = max(at_s, self._busy_until_s[end.pair])
+        self._loop.call_at(at_s, self._deliver_next, end, context=self._context)
+
     def _is_cut(self, end: _End) -> bool:
-        return (end.process.name, end.other.process.name) in self.cuts
+        return end.pair in self.cuts
 
     def _deliver_next(self, end: _End) -> None:
         if self._is_cut(end):
@@ -177,7 +200,7 @@ class SimNetwork:
             end.lose()
         self._loop.call_soon(self._arrive, end.other, data, context=end.other.process.context)
         if end.in_flight:
-            self._loop.call_at(end.in_flight[0][0], self._deliver_next, end)
+            self._schedule_next(end)
 
     def _repeat(self, end: _End, data: bytes) -> None:
         if not self._is_cut(end):
@@ -200,7 +223,7 @@ class SimNetwork:
     def reset(self, pairs: Collection[tuple[str, str]]) -> None:
         """Break the connections that the first board of each pair has opened to the second."""
         for end in self._dialled:
-            if (end.process.name, end.other.process.name) in pairs and not end.closed:
+            if end.pair in pairs and not end.closed:
                 # Keep the first write, whose delivery is scheduled already.
                 for _ in range(self._rng.randint(0, max(0, len(end.in_flight) - 1))):
                     end.in_flight.pop()
