@@ -19,6 +19,7 @@ import aiohttp
 from aiohttp import web
 from yarl import URL
 
+from shoal.base import silence
 from shoal.errors import NoLeader, OutcomeUnknown, ShuttingDown
 from shoal.http.protocol import cancellation
 from shoal.http.protocol.auth import ACCESS, EVERYTHING, encode_access
@@ -31,6 +32,7 @@ from shoal.model.capabilities import SUPPORTS
 from shoal.system.aiohttp_private import write_without_waiting
 
 CONNECT_S: Final = 3.0
+"""The time to connect to a member, unless its link is so slow that `silence.TRIPS` round trips take longer."""
 GRACE_S: Final = 0.5
 """How long to keep waiting for a response after the leader steps down.
 
@@ -73,8 +75,11 @@ class Sessions(Protocol):
         """Close the connections."""
 
 
-class Certificates(Protocol):
-    """The certificates of the members."""
+class Peers(Protocol):
+    """The certificates of the members, and the links to them."""
+
+    def rtt_ms(self, node_id: str) -> float | None:
+        """Return the usual round-trip time to a member, or None if it is not known."""
 
     def http_context(self) -> ssl.SSLContext:
         """The TLS context with the certificate of this member."""
@@ -86,11 +91,11 @@ class Certificates(Protocol):
 class _Connector(aiohttp.TCPConnector):
     """Connects only to the member `node_id`. Any other node is refused, even if its certificate is validly signed."""
 
-    def __init__(self, certificates: Certificates, node_id: str) -> None:
+    def __init__(self, peers: Peers, node_id: str) -> None:
         # Do not limit the connection pool: long-polling consumers could fill it and block their own acks. The setting
         # http.max_connections already limits the number of clients.
         super().__init__(limit=0)
-        self._certificates = certificates
+        self._peers = peers
         self._node_id = node_id
         self._verified: WeakSet[Any] = WeakSet()
 
@@ -101,12 +106,15 @@ class _Connector(aiohttp.TCPConnector):
         timeout: aiohttp.ClientTimeout,  # noqa: ASYNC109 - inherited signature
     ) -> Any:
         """Connect to the expected member. Raises NoLeader, before sending a request, if another node responds."""
+        trip_s = (self._peers.rtt_ms(self._node_id) or 0) / 1000
+        timeout = aiohttp.ClientTimeout(sock_connect=max(CONNECT_S, silence.TRIPS * trip_s))
         while True:
             connection = await super().connect(req, traces, timeout)
             tls = None if connection.transport is None else connection.transport.get_extra_info("ssl_object")
             certificate = None if tls is None else tls.getpeercert(binary_form=True)
-            if self._certificates.has_certificate(self._node_id, certificate):
+            if self._peers.has_certificate(self._node_id, certificate):
                 self._verified.add(connection.protocol)
+                silence.moved()
                 return connection
             # The certificate is not the leader's current one. If this pooled connection passed the check earlier, the
             # leader may simply have changed its key, so try another connection.
@@ -133,16 +141,16 @@ def new_session(connector: aiohttp.BaseConnector) -> aiohttp.ClientSession:
 class TlsSessions:
     """Keeps an HTTPS session to each member's peer port. Clusters are small, so sessions are never evicted."""
 
-    def __init__(self, certificates: Certificates) -> None:
-        self._certificates = certificates
+    def __init__(self, peers: Peers) -> None:
+        self._peers = peers
         self._sessions: dict[str, aiohttp.ClientSession] = {}
 
     def request(self, node_id: str, address: str, method: str, target: str, **options: Any) -> Responding:
         """Send a request to the member `node_id` at `address`."""
         if node_id not in self._sessions:
-            self._sessions[node_id] = new_session(_Connector(self._certificates, node_id))
+            self._sessions[node_id] = new_session(_Connector(self._peers, node_id))
         url = URL(f"https://{address}{target}", encoded=True)
-        context = self._certificates.http_context()
+        context = self._peers.http_context()
         # No host name is checked, because `_Connector` checks that the certificate is that of the member.
         return self._sessions[node_id].request(method, url, ssl=context, server_hostname="", **options)
 
@@ -278,17 +286,19 @@ class LeaderProxy:
         address = self._leader.address_of(node_id)
         if address is None:
             return None
+        headers = {ACCESS: encode_access(EVERYTHING)}
         try:
-            async with self._sessions.request(
-                node_id,
-                address,
-                "GET",
-                path,
-                headers={ACCESS: encode_access(EVERYTHING)},
-                allow_redirects=False,
-                timeout=aiohttp.ClientTimeout(total=2 * CONNECT_S),
-            ) as upstream:
-                return await upstream.read() if upstream.status == 200 else None
+            async with (
+                silence.unless_silent(2 * CONNECT_S),
+                self._sessions.request(
+                    node_id, address, "GET", path, headers=headers, allow_redirects=False
+                ) as upstream,
+            ):
+                body = bytearray()
+                async for piece in upstream.content.iter_any():
+                    silence.moved()
+                    body += piece
+                return bytes(body) if upstream.status == 200 else None
         except (aiohttp.ClientError, TimeoutError, NoLeader):
             return None
 

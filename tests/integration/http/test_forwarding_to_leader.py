@@ -210,6 +210,28 @@ async def test_a_request_to_an_unreachable_leader_is_not_applied(
 
 
 @pytest.mark.slow
+@pytest.mark.parametrize(("trip_ms", "limit_s"), [(None, CONNECT_S), (10, CONNECT_S), (1_500, 6)])
+async def test_the_time_to_connect_to_the_leader_follows_the_link(
+    cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch, trip_ms: int | None, limit_s: float
+) -> None:
+    _, follower = await two(cluster)
+    connect = aiohttp.TCPConnector.connect
+    limits_s = set()
+
+    async def noted(connector: Any, request: Any, traces: Any, timeout: Any) -> Any:  # noqa: ASYNC109
+        if request.url.scheme == "https":
+            limits_s.add(timeout.sock_connect)
+        return await connect(connector, request, traces, timeout)
+
+    monkeypatch.setattr(aiohttp.TCPConnector, "connect", noted)
+    monkeypatch.setattr(follower.node, "rtt_ms", lambda _: trip_ms)
+    assert (await follower.http.call("GET", LEADER_ONLY)).status == 404, (
+        "the leader knows no such subscription"
+    )
+    assert limits_s == {limit_s}
+
+
+@pytest.mark.slow
 async def test_a_request_whose_connection_to_the_leader_times_out_is_not_applied(
     cluster: InProcessCluster, monkeypatch: pytest.MonkeyPatch
 ) -> None:
