@@ -23,7 +23,7 @@ LOOKS: Final = 8
 """How often the kernel is asked within one limit. A quick exchange ends before the first time."""
 TRIPS: Final = 4
 """Silence is no sign of failure before this many round trips, in which TCP repairs the loss of a packet."""
-_PACKET_BYTES: Final = 1_500
+PACKET_BYTES: Final = 1_500
 _SHORTEST_STEP_S: Final = 0.01
 
 _CURRENT: Final = ContextVar["Traffic | None"]("traffic", default=None)
@@ -77,9 +77,7 @@ class Traffic:
             ):
                 self.moved(max(self._looked_s, now_s - limit_s / LOOKS))
             # The kernel of a paused process acknowledges pings and later exchanges too, so only a transfer counts.
-            self._is_sending = (
-                counts.unsent > 0 or counts.unacknowledged > self._later_bytes() + _PACKET_BYTES
-            )
+            self._is_sending = counts.unsent > 0 or counts.unacknowledged > self._later_bytes() + PACKET_BYTES
             self._counts, self._looked_s, self.trip_s = counts, now_s, counts.trip_s
         return max(self.moved_s, since_s) + max(limit_s, TRIPS * self._known_trip_s) - now_s
 

@@ -21,6 +21,8 @@ SHORT: Final = Limits(1_000, 3_000)
 LONG: Final = Limits(10_000, 15_000)
 """For the only address, or after all have failed. This allows for a mobile link that loses a few packets."""
 
+STORE_MS: Final = 5_000
+"""The default of a node's own `timeout_ms`, for which a request may wait for the store."""
 RETRY_MS: Final = 5_000
 """For how long a call that is refused is repeated. This outlasts an election."""
 RESPONSE_MS: Final = LONG.connect_ms + 20_000

@@ -24,7 +24,7 @@ import logging
 import weakref
 from collections import deque
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Mapping
-from contextlib import AbstractAsyncContextManager, asynccontextmanager
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from functools import partial
 from typing import Any, NamedTuple
 
@@ -56,7 +56,7 @@ from shoal.errors import (
     Unreachable,
 )
 from shoal.model import append_frames
-from shoal.model.capabilities import CHECK_HASHES
+from shoal.model.capabilities import CHECK_HASHES, REPLICATING
 from shoal.store.common.brief_calls import BRIEF
 from shoal.store.common.checks import check_history
 from shoal.store.common.copying import COPYING
@@ -404,11 +404,14 @@ class HttpTransport:
         given_ms = self.options.connect_timeout_ms
         return limits.connect_ms if given_ms is None else given_ms
 
+    async def _alive(self, node: Endpoint) -> Response:
+        limit_ms = max(self.options.attempt_ms, timeouts.LONG.probe_ms)
+        return await self._exchange.send(node.url, HttpRequest("GET", "/livez"), limit_ms, limit_ms)
+
     async def _probe(self, node: Endpoint) -> bool:
         """Return whether the node responds."""
-        limit_ms = max(self.options.attempt_ms, timeouts.LONG.probe_ms)
         try:
-            await self._exchange.send(node.url, HttpRequest("GET", "/livez"), limit_ms, limit_ms)
+            await self._alive(node)
         except (Timeout, Unreachable):
             return False
         except ShoalError:
@@ -425,6 +428,8 @@ class HttpTransport:
     async def _send(
         self, outgoing: HttpRequest, node: Endpoint, timeout_ms: int, sending: SendState
     ) -> Response:
+        is_large = self.has_several_nodes and len(outgoing.body or b"") > append_frames.FRAME_BYTES
+        following = asyncio.create_task(self._follow_replication(node, sending.traffic)) if is_large else None
         try:
             reply = await self._send_in_cluster(outgoing, node, timeout_ms, sending)
         except _NODE_FAILURES:
@@ -432,8 +437,20 @@ class HttpTransport:
         except ShoalError:
             self.nodes.responded(node)
             raise
+        finally:
+            if following is not None:
+                following.cancel()
         self._record_response(node, reply.headers, of_store=outgoing.path.startswith(self._path))
         return reply
+
+    async def _follow_replication(self, node: Endpoint, traffic: Traffic) -> None:
+        """Let a large write count as moving while `node` passes it on over a slow link."""
+        step_s = self.options.attempt_ms / 3_000
+        while True:
+            await asyncio.sleep(step_s)
+            with suppress(ShoalError):  # The write itself will fail, or stay silent.
+                if traffic.silent_s >= step_s and REPLICATING in (await self._alive(node)).headers:
+                    traffic.moved()
 
     async def _send_in_cluster(
         self, outgoing: HttpRequest, node: Endpoint, timeout_ms: int, sending: SendState

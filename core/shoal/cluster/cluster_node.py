@@ -344,8 +344,10 @@ class ClusterNode(Others):
         """The peer address of a node, or None while it is not connected."""
         return self.transport.address_of(node_id)
 
+    def is_transferring(self) -> bool:
+        return self.transport.is_transferring()
+
     def rtt_ms(self, node_id: str) -> float | None:
-        """The usual round-trip time to a node, or None until one is measured."""
         return self.transport.rtt_ms(node_id)
 
     def why_leaderless(self) -> Unavailable:

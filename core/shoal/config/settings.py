@@ -11,6 +11,7 @@ from typing import Final, Literal
 import msgspec
 
 from shoal.base.address import is_loopback, split_address
+from shoal.base.timeouts import STORE_MS
 from shoal.types import Limits
 
 Mode = Literal["single", "cluster", "jetstream"]
@@ -135,7 +136,7 @@ class Config(msgspec.Struct, frozen=True):
     mode: Mode = "single"
     bootstrap_expect: int | None = None
     seeds: tuple[str, ...] = ()
-    timeout_ms: int = 5000
+    timeout_ms: int = STORE_MS
     writer_pool_size: int = 10
     reader_pool_size: int = 10
     telemetry_handlers: tuple[str, ...] = ("logger",)

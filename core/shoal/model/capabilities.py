@@ -38,5 +38,8 @@ ACTIVE_CONSUMER: Final = "Shoal-Active-Consumer"
 KEPT_SNAPSHOTS: Final = "Shoal-Kept-Snapshots"
 """The header with the versions of the snapshots that a delete has kept, because they cover removed events."""
 
+REPLICATING: Final = "Shoal-Replicating"
+"""The header by which `/livez` says that writes wait for a slow link between members, so a copy would not help."""
+
 CHECK_HASHES: Final = "Shoal-Check-Hashes"
 """The header by which a read asks that its events be checked against their hashes. Earlier releases ignore it."""

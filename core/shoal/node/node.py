@@ -306,12 +306,14 @@ class Node:
                 # below 2**62, which leaves room to count within 64 bits.
                 int.from_bytes(self.dependencies.entropy(6)) << 14,
                 self.consensus.send_bulk,
+                lambda node_id: self._others.rtt_ms(node_id),  # noqa: PLW0108 - late bound
             ),
             failed=self.fail,
             refuse=lambda node_id, refused: self._others.send(node_id, refused),  # noqa: PLW0108 - late bound
             repairs_itself=self._damage.repairs_itself,
             is_damaged=lambda: bool(self._damage.known),
             damage_advice=lambda: self._damage.advice,
+            is_transferring=lambda: self._others.is_transferring(),  # noqa: PLW0108 - late bound
         )
         engine = self._engine
         applied = self._engine.applied_index
@@ -535,6 +537,11 @@ class Node:
     def leads(self) -> bool:
         """Whether this node is the leader and ready to serve requests that only the leader can handle."""
         return self.leadership.serves
+
+    @property
+    def waits_for_link(self) -> bool:
+        """Whether writes are slow because a large message is on its way between members."""
+        return self.sequencer.waits_for_link
 
     @property
     def engine(self) -> Engine:

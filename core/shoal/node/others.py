@@ -23,6 +23,14 @@ class Others:
         """Return whether another node is a member, and has been heard from lately."""
         return node_id in self.feature_levels()
 
+    def is_transferring(self) -> bool:
+        """Return whether a large message is on its way to or from another member, so that writes may be slow."""
+        return False
+
+    def rtt_ms(self, node_id: str) -> float | None:  # noqa: ARG002 - subclasses use it
+        """Return the usual round-trip time to a member, or None if it is not known."""
+        return None
+
     def why_leaderless(self) -> ShoalError:
         """Return the error that explains why there is no leader."""
         return NoLeader("there is no leader: too few nodes of the cluster can reach each other")

@@ -13,8 +13,8 @@ import asyncio
 from collections.abc import Callable
 from typing import Any, Final, Protocol, cast
 
-from shoal.base.portable.sockets import reset_at_close
-from shoal.base.silence import TRIPS, Traffic
+from shoal.base.portable.sockets import reset_at_close, tcp_counts
+from shoal.base.silence import PACKET_BYTES, TRIPS, Traffic
 from shoal.base.transports import abort
 from shoal.model.time.shared_time import TimeMessage
 from shoal.peers.frames import FRAME_BYTES_MAX, ControlMessage, Decoder, FrameError, encode, pack, unpack
@@ -196,6 +196,16 @@ class Link(asyncio.Protocol):
         if len(self._out) == 1:
             self._loop.call_soon(self._flush)
         return True
+
+    @property
+    def is_transferring(self) -> bool:
+        """Whether more than a packet is on its way in either direction, and the peer is not silent."""
+        if not self.ready or self.silent_ticks > 2:
+            return False
+        counts = tcp_counts(self._traffic.socket)
+        return self._decoder.unfinished or (
+            counts is not None and counts.unsent + counts.unacknowledged > PACKET_BYTES
+        )
 
     def tick(self) -> None:
         """Close the connection if the handshake is slow or the peer has stopped sending. Called once a second."""

@@ -217,6 +217,10 @@ class PeerTransport:
         """Return whether a large message from `node_id` has been arriving for the last second, and still is."""
         return any(link.is_arriving and _node_id(link) == node_id for link in self._links)
 
+    def is_transferring(self) -> bool:
+        """Return whether a large message is on its way to or from any peer."""
+        return any(link.is_transferring for link in self._links)
+
     def last_contact_of_duplicate(self, seen: PeerSeen) -> tuple[int, str] | None:
         """Look for a duplicate of the peer `seen`: another connected process with the same id and incarnation.
 

@@ -177,6 +177,10 @@ class ServedNode(Protocol):
         """Whether this node is the leader."""
 
     @property
+    def waits_for_link(self) -> bool:
+        """Whether writes are slow because a large message is on its way between members."""
+
+    @property
     def failed(self) -> asyncio.Future[Any]:
         """A future that completes when the storage fails."""
 

@@ -19,6 +19,7 @@ from typing import Any
 import msgspec
 
 from shoal.base.clock import Clock
+from shoal.base.silence import TRIPS
 from shoal.errors import (
     InternalError,
     InvalidRequest,
@@ -98,7 +99,7 @@ _RETRIED = (NoLeader, ShuttingDown)
 
 
 class _Sent(msgspec.Struct, eq=False):
-    """A forwarded command, with the term in which it was forwarded and the monotonic time of its latest send."""
+    """A forwarded command, with the term in which it was forwarded and the monotonic time at which it last moved."""
 
     pending: Pending
     term: int
@@ -108,13 +109,28 @@ class _Sent(msgspec.Struct, eq=False):
 class Forwarding:
     """Tracks the commands that this node has forwarded. Command numbers must be unique across restarts."""
 
-    def __init__(self, node_id: str, first_number: int, send: Callable[[str, Any], bool]) -> None:
+    def __init__(
+        self,
+        node_id: str,
+        first_number: int,
+        send: Callable[[str, Any], bool],
+        rtt_ms: Callable[[str], float | None] = lambda _node_id: None,
+    ) -> None:
         self._node_id = node_id
         self._instance = self._next = first_number
         self._send = send
+        self._rtt_ms = rtt_ms
         self._sent: dict[int, _Sent] = {}
         self._bytes = 0
         self._lost = False
+
+    def __iter__(self) -> Iterator[Pending]:
+        return (sent.pending for sent in self._sent.values())
+
+    def postpone_resends(self, now_ms: int) -> None:
+        """Postpone the resending of commands, because they or their log entry may be what is on its way."""
+        for sent in self._sent.values():
+            sent.sent_ms = now_ms
 
     @property
     def waiting(self) -> int:
@@ -160,7 +176,7 @@ class Forwarding:
 
         The leader ignores any command that it has already received.
         """
-        late_ms = now_ms - RESEND_MS
+        late_ms = now_ms - max(RESEND_MS, TRIPS * (self._rtt_ms(leader) or 0))
         due = [
             (number, sent)
             for number, sent in self._sent.items()

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from itertools import count
 from typing import Any
 
@@ -57,6 +57,7 @@ class Pending(msgspec.Struct, eq=False):
     """A command that was submitted and has no result yet.
 
     - `deadline_ms` is a monotonic time.
+    - `is_total` says that the deadline is not postponed while members transfer data.
     - `checked` is the result of the database search, if the command is an append with a condition.
     - `place` is the command's sequence number in this node's queues.
     - `second_attempt` is true if the command frees space and is being retried after DiskFull. Its `size` is then 0, so
@@ -72,6 +73,7 @@ class Pending(msgspec.Struct, eq=False):
     origin: ForwardedFrom | None = None
     place: int = 0
     second_attempt: bool = False
+    is_total: bool = False
 
     def fail(self, error: ShoalError) -> None:
         """Give the caller an error, unless the caller has stopped waiting."""
@@ -201,6 +203,9 @@ class Lanes:
             self.queued_bytes += pending.size
         for key in unsorted_lanes:
             self._queues[key] = deque(sorted(self._queues[key], key=lambda pending: pending.place))
+
+    def __iter__(self) -> Iterator[Pending]:
+        return (pending for each in (*self._queues.values(), *self._held.values()) for pending in each)
 
     def expire(self, now_ms: float, late: Callable[[], ShoalError]) -> None:
         """Fail the commands that have timed out, using the error that `late` returns. None of them was applied."""

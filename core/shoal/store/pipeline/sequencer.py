@@ -27,6 +27,7 @@ from functools import partial
 from typing import Any
 
 from shoal.base.clock import Clock
+from shoal.base.timeouts import STORE_MS
 from shoal.errors import DatabaseCorrupt, DiskFull, NotFound, ShuttingDown, StateDiverged, Timeout
 from shoal.model.machine.commands import (
     Append,
@@ -58,6 +59,9 @@ LATE_FLUSH_MS = 1_000
 
 Until then, reads are served from memory.
 """
+
+TRANSFER_GAP_MS = 2_000
+"""The pause between two messages of one command on a slow link, as between its forwarding and its log entry."""
 
 
 class Committed:
@@ -110,6 +114,7 @@ class Sequencer:
         forwarding: Forwarding,
         failed: Callable[[BaseException], None],
         refuse: Callable[[str, Refused], object] = lambda _node_id, _refused: None,
+        is_transferring: Callable[[], bool] = lambda: False,
         repairs_itself: Callable[[], bool] = lambda: True,
         is_damaged: Callable[[], bool] = lambda: False,
         damage_advice: Callable[[], str] = str,
@@ -122,6 +127,9 @@ class Sequencer:
         self._clock = clock
         self._event_time = event_time
         self._forwarding = forwarding
+        self._is_transferring = is_transferring
+        """Tells whether a large message is on its way between this node and another member."""
+        self._transfer_ends_ms = 0
         self._failed = failed
         self.loop: Loop = loop or asyncio.get_running_loop()
         self.decider = Decider(applier)
@@ -180,7 +188,7 @@ class Sequencer:
         *,
         lane: int = 0,
         lane_limit: int = LANE_LIMIT,
-        timeout_ms: int = 5_000,
+        timeout_ms: int = STORE_MS,
     ) -> asyncio.Future[Any]:
         """Queue a command, and return a future for its result. Raises TooBusy, ShuttingDown, NotFound, DiskFull."""
         if self._closing:
@@ -192,8 +200,9 @@ class Sequencer:
         if self.disk_full is not None and self._consensus.serves:
             self._require_space(command)
         future: asyncio.Future[Any] = self.loop.create_future()
+        deadline_ms = self._clock.monotonic_ms() + timeout_ms
         self._queue.put(
-            Pending(command, size, self._clock.monotonic_ms() + timeout_ms, future, lane), lane_limit
+            Pending(command, size, deadline_ms, future, lane, is_total=timeout_ms != STORE_MS), lane_limit
         )
         self._keep_sweeping()
         return future
@@ -228,9 +237,16 @@ class Sequencer:
         """Resume processing. Called when the writer thread has caught up, or when the leader may have changed."""
         self._wake()
 
+    @property
+    def waits_for_link(self) -> bool:
+        """Whether commands are slow because a large message is on its way between members."""
+        return self._consensus.leader is not None and self._clock.monotonic_ms() < self._transfer_ends_ms
+
     def _keep_sweeping(self) -> None:
         if self._sweep_timer is None:
-            self._sweep_timer = self.loop.call_later(SWEEP_MS / 1_000, self._sweep)
+            self._sweep_timer = self.loop.call_later(
+                SWEEP_MS / 1_000, partial(self._sweep, self._clock.monotonic_ms())
+            )
 
     def expire(self, now: float) -> None:
         """Fail the commands whose deadline has passed. A command that was already proposed may still be applied."""
@@ -239,8 +255,17 @@ class Sequencer:
                 pending.fail(unknown_outcome())
         self._queue.expire(now)
 
-    def _sweep(self) -> None:
-        self.expire(now := self._clock.monotonic_ms())
+    def _sweep(self, since_ms: int) -> None:
+        now = self._clock.monotonic_ms()
+        if self._is_transferring():
+            self._transfer_ends_ms = now + TRANSFER_GAP_MS
+        if self.waits_for_link:
+            # A default time limit does not run while a slow link is working on this command or an earlier one.
+            in_flight = () if self._in_flight is None else self._in_flight.waiting
+            for pending in (*in_flight, *self._queue.lanes, *self._forwarding):
+                pending.deadline_ms += 0 if pending.is_total else now - since_ms
+            self._forwarding.postpone_resends(now)
+        self.expire(now)
         self._queue.retry(now)
         self._sweep_timer = None
         if self._busy:

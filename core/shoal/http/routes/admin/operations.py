@@ -24,6 +24,7 @@ from shoal.http.protocol import negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.params import NoQuery
 from shoal.http.protocol.routing import Response, RouteTable
+from shoal.model.capabilities import REPLICATING
 from shoal.observe.metrics import MetricSet
 from shoal.observe.released_texts import as_problems
 from shoal.types import JSON, Limits, timestamp
@@ -102,7 +103,10 @@ ROUTES: Final = RouteTable(of_store=False)
 )
 async def livez(call: Call, query: NoQuery) -> web.StreamResponse:
     """Respond with success as long as the process is running."""
-    return call.respond(Alive("alive", call.context.cluster.peer_port))
+    response = call.respond(Alive("alive", call.context.cluster.peer_port))
+    if call.context.node.waits_for_link:
+        response.headers[REPLICATING] = "true"
+    return response
 
 
 @ROUTES.add(
