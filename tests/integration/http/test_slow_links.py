@@ -22,6 +22,8 @@ from shoal.client.subscriptions import consumer_requests
 from shoal.errors import OutcomeUnknown, Timeout
 from shoal.http.protocol import bodies
 from shoal.http.protocol.connections import Connections
+from shoal.node.others import Others
+from shoal.store.pipeline.sequencer import Sequencer
 from shoal.store.transfer.exporting import Export
 from shoal.types import EventFilter
 from tests.support.fakes.scripted_node import ScriptedNode, hang_up, json_response, never_respond
@@ -95,6 +97,21 @@ async def test_an_append_that_moves_is_not_hedged(node, link, size):
         await send(store, "x" * size)
         assert other.seen == []
     assert link.carried - before < 1.1 * size
+
+
+@on_linux
+@pytest.mark.parametrize("size", [200_000, 100], ids=["request", "channel"])
+async def test_an_append_that_waits_for_a_link_between_members_is_not_hedged(node, monkeypatch, size):
+    async with ScriptedNode(STORED) as other, shoal.connect(node.url, other.url, attempt_ms=1_400) as store:
+        other.cluster = json_response((await node.call("GET", "/v1/cluster")).json)
+        await eventually(lambda: send(store, 1), lambda result: result.position > 1)
+        other.seen.clear()
+        turn = Sequencer._turn
+        monkeypatch.setattr(Others, "is_transferring", lambda _self: True)
+        monkeypatch.setattr(Sequencer, "_turn", lambda self: self.loop.call_later(6, turn, self))
+        await send(store, "x" * size)
+        monkeypatch.setattr(Sequencer, "_turn", turn)
+        assert other.seen == []
 
 
 @on_linux

@@ -139,3 +139,18 @@ async def test_a_message_is_arriving_only_while_it_moves_and_lasts_a_tick(cluste
     assert (two.transport.is_arriving("one"), two.transport.is_arriving("three")) == (True, False)
     receiving.tick()
     assert not two.transport.is_arriving("one")
+
+
+async def test_a_peer_is_transferring_part_of_a_message_until_its_sender_is_silent(
+    cluster: PeerNetwork,
+) -> None:
+    one, two = await cluster.pair()
+    wire = (await bulk_link(one))._transport
+    assert wire is not None
+    await eventually(lambda: not two.transport.is_transferring())
+    frame = encode("a large event")
+    wire.write(frame[:-1])
+    await eventually(two.transport.is_transferring)
+    (receiving,) = (link for link in two.transport._links if link.is_transferring)
+    await ticks_survived(receiving, 3)
+    assert not two.transport.is_transferring()

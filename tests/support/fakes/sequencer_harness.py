@@ -43,13 +43,15 @@ class SequencerHarness:
         """The read index that the leader returns."""
         self.failures: list[BaseException] = []
         self.flushes: list[int] = []
+        self.is_transferring, self.rtt_ms = False, None
         self.sequencer = Sequencer(
             consensus=self,
             applier=self,
             fetcher=self,
             clock=self.clock,
             event_time=EventTime(),
-            forwarding=Forwarding(name, 0, send),
+            forwarding=Forwarding(name, 0, send, lambda _node_id: self.rtt_ms),
+            is_transferring=lambda: self.is_transferring,
             failed=self.failures.append,
             loop=ClockLoop(self.clock) if lingers else None,
             lingers=lingers,

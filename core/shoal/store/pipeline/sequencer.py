@@ -129,7 +129,7 @@ class Sequencer:
         self._forwarding = forwarding
         self._is_transferring = is_transferring
         """Tells whether a large message is on its way between this node and another member."""
-        self._transfer_ends_ms = 0
+        self._transfer_ends_ms = self._swept_ms = 0
         self._failed = failed
         self.loop: Loop = loop or asyncio.get_running_loop()
         self.decider = Decider(applier)
@@ -244,9 +244,8 @@ class Sequencer:
 
     def _keep_sweeping(self) -> None:
         if self._sweep_timer is None:
-            self._sweep_timer = self.loop.call_later(
-                SWEEP_MS / 1_000, partial(self._sweep, self._clock.monotonic_ms())
-            )
+            self._swept_ms = self._clock.monotonic_ms()
+            self._sweep_timer = self.loop.call_later(SWEEP_MS / 1_000, self._sweep)
 
     def expire(self, now: float) -> None:
         """Fail the commands whose deadline has passed. A command that was already proposed may still be applied."""
@@ -255,7 +254,7 @@ class Sequencer:
                 pending.fail(unknown_outcome())
         self._queue.expire(now)
 
-    def _sweep(self, since_ms: int) -> None:
+    def _sweep(self) -> None:
         now = self._clock.monotonic_ms()
         if self._is_transferring():
             self._transfer_ends_ms = now + TRANSFER_GAP_MS
@@ -263,7 +262,7 @@ class Sequencer:
             # A default time limit does not run while a slow link is working on this command or an earlier one.
             in_flight = () if self._in_flight is None else self._in_flight.waiting
             for pending in (*in_flight, *self._queue.lanes, *self._forwarding):
-                pending.deadline_ms += 0 if pending.is_total else now - since_ms
+                pending.deadline_ms += 0 if pending.is_total else now - self._swept_ms
             self._forwarding.postpone_resends(now)
         self.expire(now)
         self._queue.retry(now)

@@ -127,6 +127,38 @@ async def test_a_lost_command_is_resent_after_the_resend_interval(pair):
     assert (await future).results[0].version == 0
 
 
+async def test_a_command_is_neither_resent_nor_given_up_while_the_link_is_transferring(pair):
+    by_default, limited = pair.follower.append(), pair.follower.append("t", timeout_ms=6_000)
+    await pair.follower.turn()
+    pair.wire.clear()
+    pair.follower.is_transferring = True
+    for _ in range(8):
+        await pair.wait(1_000)
+    assert (pair.wire, by_default.done()) == ([], False)
+    assert limited.exception().outcome == "unknown"
+    pair.follower.is_transferring = False
+    for _ in range(8):
+        await pair.wait(1_000)
+    assert pair.wire
+    assert by_default.exception().outcome == "unknown"
+
+
+async def test_a_transfer_does_not_delay_the_error_of_a_node_without_a_leader(pair):
+    pair.follower.leader, pair.follower.is_transferring = None, True
+    future = pair.follower.append()
+    await pair.wait(5_000)
+    assert isinstance(future.exception(), NoLeader)
+
+
+async def test_a_command_is_not_resent_before_its_entry_can_have_come_back(pair):
+    pair.follower.rtt_ms = 600
+    pair.follower.append()
+    await pair.follower.turn()
+    pair.wire.clear()
+    await pair.wait(1_300)
+    assert pair.wire == []
+
+
 async def test_commands_lost_with_a_connection_are_resent_before_newer_ones(pair):
     """Otherwise the appends of a caller that pipelines them would be reordered."""
     first = pair.follower.append()
