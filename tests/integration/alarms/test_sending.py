@@ -15,6 +15,7 @@ import shutil
 import socket
 import ssl
 import subprocess
+import time
 from contextlib import asynccontextmanager, suppress
 from urllib.parse import quote
 
@@ -313,6 +314,29 @@ async def mqtt_packet(reader):
     if length >= 128:
         length += 128 * ((await reader.readexactly(1))[0] - 1)
     return await reader.readexactly(length)
+
+
+@pytest.mark.parametrize("url", ["http://localhost:{}", "mqtt://localhost:{}/t"])
+async def test_the_time_to_connect_is_not_taken_from_the_time_to_respond(url, monkeypatch):
+    def resolve_slowly(_host, *arguments, resolve=socket.getaddrinfo, **options):
+        time.sleep(1.1)
+        return resolve("127.0.0.1", *arguments, **options)
+
+    async def respond_slowly(reader, writer):
+        if url.startswith("mqtt"):
+            await mqtt_packet(reader)
+            writer.write(b"\x20\x03\0\0\0")
+            response = b"\x40\x02" + (await mqtt_packet(reader))[3:5]
+        else:
+            response = b"HTTP/1.1 204 No Content\r\n\r\n"
+        await asyncio.sleep(1.1)
+        writer.write(response)
+        await reader.read()
+
+    monkeypatch.setattr(attempt, "TIMEOUT_S", 2)
+    monkeypatch.setattr(socket, "getaddrinfo", resolve_slowly)
+    async with tcp_server(respond_slowly) as port:
+        assert (await deliver(url.format(port), NOTE, frozenset()))[:2] == ("delivered", None)
 
 
 @pytest.mark.parametrize("refusal", [b"\x20\x02\0\x01", b"\x20\x03\0\x84\0", b"\x20\x02\0\x02", b"", None])

@@ -14,7 +14,9 @@ from shoal.outbound.mqtt import CLOSED_ON_PUBLISH, MESSAGE_REFUSALS, ConnectionE
 
 def transmit(target: Topic, delivery: Delivery, attempt: Attempt) -> Outcome:
     """Publish a notification at QoS 1, and wait for the broker's acknowledgement. Raises ExchangeFailed, OSError."""
+    silence_s = attempt.left_s()
     with closing(connect(target.server, attempt)) as connection:
+        attempt.allow(silence_s)
         connection.publish(target.name, msgspec.json.encode(delivery.notification.body()), qos=1)
         try:
             connection.read_until(lambda: bool(connection.publish_results), CLOSED_ON_PUBLISH)

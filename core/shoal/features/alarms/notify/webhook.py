@@ -15,6 +15,7 @@ from urllib.parse import urljoin, urlsplit
 import aiohttp
 import msgspec
 
+from shoal.base.silence import moved, unless_silent
 from shoal.features.alarms.notify.chat_services import Post, compose, is_unified_push
 from shoal.features.alarms.notify.outcome import Delivery, Outcome
 from shoal.outbound.attempt import Attempt, ExchangeFailed, verifying_context
@@ -57,11 +58,14 @@ async def _request(
         sent = compose(url, delivery.notification, delivery.when)
         headers |= {"Content-Type": JSON, "Idempotency-Key": delivery.notification.id, **sent.headers}
         body = msgspec.json.encode(sent.body)
-    timeout = aiohttp.ClientTimeout(total=attempt.left_s())
+    # A notification is a few packets, so its time goes into round trips: first to connect, and then for the response.
+    steps = aiohttp.TraceConfig()
+    steps.on_connection_create_end.append(_connected)
     jar = aiohttp.DummyCookieJar()  # A real jar would log the text of a malformed cookie.
     try:
         async with (
-            aiohttp.ClientSession(timeout=timeout, auto_decompress=False, cookie_jar=jar) as session,
+            unless_silent(attempt.left_s()),
+            aiohttp.ClientSession(auto_decompress=False, cookie_jar=jar, trace_configs=[steps]) as session,
             session.request(
                 method, sent.url, data=body, headers=headers, ssl=tls or True, allow_redirects=False
             ) as response,
@@ -87,6 +91,10 @@ async def _request(
         raise ExchangeFailed(
             "the server's response is not valid HTTP: check the scheme and the port"
         ) from None
+
+
+async def _connected(*_: object) -> None:
+    moved()
 
 
 async def _is_from_ntfy(response: aiohttp.ClientResponse) -> bool:
