@@ -7,6 +7,7 @@ import asyncio
 import pytest
 import pytest_asyncio
 
+from shoal.base.silence import moved
 from shoal.features.connectors import running_connector
 from shoal.features.connectors.outputs import engine
 from shoal.features.connectors.outputs.target import Outage, Suspect, WrongSetup
@@ -103,6 +104,25 @@ async def test_a_target_that_hangs_is_reported_and_tried_again(server, target, m
         await set_output(server)
         await until_status(server, last_error="the server did not respond in time")
     await until_status(server, state="running", lag=0, transferred=1)
+
+
+async def test_a_slow_target_gets_one_connection_and_whole_batches(server, target, monkeypatch):
+    def slowly(call):
+        async def slow_call(*arguments):
+            for _ in range(100):
+                await asyncio.sleep(0.01)
+                moved()
+            return await call(*arguments)
+
+        return slow_call
+
+    for limit, method in (("CONNECT_S", "connect"), ("SEND_S", "send")):
+        monkeypatch.setattr(engine, limit, 0.5)
+        monkeypatch.setattr(target, method, slowly(getattr(target, method)))
+    await server.append("a", *range(1_500))
+    await set_output(server)
+    await until_status(server, lag=0, transferred=1_500, last_error=None)
+    assert target.batches == [1_000, 500]
 
 
 async def test_only_refused_events_are_parked_and_they_can_be_replayed_or_skipped(server, target):

@@ -16,14 +16,17 @@ import cbor2
 import pytest
 from msgspec.structs import replace
 
+from shoal.features.connectors.outputs import postgresql
 from shoal.features.connectors.outputs.engine import create_target
 from shoal.features.connectors.outputs.postgresql_errors import failure_of
+from shoal.features.connectors.outputs.postgresql_table import Table
 from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Suspect, WrongSetup
 from shoal.model.lost import placeholder
 from shoal.security.certificates import make_ca, make_key, make_request, sign
 from shoal.types import BINARY, CBOR, Event
 from tests.support.fakes.tcp_server import tcp_server
 from tests.support.servers.postgresql import PASSWORD, Postgresql, shared_postgresql
+from tests.support.waiting import eventually
 
 NOW_US = 1_800_000_000_123_456
 ORIGIN = Origin("central", "main", "first")
@@ -106,6 +109,18 @@ async def test_repeats_are_stored_once_and_lookalikes_are_all_stored(url, databa
     # data, so they are not duplicates.
     await send(url, event(1, epoch_us=NOW_US + 1), event(1, b"[]"))
     assert await column(database, "position") == [1, 1, 1, 2, 3]
+
+
+async def test_only_a_missing_table_waits_for_another_output_that_creates_one(url, database):
+    await send(url, event(1))
+    async with database.transaction():
+        await database.execute(postgresql._LOCK_CREATION)
+        await send(url, event(2))
+        sending = asyncio.create_task(send(f"{url}?table=other", event(3)))
+        await eventually(lambda: database.fetchval("SELECT count(*) FROM pg_locks WHERE NOT granted"))
+        await database.execute(Table("other").create)
+    await sending
+    assert (await column(database, "position"), await column(database, "position", "other")) == ([1, 2], [3])
 
 
 async def test_bad_content_is_refused_and_the_connection_stays_open(url, database):

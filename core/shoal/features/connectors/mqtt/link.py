@@ -12,14 +12,14 @@ from typing import Final, cast
 from paho.mqtt.enums import MQTTProtocolVersion
 from paho.mqtt.reasoncodes import ReasonCode
 
-from shoal.base.futures import fail
+from shoal.base.silence import unless_silent, uses
 from shoal.features.connectors.mqtt.packets import Message, PacketReader
 from shoal.outbound.attempt import TIMED_OUT, Attempt, ExchangeFailed, ResponseTimeout
 from shoal.outbound.mqtt import Connection, ConnectionEnded, Session, connect, connection_lost
 from shoal.outbound.urls import Server
 
 SILENCE_S = 30.0
-"""A broker that responds to nothing for this long, not even to pings, counts as unreachable."""
+"""A broker counts as unreachable if, for this long, it neither responds to pings nor takes more of a long message."""
 
 # Until a ping confirms that the broker has read an acknowledgement, the broker may repeat the message. To recognise it,
 # an input saves a few bytes about each such message with every batch that it stores. More frequent pings would avoid
@@ -37,9 +37,9 @@ class Link:
         self.client = client
         self.is_version_5 = client.protocol == MQTTProtocolVersion.MQTTv5
         self._outgoing = client.outgoing = bytearray()
-        self._socket = cast("socket.socket", client.socket())
-        self._socket.setblocking(False)  # noqa: FBT003
-        self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        self.socket = cast("socket.socket", client.socket())
+        self.socket.setblocking(False)  # noqa: FBT003
+        self.socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._reader = PacketReader(max_payload_bytes, has_properties=self.is_version_5)
         self._ended: ExchangeFailed | None = None
         self._loop = asyncio.get_running_loop()
@@ -116,13 +116,14 @@ class Link:
         await asyncio.sleep(0)  # a fast broker must not keep other tasks from running
         while (received := self._read()) is None:
             if self._readable is None:
-                self._loop.add_reader(self._socket.fileno(), self._on_readable)
+                self._loop.add_reader(self.socket.fileno(), self._on_readable)
             self._readable = self._loop.create_future()
-            timer = self._loop.call_later(SILENCE_S, _time_out, self._readable)
             try:
-                await self._readable
-            finally:
-                timer.cancel()
+                async with unless_silent(SILENCE_S):
+                    uses(self.socket)
+                    await self._readable
+            except TimeoutError:
+                raise ResponseTimeout(TIMED_OUT) from None
         if not received:
             raise connection_lost(hint)
         messages = []
@@ -154,7 +155,7 @@ class Link:
 
     def _read(self) -> bytes | None:
         try:
-            return self._socket.recv(1 << 16)
+            return self.socket.recv(1 << 16)
         except _WOULD_BLOCK:
             return None
         except ConnectionError:
@@ -162,13 +163,13 @@ class Link:
 
     def flush(self) -> None:
         """Send the queued packets, and continue in the background if the socket is full."""
-        if self._socket.fileno() < 0:
+        if self.socket.fileno() < 0:
             return
         try:
             while self._outgoing:
-                del self._outgoing[: self._socket.send(self._outgoing[: 1 << 16])]
+                del self._outgoing[: self.socket.send(self._outgoing[: 1 << 16])]
         except _WOULD_BLOCK:
-            self._loop.add_writer(self._socket.fileno(), self.flush)
+            self._loop.add_writer(self.socket.fileno(), self.flush)
             self._is_blocked = True
             return
         except OSError:
@@ -180,12 +181,12 @@ class Link:
     def _stop_reading(self) -> None:
         if self._readable is not None:
             self._readable = None
-            self._loop.remove_reader(self._socket.fileno())
+            self._loop.remove_reader(self.socket.fileno())
 
     def _stop_writing(self) -> None:
         if self._is_blocked:
             self._is_blocked = False
-            self._loop.remove_writer(self._socket.fileno())
+            self._loop.remove_writer(self.socket.fileno())
 
     def _unwatch(self, *_: object) -> None:
         """Call this before the socket closes, because another socket may then get its descriptor."""
@@ -206,12 +207,8 @@ class Link:
         self._timer.cancel()
         self._unwatch()
         with suppress(OSError):
-            self._socket.send(self._outgoing + b"\xe0\0")  # DISCONNECT
+            self.socket.send(self._outgoing + b"\xe0\0")  # DISCONNECT
         self.client.close()
-
-
-def _time_out(readable: asyncio.Future[None]) -> None:
-    fail(readable, ResponseTimeout(TIMED_OUT))
 
 
 async def open_link(server: Server, session: Session | None = None, max_payload_bytes: int = 0) -> Link:

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
+from shoal.base.silence import unless_silent
 from shoal.features.connectors.outputs.target import Refused, Suspect, Target
 from shoal.types import Event
 
@@ -20,12 +20,15 @@ class Outcome(NamedTuple):
     doubt: str | None = None
 
 
-async def deliver(target: Target, events: Sequence[Event], timeout_s: float) -> Outcome:
-    """Send the events. If the target refuses the whole batch, bisect the batch to find the offending events."""
+async def deliver(target: Target, events: Sequence[Event], silence_s: float) -> Outcome:
+    """Send the events. If the target refuses the whole batch, bisect the batch to find the offending events.
+
+    Raises TimeoutError if nothing moves for `silence_s`.
+    """
     if not events:
         return Outcome({})
     try:
-        async with asyncio.timeout(timeout_s):
+        async with unless_silent(silence_s):
             return Outcome(await target.send(events))
     # `Suspect` is a refusal by a rule of the target's own. If it names events, all the others were delivered.
     except Suspect as error:
@@ -36,7 +39,7 @@ async def deliver(target: Target, events: Sequence[Event], timeout_s: float) -> 
         outcome = Outcome({events[0].position: str(error)})
     # `outcome` blames the first event, so it is used only if that is the whole batch.
     if half := len(events) // 2:
-        first = await deliver(target, events[:half], timeout_s)
-        second = await deliver(target, events[half:], timeout_s)
+        first = await deliver(target, events[:half], silence_s)
+        second = await deliver(target, events[half:], silence_s)
         return Outcome({**first.refused, **second.refused}, first.doubt or second.doubt)
     return outcome

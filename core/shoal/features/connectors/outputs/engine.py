@@ -28,6 +28,7 @@ from typing import Final
 from urllib.parse import quote
 
 from shoal.base.backoff import backoff
+from shoal.base.silence import unless_silent
 from shoal.errors import InvalidRequest, StreamNotFound
 from shoal.features.connectors.connector import ConnectorContext, ConnectorError
 from shoal.features.connectors.definitions import PORTS, OutputDefinition
@@ -36,7 +37,6 @@ from shoal.features.connectors.outputs.place import Place
 from shoal.features.connectors.outputs.target import KeepsReceipts, Origin, Outage, Target, WrongSetup
 from shoal.features.connectors.views import Counts, Refusal
 from shoal.model.encoding.names import check_text, check_writable_stream_id
-from shoal.model.machine.sizes import row_bytes
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.model.receipts import Progress
 from shoal.model.rows import POSITION, Row
@@ -48,12 +48,7 @@ from shoal.types import Event
 BATCH_EVENTS: Final = 1_000
 CONNECT_S: Final = 20.0
 SEND_S: Final = 15.0
-SLOWEST_BYTES_PER_S: Final = 50_000
-"""The timeout for a batch is `SEND_S` plus the time to send the batch at this rate.
-
-The timeout doubles each time it expires, and is reset when the output has caught up.
-"""
-MAX_TIMEOUT_FACTOR: Final = 16
+"""`CONNECT_S` and `SEND_S` limit the target's silence. A batch may take any time while its bytes are moving."""
 LINGER_S: Final = 0.05
 """The pause after the output has caught up, so that frequent small appends share one batch and one disk write."""
 CONFIRM_S: Final = 300.0
@@ -81,7 +76,6 @@ class Output:
         self._url = _checked_url(definition, context)
         self._prepared = asyncio.Event()
         self._batch_events = BATCH_EVENTS
-        self._timeout_factor = 1
         self._failures = 0
         self._sent_ahead: set[int] = set()
         """The positions that the target has accepted in `_look_ahead`, and whose progress is not saved yet."""
@@ -108,7 +102,7 @@ class Output:
                         self._sent_ahead = set()
                     self._prepared.set()
                     if keeper:
-                        async with asyncio.timeout(SEND_S):
+                        async with unless_silent(SEND_S):
                             # Shut out any other run that writes under this output's name.
                             await self._place.fence_off(keeper)
                     with self._store.output_progress.feed(self._context.name) as feed:
@@ -161,7 +155,7 @@ class Output:
         origin = _origin(self._context)._replace(receipt_ids=self._place.saved.ledger.asked())
         target = create_target(self._url, origin, self._place.warnings.add)
         try:
-            async with asyncio.timeout(CONNECT_S):
+            async with unless_silent(CONNECT_S):
                 target_id = await target.connect()
             yield target, target_id
         finally:
@@ -184,7 +178,6 @@ class Output:
                 if activity.state != "running":
                     activity.succeeded()
                 self._failures = 0
-                self._timeout_factor = 1
                 await asyncio.sleep(LINGER_S)
                 # After `CONFIRM_S` without an event, the next pass confirms the receipt again.
                 is_confirmed = await _woken_within(feed, CONFIRM_S if keeper else None)
@@ -194,11 +187,9 @@ class Output:
                 keeper.ledger = None if feed.is_replay(rows) else place.saved.ledger
             try:
                 refused, doubt = await self._deliver(target, rows)
-            except (Outage, WrongSetup, OSError) as error:
-                # Halve the batch size, in case the batch was too large for a slow connection.
+            except (Outage, WrongSetup, OSError):
+                # Halve the batch size, in case the target needs too long to store so much, or the link often breaks.
                 self._batch_events = max(1, len(rows) // 2)
-                if isinstance(error, TimeoutError):
-                    self._timeout_factor = min(MAX_TIMEOUT_FACTOR, 2 * self._timeout_factor)
                 await feed.saved()
                 raise
             self._batch_events = min(BATCH_EVENTS, 2 * self._batch_events)
@@ -230,7 +221,7 @@ class Output:
         """Have the target save a receipt for the position reached, and bring those under former names up to date."""
         place = self._place
         ledger = self._place.saved.ledger
-        async with asyncio.timeout(SEND_S):
+        async with unless_silent(SEND_S):
             keeper.last_receipt = await keeper.confirm(ledger.sender, Progress(ledger.round, place.reached))
             # A restored target has now got all events again, but its receipts under former names are still behind. They
             # are raised too, because this store would ask only for those if it were restored from a backup.
@@ -264,8 +255,7 @@ class Output:
         if prefix := self._definition.prefix:
             for event in events:
                 event.stream_id = prefix + event.stream_id
-        timeout_s = self._timeout_factor * (SEND_S + sum(map(row_bytes, rows)) / SLOWEST_BYTES_PER_S)
-        refused, doubt = await deliver(target, events, timeout_s)
+        refused, doubt = await deliver(target, events, SEND_S)
         return Outcome({at: self._context.activity.safe(reason) for at, reason in refused.items()}, doubt)
 
     def _log_refusals(self, refused: Mapping[int, str]) -> None:

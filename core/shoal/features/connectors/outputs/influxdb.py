@@ -15,6 +15,7 @@ import aiohttp
 from yarl import URL
 
 from shoal.features.connectors.definitions import server_of
+from shoal.features.connectors.outputs.http_session import HttpSession
 from shoal.features.connectors.outputs.influxdb_points import (
     Field,
     Point,
@@ -25,7 +26,6 @@ from shoal.features.connectors.outputs.influxdb_points import (
 from shoal.features.connectors.outputs.influxdb_replies import Reply, read_reply
 from shoal.features.connectors.outputs.target import Outage, Refused, url_options
 from shoal.outbound.attempt import RESPONSE_BYTES, verifying_context
-from shoal.system.aiohttp_private import paired_session
 from shoal.types import Event
 
 _FORMS: Final = (
@@ -36,10 +36,10 @@ _BAD_NAME: Final = re.compile(r"\b(db|database|bucket|namespace) name", re.IGNOR
 _MAX_CONFLICTS: Final = 16
 """The maximum number of field type conflicts that are resolved within one batch.
 
-Each conflict costs another request. A batch with more conflicts is split in half to avoid a timeout.
+Each conflict sends all points again, so a batch with more conflicts is split in half.
 """
 _MAX_CONFLICTS_OF_EVENT: Final = 250
-"""An event with more conflicts is parked, because its requests might never fit into the timeout."""
+"""An event with more conflicts is parked, because its requests would hold up all later events."""
 _TOO_OLD: Final = (
     "the event is older than InfluxDB's retention policy allows; lengthen the retention and send the parked events "
     "again (`shoal output replay`), or give them up (`shoal output skip`)"
@@ -53,7 +53,7 @@ class Influxdb:
     `warn` is called with a text for the user whenever a field has to be renamed.
     """
 
-    _session: aiohttp.ClientSession | None = None
+    _session: HttpSession | None = None
 
     def __init__(self, url: str, warn: Callable[[str], None]) -> None:
         self._warn = warn
@@ -82,8 +82,8 @@ class Influxdb:
 
     async def connect(self) -> str:
         """Check the credentials and the database name by sending an empty write. Return the database's URL."""
-        tls = await asyncio.to_thread(verifying_context) if self._url.scheme == "https" else True
-        self._session = paired_session(connector=aiohttp.TCPConnector(ssl=tls), headers=self._headers)
+        tls = await asyncio.to_thread(verifying_context) if self._url.scheme == "https" else None
+        self._session = HttpSession(tls, RESPONSE_BYTES, decompress=True)
         reply = await self._write(())
         if reply.status == HTTPStatus.BAD_REQUEST:
             # InfluxDB 2 and 3 refuse an empty write once they have accepted the credentials. A server that expects TLS
@@ -201,11 +201,7 @@ class Influxdb:
         if self._session is None:
             raise Outage("not connected to InfluxDB")
         try:
-            async with self._session.request(method, url, data=body, allow_redirects=False) as response:
-                try:
-                    text = await response.content.readexactly(RESPONSE_BYTES)
-                except asyncio.IncompleteReadError as end:
-                    text = end.partial
+            response, text = await self._session.request(method, url, self._headers, body)
         except aiohttp.ClientConnectorCertificateError as error:
             raise error.certificate_error from None
         except aiohttp.ClientConnectorError as error:

@@ -12,6 +12,8 @@ from urllib.parse import quote, unquote, urlsplit
 import msgspec
 from paho.mqtt.reasoncodes import ReasonCode
 
+from shoal.base.portable.sockets import reset_at_close
+from shoal.base.silence import moved, uses
 from shoal.features.connectors.definitions import PORTS
 from shoal.features.connectors.mqtt.link import Link, open_link, remedy_for
 from shoal.features.connectors.mqtt.mapping import origin_of
@@ -69,6 +71,8 @@ class MqttBroker:
         self._store = origin.store
         self._origin = origin_of(origin.store, origin.history)
         self._link: Link | None = None
+        self._in_flight: dict[int, Event] = {}
+        """The events that the broker has not acknowledged, by packet id."""
 
     async def connect(self) -> None:
         with _as_target_error():
@@ -91,7 +95,7 @@ class MqttBroker:
         first_suspect_refusal = None
         refused: dict[int, str] = {}
         waiting = deque(events)
-        in_flight: dict[int, Event] = {}
+        in_flight = self._in_flight = {}
         responses = link.client.publish_results
         responses.clear()
         while waiting or in_flight:
@@ -112,6 +116,7 @@ class MqttBroker:
             if in_flight:
                 await self._receive(link)
             while responses:
+                moved()
                 packet_id, reason = responses.pop(0)
                 event = in_flight.pop(packet_id)
                 if reason.is_failure:
@@ -126,7 +131,10 @@ class MqttBroker:
     async def _receive(self, link: Link) -> None:
         with _as_target_error():
             try:
+                uses(link.socket)
                 await link.receive(CLOSED_ON_PUBLISH)
+                # Begin the kernel's count anew. Otherwise a broker that responds only to pings would never time out.
+                uses(None)
             except ConnectionEnded as error:
                 link.close()
                 self._link = None
@@ -150,6 +158,8 @@ class MqttBroker:
 
     async def close(self) -> None:
         if self._link is not None:
+            if self._in_flight:
+                reset_at_close(self._link.socket)
             self._link.close()
 
 

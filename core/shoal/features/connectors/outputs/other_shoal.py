@@ -33,12 +33,12 @@ from shoal.client.http_messages import HISTORY
 from shoal.client.problems import error_of
 from shoal.errors import Forbidden, InvalidRequest, NotFound, OtherHistory, Unauthorized
 from shoal.features.connectors.definitions import server_of
+from shoal.features.connectors.outputs.http_session import HttpSession
 from shoal.features.connectors.outputs.ledger import Ledger
 from shoal.features.connectors.outputs.target import Origin, Outage, Refused, Suspect, WrongSetup
 from shoal.model.event_copies import Received, encode_copies
 from shoal.model.receipts import PROGRESS, RECEIPTS, Progress, encode_progress, parse_receipts
 from shoal.outbound.attempt import verifying_context
-from shoal.system.aiohttp_private import paired_session
 from shoal.system.tls import client_context
 from shoal.types import JSON, Event
 
@@ -78,7 +78,7 @@ class OtherShoal:
         self._origin = origin
         self._denied: dict[str, str] = {}
         """Maps the streams that the token may not write to the target's reason."""
-        self._session: aiohttp.ClientSession | None = None
+        self._session: HttpSession | None = None
         self.ledger: Ledger | None = None
         self.first_receipts: Mapping[str, Progress] = {}
         self.last_receipt: Mapping[str, Progress] = {}
@@ -87,10 +87,8 @@ class OtherShoal:
 
     async def connect(self) -> str:
         """Send an empty batch, and return the target store's history id, which changes when a backup is restored."""
-        tls = await asyncio.to_thread(self._tls) if self._url.startswith("https:") else True
-        self._session = paired_session(
-            connector=aiohttp.TCPConnector(ssl=tls), auto_decompress=False, timeout=aiohttp.ClientTimeout()
-        )
+        tls = await asyncio.to_thread(self._tls) if self._url.startswith("https:") else None
+        self._session = HttpSession(tls, RESPONSE_BYTES, decompress=False)
         _, history, self.first_receipts = await self._post([], {RECEIPTS: ",".join(self._origin.receipt_ids)})
         if history == self._origin.history:
             raise WrongSetup("the target is the output's own store: name another node or store")
@@ -153,12 +151,7 @@ class OtherShoal:
             raise RuntimeError("the target is not connected")
         body = await asyncio.to_thread(lambda: gzip.compress(encode_copies(events), compresslevel=3))
         try:
-            async with self._session.post(
-                self._url, data=body, headers=self._headers | headers, allow_redirects=False
-            ) as response:
-                raw = b""
-                while len(raw) < RESPONSE_BYTES and (chunk := await response.content.readany()):
-                    raw += chunk
+            response, raw = await self._session.request("POST", self._url, self._headers | headers, body)
         except aiohttp.ClientConnectorCertificateError as error:
             reason = str(getattr(error.certificate_error, "verify_message", "")).rstrip(".")
             raise WrongSetup(

@@ -12,6 +12,8 @@ from urllib.parse import unquote, urlsplit
 
 from shoal.base.extras import install_command
 from shoal.base.installation import fitting
+from shoal.base.portable.sockets import reset_at_close
+from shoal.base.silence import moved, uses
 from shoal.features.connectors.definitions import server_of
 from shoal.features.connectors.outputs.postgresql_errors import (
     DENIED,
@@ -63,6 +65,7 @@ class Postgresql:
     """Inserts each batch of events in one transaction. The constructor raises ValueError for a wrong URL."""
 
     _connection: asyncpg.Connection[asyncpg.Record] | None = None
+    _socket: Any = None
     # The id changes when the table is replaced. `connect` returns it, so that the caller then sends the events again.
     _table_id = ""
 
@@ -102,8 +105,11 @@ class Postgresql:
             }
         ):
             self._connection = connection = await self._open(tls)
+        uses(self._socket)
+        moved()
+        connection.add_query_logger(lambda _: moved())
         with _translated_errors():
-            await connection.execute(f"{_BEGIN}; {_LOCK_CREATION}")
+            await connection.execute(_BEGIN)
             # asyncpg's default codec would store the earliest and the latest possible datetime as -infinity and
             # infinity.
             await connection.set_type_codec(
@@ -117,9 +123,10 @@ class Postgresql:
 
     async def _prepare_table(self, connection: asyncpg.Connection[asyncpg.Record], user: str) -> None:
         table = self._table
-        schema = quoted(table.schema or "public")
-        with _translated_errors({DENIED: f"run GRANT USAGE ON SCHEMA {schema} TO {user}"}):
-            found = {row[0]: row[1] for row in await connection.fetch(FIND_COLUMNS, table.name)}
+        if not (found := await self._columns(connection, user)):
+            # Another output may be creating the table. Within one transaction, PostgreSQL would remember its absence.
+            await connection.execute(f"COMMIT; {_BEGIN}; {_LOCK_CREATION}")
+            found = await self._columns(connection, user)
         if not found:
             # Without a schema in the table's name, PostgreSQL takes the first one that the user may use.
             schema = quoted(table.schema or await connection.fetchval("SELECT current_schema()") or "public")
@@ -136,6 +143,12 @@ class Postgresql:
             )
         # Inserting no rows checks that the table has the key which the statement relies on.
         await connection.execute(table.insert, *[[]] * len(COLUMNS))
+
+    async def _columns(self, connection: asyncpg.Connection[asyncpg.Record], user: str) -> dict[str, str]:
+        """Return the type of each column of the table, or nothing if the table is missing."""
+        schema = quoted(self._table.schema or "public")
+        with _translated_errors({DENIED: f"run GRANT USAGE ON SCHEMA {schema} TO {user}"}):
+            return {row[0]: row[1] for row in await connection.fetch(FIND_COLUMNS, self._table.name)}
 
     def _tls_context(self) -> ssl.SSLContext | None:
         """Return the TLS context for `sslmode`. This reads certificate files, so call it in a thread.
@@ -164,8 +177,17 @@ class Postgresql:
     async def _open(self, tls: ssl.SSLContext | None) -> asyncpg.Connection[asyncpg.Record]:
         import asyncpg
 
+        target = self
+
+        # asyncpg shows its transport only to the constructor of the connection's class.
+        class Connection(asyncpg.Connection):
+            def __init__(self, protocol: Any, transport: Any, *args: Any, **kwargs: Any) -> None:
+                super().__init__(protocol, transport, *args, **kwargs)
+                target._socket = transport.get_extra_info("socket")
+
         try:
             return await asyncpg.connect(
+                connection_class=Connection,
                 host=self._server.host,
                 port=self._server.port,
                 user=self._server.user,
@@ -180,6 +202,7 @@ class Postgresql:
                 raise
         if self._ssl_mode != "prefer":
             raise WrongSetup("the server offers no TLS: set ssl = on in postgresql.conf, or check the port")
+        moved()
         return await self._open(None)
 
     async def send(self, events: Sequence[Event]) -> Mapping[int, str]:
@@ -187,6 +210,7 @@ class Postgresql:
         connection = self._connection
         if connection is None:
             raise Outage("not connected to PostgreSQL")
+        uses(self._socket)
         rows, refused = await asyncio.to_thread(to_rows, events)
         try:
             with _translated_errors():
@@ -225,8 +249,11 @@ class Postgresql:
 
     async def close(self) -> None:
         """End the connection without waiting for the server."""
-        if self._connection is not None:
-            self._connection.terminate()
+        if (connection := self._connection) is not None:
+            # Only an unfinished transaction can have bytes left to send. PostgreSQL logs each reset.
+            if not connection.is_closed() and connection.is_in_transaction():
+                reset_at_close(self._socket)
+            connection.terminate()
 
 
 async def _check_values(connection: asyncpg.Connection[asyncpg.Record], row: Row) -> None:

@@ -61,6 +61,8 @@ class Target(Protocol):
 
     The caller treats `OSError` and `TimeoutError` like `Outage`. After a failure other than `Refused` or `Suspect`, the
     caller closes this object and never uses it again.
+
+    Each call runs within `unless_silent`, so a target names its socket with `uses`, and reports responses with `moved`.
     """
 
     async def connect(self) -> str | None:
@@ -78,7 +80,10 @@ class Target(Protocol):
         """
 
     async def close(self) -> None:
-        """Release the connection quickly and without raising, even if `connect` failed or was never called."""
+        """Release the connection quickly and without raising, even if `connect` failed or was never called.
+
+        Bytes of an unfinished call are discarded. On a slow link, they would compete with the next attempt.
+        """
 
 
 @runtime_checkable
