@@ -100,6 +100,7 @@ async def narrowed(url):
     narrows = Narrows(urlsplit(url).port)
     with socket.create_server(("127.0.0.1", 0)) as listener:
         listener.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
+        listener.setsockopt(socket.IPPROTO_TCP, socket.TCP_MAXSEG, 1400)  # keeps the sender's buffer small
         listener.setblocking(False)
         serving = asyncio.create_task(narrows.serve(listener))
         try:

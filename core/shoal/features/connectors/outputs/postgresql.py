@@ -124,7 +124,7 @@ class Postgresql:
     async def _prepare_table(self, connection: asyncpg.Connection[asyncpg.Record], user: str) -> None:
         table = self._table
         if not (found := await self._columns(connection, user)):
-            # Another output may be creating the table. Within one transaction, PostgreSQL would remember its absence.
+            # Another output may be creating the table. A new transaction is sure to see that after the wait.
             await connection.execute(f"COMMIT; {_BEGIN}; {_LOCK_CREATION}")
             found = await self._columns(connection, user)
         if not found:
