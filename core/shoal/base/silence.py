@@ -12,7 +12,7 @@ that the peer has acknowledged, and those that a library or TLS has not passed o
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
 from contextvars import ContextVar
 from types import TracebackType
 from typing import Any, Final
@@ -24,6 +24,7 @@ LOOKS: Final = 8
 TRIPS: Final = 4
 """Silence is no sign of failure before this many round trips, in which TCP repairs the loss of a packet."""
 PACKET_BYTES: Final = 1_500
+PIECE_BYTES: Final = 64 * 1024
 _SHORTEST_STEP_S: Final = 0.01
 
 _CURRENT: Final = ContextVar["Traffic | None"]("traffic", default=None)
@@ -129,3 +130,10 @@ def moved() -> None:
     """Tell the enclosing `unless_silent`, if there is one, that bytes have moved just now."""
     if (traffic := _CURRENT.get()) is not None:
         traffic.moved()
+
+
+async def pieces(body: bytes) -> AsyncIterator[memoryview]:
+    """Yield a body to be sent. A connection that takes another piece has moved, which every system can tell."""
+    for start in range(0, len(body), PIECE_BYTES):
+        yield memoryview(body)[start : start + PIECE_BYTES]
+        moved()

@@ -20,7 +20,7 @@ from shoal.base.futures import cancel_and_wait, run_detached
 from shoal.base.portable.machine import IS_POSIX
 from shoal.base.portable.sockets import reset_at_close
 from shoal.base.processes import Home, own
-from shoal.base.silence import Traffic, unless_silent
+from shoal.base.silence import PIECE_BYTES, Traffic, pieces, unless_silent
 from shoal.base.transports import abort
 from shoal.client.http_messages import HISTORY, HttpRequest, Response
 from shoal.client.problems import error_of
@@ -37,7 +37,6 @@ if TYPE_CHECKING:
     from aiohappyeyeballs import AddrInfoType
     from yarl import URL
 
-_PIECE_BYTES = 64 * 1024
 _CLOSING_TURNS = 10
 _OTHER_HOST = frozenset({62, 64})
 """OpenSSL's error codes for a host name mismatch and an IP address mismatch in a certificate."""
@@ -179,7 +178,7 @@ class HttpExchange:
         body, traffic = outgoing.body, sending.traffic
         if body is not None:
             headers |= {"Content-Type": outgoing.content_type, "Content-Length": str(len(body))}
-        is_large = body is not None and len(body) > _PIECE_BYTES
+        is_large = body is not None and len(body) > PIECE_BYTES
         timeout = aiohttp.ClientTimeout(
             total=timeout_ms / 1000 if sending.is_total else None,
             sock_connect=min(connect_ms, timeout_ms) / 1000,
@@ -192,7 +191,7 @@ class HttpExchange:
                     outgoing.method,
                     _url(url, outgoing.path),
                     params=outgoing.params,
-                    data=_pieces(body, traffic) if body and is_large else body,
+                    data=pieces(body) if body and is_large else body,
                     headers=headers,
                     timeout=timeout,
                     allow_redirects=False,
@@ -388,13 +387,6 @@ def _url(base: str, path: str) -> URL:
     from yarl import URL
 
     return URL(f"{base}{path}", encoded=True)
-
-
-async def _pieces(body: bytes, traffic: Traffic) -> AsyncIterator[memoryview]:
-    """Yield a large body in pieces, which do not block the event loop, and which show that the connection moves."""
-    for start in range(0, len(body), _PIECE_BYTES):
-        yield memoryview(body)[start : start + _PIECE_BYTES]
-        traffic.moved()
 
 
 async def _received(response: aiohttp.ClientResponse, traffic: Traffic) -> Response:

@@ -10,9 +10,8 @@ from typing import Any, Final, NamedTuple
 
 _SYSTEM: Final[str] = sys.platform
 _TCP_INFO: Final = 11
-_TCP_INFO_FIELDS: Final = struct.Struct("=68xI48xQQ8xI44xI4xQQ8xI")
-"""Of Linux's `struct tcp_info`: rtt, bytes_acked, bytes_received, notsent_bytes, delivered, bytes_sent, bytes_retrans
-and rcv_ooopack."""
+_TCP_INFO_FIELDS: Final = struct.Struct("=68xI48xQQ8xI44xI28xI")
+"""Of Linux's `struct tcp_info`: rtt, bytes_acked, bytes_received, notsent_bytes, delivered and rcv_ooopack."""
 
 
 class TcpCounts(NamedTuple):
@@ -31,16 +30,20 @@ class TcpCounts(NamedTuple):
 
 def tcp_counts(sock: Any) -> TcpCounts | None:
     """Return the counters of a TCP socket, or None if it is closed, or the system is not Linux."""
-    if sock is None or _SYSTEM != "linux":
+    if sys.platform != "linux" or sock is None:
         return None
+    import fcntl
+    import termios
+
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_FIELDS.size)
+        (queued,) = struct.unpack("i", fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)))
     except (OSError, ValueError):  # uvloop raises ValueError for a closed socket
         return None
     # An old kernel leaves out the last fields.
     fields = _TCP_INFO_FIELDS.unpack(info.ljust(_TCP_INFO_FIELDS.size, b"\0"))
-    trip_us, acknowledged, received, unsent, delivered, sent, resent, out_of_order = fields
-    in_flight = max(0, sent - resent - acknowledged)
+    trip_us, acknowledged, received, unsent, delivered, out_of_order = fields
+    in_flight = max(0, queued - unsent)
     return TcpCounts(received + out_of_order, acknowledged + delivered, unsent, in_flight, trip_us / 1e6)
 
 

@@ -12,7 +12,7 @@ from typing import Final, cast
 from paho.mqtt.enums import MQTTProtocolVersion
 from paho.mqtt.reasoncodes import ReasonCode
 
-from shoal.base.silence import unless_silent, uses
+from shoal.base.silence import moved, unless_silent, uses
 from shoal.features.connectors.mqtt.packets import Message, PacketReader
 from shoal.outbound.attempt import TIMED_OUT, Attempt, ExchangeFailed, ResponseTimeout
 from shoal.outbound.mqtt import Connection, ConnectionEnded, Session, connect, connection_lost
@@ -168,6 +168,8 @@ class Link:
         try:
             while self._outgoing:
                 del self._outgoing[: self.socket.send(self._outgoing[: 1 << 16])]
+                if self._is_blocked:  # the broker has made room
+                    moved()
         except _WOULD_BLOCK:
             self._loop.add_writer(self.socket.fileno(), self.flush)
             self._is_blocked = True

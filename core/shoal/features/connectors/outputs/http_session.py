@@ -12,7 +12,7 @@ from aiohttp.connector import Connection
 from yarl import URL
 
 from shoal.base.portable.sockets import reset_at_close
-from shoal.base.silence import moved
+from shoal.base.silence import PIECE_BYTES, moved, pieces
 from shoal.base.transports import abort
 from shoal.system.aiohttp_private import paired_session
 
@@ -44,9 +44,12 @@ class HttpSession:
         self, method: str, url: URL | str, headers: Mapping[str, str], body: bytes | None
     ) -> tuple[aiohttp.ClientResponse, bytes]:
         """Return the response, and its body up to `response_bytes`. Raises aiohttp.ClientError."""
+        data: object = body
+        if body is not None and len(body) > PIECE_BYTES:
+            data, headers = pieces(body), {**headers, "Content-Length": str(len(body))}
         try:
             async with self._session.request(
-                method, url, data=body, headers=headers, allow_redirects=False
+                method, url, data=data, headers=headers, allow_redirects=False
             ) as response:
                 moved()
                 received = bytearray()
