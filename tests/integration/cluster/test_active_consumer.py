@@ -10,6 +10,7 @@ import pytest
 
 import shoal
 from shoal.base.futures import cancel_and_wait
+from shoal.client.http_messages import Response
 from shoal.client.subscriptions.consumer_requests import ConsumerRequests, _Known
 from shoal.errors import AlreadyExists
 from shoal.model.capabilities import ACTIVE_CONSUMER
@@ -141,13 +142,13 @@ async def test_a_single_node_does_not_wait_for_a_former_consumer(tmp_path):
 
 
 async def test_a_pull_that_is_retried_names_the_consumer_that_was_seen_while_it_waited():
-    async def fetch(request, _):
+    async def call(request):
         known.see_active("other")
         assert request.headers[ACTIVE_CONSUMER] == "other"
-        return SimpleNamespace(events=[])
+        return Response(200, {}, b'{"events": []}')
 
     requests = ConsumerRequests(
-        SimpleNamespace(fetch=fetch, options=SimpleNamespace(clock=FakeClock(), attempt_ms=1))
+        SimpleNamespace(call=call, traffic=None, options=SimpleNamespace(clock=FakeClock(), attempt_ms=1))
     )
     known = requests._running["s", "standby"] = _Known()
     assert await requests.pull("s", {"consumer": "standby", "wait_ms": 0}) == []
