@@ -278,6 +278,7 @@ class HttpExchange:
             connector_owner=False,
             timeout=aiohttp.ClientTimeout(total=timeout_ms / 1000, sock_connect=connect_ms / 1000),
             middlewares=(upgrade,),
+            trace_configs=[self._connection_trace()],
         )
         try:
             try:
@@ -346,9 +347,9 @@ class HttpExchange:
             self.short = timeouts.short_limits(round(self.traffic.trip_s * 1000))
 
         async def note(_session: aiohttp.ClientSession, context: SimpleNamespace, _given: object) -> None:
-            sending: SendState = context.trace_request_ctx
-            sending.connected = True
-            sending.traffic.began_s = sending.traffic.moved_s = now_s()
+            if (sending := context.trace_request_ctx) is not None:  # a WebSocket has no `SendState`
+                sending.connected = True
+                sending.traffic.began_s = sending.traffic.moved_s = now_s()
 
         trace = aiohttp.TraceConfig()
         trace.on_connection_create_start.append(begin)

@@ -14,6 +14,7 @@ from shoal.errors import (
     NotFound,
     Outcome,
     ShoalError,
+    Timeout,
     TooBusy,
     Unauthorized,
     Unavailable,
@@ -39,6 +40,10 @@ def error_of(status: int, body: bytes) -> ShoalError:
     code = problem.get("code")
     if not isinstance(code, str):
         return _without_problem(status, body)
+    if (
+        status == 408
+    ):  # The node's code for a slow body is `invalid-request`, but the same request may succeed later.
+        code = Timeout.code
     outcome = problem.get("outcome")
     facts = {key: value for key, value in problem.items() if key not in _ENVELOPE}
     error = rebuild(code, str(problem.get("detail", "")), facts)

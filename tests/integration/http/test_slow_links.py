@@ -26,7 +26,7 @@ from shoal.node.others import Others
 from shoal.store.pipeline.sequencer import Sequencer
 from shoal.store.transfer.exporting import Export
 from shoal.types import EventFilter
-from tests.support.fakes.scripted_node import ScriptedNode, hang_up, json_response, never_respond
+from tests.support.fakes.scripted_node import ScriptedNode, hang_up, json_response, never_respond, problem
 from tests.support.fakes.slow_link import SlowLink
 from tests.support.fixtures.http_node import running_node
 from tests.support.waiting import at_least, eventually
@@ -145,6 +145,15 @@ async def test_a_call_is_retried_although_its_first_transfer_has_outlasted_the_l
     async with ScriptedNode(hang_up, STORED) as node, shoal.connect(link.to(node.url)) as store:
         link.bytes_per_s = 100_000
         await send(store, PHOTO * 2)
+    assert len(node.seen) == 2
+
+
+async def test_a_body_that_the_node_found_too_slow_is_sent_again():
+    async with (
+        ScriptedNode(problem(408, "invalid-request"), STORED) as node,
+        shoal.connect(node.url) as store,
+    ):
+        await send(store)
     assert len(node.seen) == 2
 
 

@@ -93,7 +93,8 @@ class BatchSizer:
     def fetched(self, got: int, now_ms: int, transfer_ms: int = 0) -> None:
         """Note that `got` leased events arrived at `now_ms`, after `transfer_ms` on their way."""
         self._got = got
-        self._fetched_ms = now_ms - transfer_ms
+        # Leases are renewed during the transfer, so it may take all the allowed time, and not just a quarter.
+        self._fetched_ms = now_ms - transfer_ms // 4
         self.renewed(now_ms)
 
     def renewed(self, now_ms: int) -> None:
