@@ -12,6 +12,7 @@ import pytest
 from aiohttp import WSMsgType, web
 from msgspec.structs import replace
 
+from shoal.base import timeouts
 from shoal.base.ids import unpack
 from shoal.client import appends
 from shoal.client.appends import IDLE_MS, REFUSED_MS
@@ -249,6 +250,20 @@ async def test_a_node_that_hangs_before_the_channel_is_open_is_avoided(clients):
         store = clients.connect(hanging, other, attempt_ms=200, timeout_ms=600_000)
         assert await results(start(store, "ab")) == [7, 7]
     assert hanging.seen == []
+
+
+async def test_a_burst_of_appends_waits_for_the_channel_to_the_only_node(clients, monkeypatch):
+    monkeypatch.setattr(timeouts, "SHORT", timeouts.Limits(600_000, 600_000))
+    async with ChannelNode() as node:
+        serve = node.channel
+
+        async def serve_late(request):
+            await asyncio.sleep(0.3)
+            return await serve(request)
+
+        node.channel = serve_late
+        store = clients.connect(node, attempt_ms=100, timeout_ms=600_000)
+        assert await results(start(store, "abc", "x" * (FRAME_BYTES // 2))) == [0, 0, 0]
 
 
 async def test_the_channel_follows_the_leader(clients):
