@@ -36,6 +36,8 @@ class MemoryFeatureLevel:
 class MemoryNode:
     """A fake node for the HTTP server, with stores in memory."""
 
+    waits_for_link = False
+
     def __init__(self, clock: Clock, limits: Limits | None = None, stores: Sequence[str] = ("main",)) -> None:
         self._clock = clock
         self.clock = SharedClock(clock, "memory")
