@@ -118,12 +118,12 @@ async def test_an_append_that_waits_for_a_link_between_members_is_not_hedged(nod
 async def test_a_copy_is_given_up_when_the_first_attempt_moves_again(link):
     async with ScriptedNode(STORED) as first, ScriptedNode(STORED) as second:
         async with shoal.connect(
-            link.to(first.url), link.to(second.url), attempt_ms=200, timeout_ms=600_000
+            link.to(first.url), link.to(second.url), attempt_ms=1_400, timeout_ms=600_000
         ) as store:
             sending = asyncio.create_task(send(store))
             await eventually(lambda: link.carried, at_least(20_000))
             link.is_open.clear()
-            await asyncio.sleep(0.6)
+            await asyncio.sleep(2.5)
             link.is_open.set()
             await sending
         assert len(first.seen + second.seen) == 1

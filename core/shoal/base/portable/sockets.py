@@ -6,6 +6,7 @@ import socket
 import struct
 import sys
 from contextlib import suppress
+from importlib import import_module
 from typing import Any, Final, NamedTuple
 
 _SYSTEM: Final[str] = sys.platform
@@ -30,11 +31,9 @@ class TcpCounts(NamedTuple):
 
 def tcp_counts(sock: Any) -> TcpCounts | None:
     """Return the counters of a TCP socket, or None if it is closed, or the system is not Linux."""
-    if sys.platform != "linux" or sock is None:
+    if sock is None or _SYSTEM != "linux":
         return None
-    import fcntl
-    import termios
-
+    fcntl, termios = import_module("fcntl"), import_module("termios")  # Windows lacks both
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_FIELDS.size)
         (queued,) = struct.unpack("i", fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)))
