@@ -133,7 +133,7 @@ class MqttBroker:
             try:
                 uses(link.socket)
                 await link.receive(CLOSED_ON_PUBLISH)
-                # Begin the kernel's count anew. Otherwise a broker that responds only to pings would never time out.
+                # Restart the kernel's count. Otherwise a broker that responds only to pings would never time out.
                 uses(None)
             except ConnectionEnded as error:
                 link.close()
