@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import os
 import shutil
 import socket
 import subprocess
@@ -20,10 +21,12 @@ SIZE = 200_000
 @pytest.mark.root
 def test_nothing_is_outstanding_once_a_transfer_with_losses_has_arrived():
     """Otherwise the acknowledged pings of a paused peer would count as a transfer."""
+    if os.geteuid() != 0:  # First, because `tc` is not on the path of other users.
+        pytest.skip("a network namespace needs root")
     if not all(map(shutil.which, ("ip", "tc", "unshare"))):
         pytest.skip("install iproute2 and util-linux")
     if subprocess.run(("unshare", "--net", "true"), check=False).returncode:
-        pytest.skip("a network namespace needs root")
+        pytest.skip("this machine allows no network namespaces")
     subprocess.run(("unshare", "--net", sys.executable, "-m", __name__), cwd=ROOT, check=True)
 
 
