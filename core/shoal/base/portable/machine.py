@@ -24,6 +24,7 @@ def _optional_module(name: str) -> Any:
 any_os: Final[Any] = os
 """`os`, for the names that mypy knows only on some systems."""
 fcntl: Final = _optional_module("fcntl")
+termios: Final = _optional_module("termios")
 _resource: Final = _optional_module("resource")
 
 IS_POSIX: Final = fcntl is not None

@@ -6,8 +6,9 @@ import socket
 import struct
 import sys
 from contextlib import suppress
-from importlib import import_module
 from typing import Any, Final, NamedTuple
+
+from shoal.base.portable.machine import fcntl, termios
 
 _SYSTEM: Final[str] = sys.platform
 _TCP_INFO: Final = 11
@@ -33,7 +34,6 @@ def tcp_counts(sock: Any) -> TcpCounts | None:
     """Return the counters of a TCP socket, or None if it is closed, or the system is not Linux."""
     if sock is None or _SYSTEM != "linux":
         return None
-    fcntl, termios = import_module("fcntl"), import_module("termios")  # Windows lacks both
     try:
         info = sock.getsockopt(socket.IPPROTO_TCP, _TCP_INFO, _TCP_INFO_FIELDS.size)
         (queued,) = struct.unpack("i", fcntl.ioctl(sock.fileno(), termios.TIOCOUTQ, bytes(4)))
