@@ -11,10 +11,11 @@ from collections.abc import Sequence
 
 import msgspec
 
+from shoal.client.calls import Request
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
 from shoal.client.support import lacks, lacks_field, lacks_route
-from shoal.client.transport import HttpTransport, Request
+from shoal.client.transport import HttpTransport
 from shoal.errors import InvalidRequest, NotFound
 from shoal.features.alarms.rules import (
     AlarmRule,

@@ -14,12 +14,14 @@ import msgspec
 
 from shoal.base import futures
 from shoal.client import wire
+from shoal.client.attempts import Attempt
+from shoal.client.calls import Request
 from shoal.client.channel import APPEND_BYTES, Channel, Outcome
 from shoal.client.http_messages import Response
 from shoal.client.node_selection import Endpoint
 from shoal.client.retry import Effect
 from shoal.client.selections import stream_path
-from shoal.client.transport import Attempt, HttpTransport, Request
+from shoal.client.transport import HttpTransport
 from shoal.errors import ShoalError, Timeout
 from shoal.model.append_frames import Stored
 from shoal.model.machine.commands import Write

@@ -6,9 +6,10 @@ from typing import TypeVar
 
 import msgspec
 
+from shoal.client.calls import Request
 from shoal.client.selections import UNLIMITED, id_segment, require_int
 from shoal.client.support import lacks
-from shoal.client.transport import HttpTransport, Request
+from shoal.client.transport import HttpTransport
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model.encoding.names import check_stream_id
 from shoal.model.event_json import ReadEvent

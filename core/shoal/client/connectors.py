@@ -11,10 +11,11 @@ from typing import Final, Generic, TypeVar
 import msgspec
 
 from shoal.client import wire
+from shoal.client.calls import Request
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
 from shoal.client.support import lacks, lacks_field, lacks_fields_in_templates
-from shoal.client.transport import HttpTransport, Request
+from shoal.client.transport import HttpTransport
 from shoal.errors import InvalidRequest, NotFound
 from shoal.features.connectors.definitions import Definition, Kind, check_level, check_options, encode
 from shoal.features.connectors.views import Input, InputList, Output, OutputList

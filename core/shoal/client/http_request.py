@@ -1,4 +1,4 @@
-"""Sends one HTTP request to one node and returns the response. The `transport` module handles retries."""
+"""Sends one HTTP request to one node and returns the response. The `attempts` module handles retries."""
 
 from __future__ import annotations
 

@@ -20,6 +20,7 @@ from shoal.base.clock import Clock, SystemClock
 from shoal.base.ids import EventIds
 from shoal.base.tagged import read_tag
 from shoal.client import wire
+from shoal.client.calls import Options, Request, ignore_tail_change
 from shoal.client.causation import RemoteCausation
 from shoal.client.environment import token_of, urls_of
 from shoal.client.http_request import HttpExchange, tls_context_for
@@ -31,7 +32,7 @@ from shoal.client.snapshots import RemoteSnapshots
 from shoal.client.streams import RemoteStreams
 from shoal.client.subscriptions.remote import RemoteSubscriptions
 from shoal.client.support import lacks
-from shoal.client.transport import HttpTransport, Options, Request, ignore_tail_change
+from shoal.client.transport import HttpTransport
 from shoal.errors import ConfigError, InvalidRequest, NotFound, ShoalError
 from shoal.model.capabilities import Capability
 from shoal.model.series.series import SeriesQuery

@@ -10,10 +10,11 @@ from typing import Final
 import msgspec
 
 from shoal.client import wire
+from shoal.client.calls import Request
 from shoal.client.retry import Effect
 from shoal.client.selections import UNLIMITED, path_segment
 from shoal.client.support import lacks
-from shoal.client.transport import HttpTransport, Request
+from shoal.client.transport import HttpTransport
 from shoal.errors import InvalidRequest
 from shoal.model.capabilities import Capability
 from shoal.model.machine.retention_policies import (

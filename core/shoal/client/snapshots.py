@@ -9,10 +9,11 @@ from typing import Any
 
 from shoal.base.caller_warnings import warn_caller
 from shoal.client import wire
+from shoal.client.calls import Request
 from shoal.client.retry import Effect
 from shoal.client.selections import UNLIMITED, require_int, stream_path
 from shoal.client.support import lacks
-from shoal.client.transport import HttpTransport, Request
+from shoal.client.transport import HttpTransport
 from shoal.errors import InvalidRequest, NotFound
 from shoal.model import event_json
 from shoal.model.capabilities import KEPT_SNAPSHOTS

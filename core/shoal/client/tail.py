@@ -10,12 +10,13 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Awaitable, Callable
 
 from shoal.client import wire
+from shoal.client.calls import Options
 from shoal.client.node_selection import Endpoint, NodePool
 from shoal.client.problems import error_of
 from shoal.client.retry import awaits_election
 from shoal.client.selections import filter_params, fits_parameters, require_int, stream_path, time_params
 from shoal.client.sse import Message, Parser
-from shoal.client.transport import HttpTransport, Options
+from shoal.client.transport import HttpTransport
 from shoal.errors import ShoalError, Unreachable
 from shoal.model import event_json
 from shoal.model.reads.query import Matches, compile_filter, compile_within_stream

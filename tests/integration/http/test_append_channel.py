@@ -15,8 +15,9 @@ import pytest
 import shoal
 from shoal import ANY_VERSION, NO_STREAM, NewEvent, telemetry
 from shoal.client import appends as client_appends
+from shoal.client.attempts import Attempt
 from shoal.client.retry import RetryPolicy
-from shoal.client.transport import Attempt, HttpTransport
+from shoal.client.transport import HttpTransport
 from shoal.errors import ShoalError, Unauthorized
 from shoal.http.protocol import auth
 from shoal.http.protocol.budget import RESERVE_BYTES, Share

@@ -18,6 +18,7 @@ from aiohttp import web
 import shoal
 from shoal import ANY_VERSION, NewEvent
 from shoal.client import appends, transport
+from shoal.client.calls import Options
 from shoal.client.subscriptions import consumer_requests
 from shoal.errors import OutcomeUnknown, Timeout
 from shoal.http.protocol import bodies
@@ -45,7 +46,7 @@ on_linux = pytest.mark.skipif(
 
 @pytest.fixture(autouse=True)
 def short_defaults(monkeypatch):
-    monkeypatch.setattr(transport.Options, "call_ms", lambda self, _=0: self.timeout_ms or LIMIT_MS)
+    monkeypatch.setattr(Options, "call_ms", lambda self, _=0: self.timeout_ms or LIMIT_MS)
     monkeypatch.setattr(bodies, "PAUSE_S", LIMIT_MS / 1000)
     monkeypatch.setattr(consumer_requests, "ARRIVING_MS", 200)
 

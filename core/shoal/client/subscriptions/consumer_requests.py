@@ -22,10 +22,11 @@ from uuid import uuid4
 
 from shoal.base.silence import Traffic
 from shoal.client import wire
+from shoal.client.calls import Request
 from shoal.client.http_messages import Response
 from shoal.client.retry import Effect
 from shoal.client.selections import path_segment
-from shoal.client.transport import HttpTransport, Request
+from shoal.client.transport import HttpTransport
 from shoal.errors import AlreadyExists, ShoalError
 from shoal.model import response_json
 from shoal.model.capabilities import ACTIVE_CONSUMER, PULL_ID

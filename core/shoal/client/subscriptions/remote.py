@@ -15,11 +15,12 @@ from typing import Any
 
 from shoal.base.text import escape_controls
 from shoal.client import wire
+from shoal.client.calls import Options, Request
 from shoal.client.retry import Effect
 from shoal.client.selections import UNLIMITED, path_segment, require_int
 from shoal.client.subscriptions.consumer_requests import CLUSTER_KEEP_ALIVE_MS, ConsumerRequests
 from shoal.client.support import lacks, lacks_field
-from shoal.client.transport import HttpTransport, Options, Request
+from shoal.client.transport import HttpTransport
 from shoal.errors import (
     Forbidden,
     InvalidRequest,
