@@ -65,6 +65,7 @@ class HttpExchange:
         self._tls = True if tls is None else tls
         self._session: aiohttp.ClientSession | None = None
         self._sockets: WeakSet[socket.socket] = WeakSet()
+        self._streams: WeakSet[aiohttp.ClientResponse] = WeakSet()
         self._tasks: set[asyncio.Task[None]] = set()
         self._closed = False
         self._home: Home | None = None
@@ -119,6 +120,9 @@ class HttpExchange:
             await cancel_and_wait(*self._tasks)
         if self._session is None:
             return
+        # Closing the session would leave the readers of these responses waiting.
+        for stream in list(self._streams):
+            stream.close()
         await self._session.close()
         # The TLS connection of an abandoned request is still waiting for the node's goodbye, and aiohttp has forgotten
         # it. After a shutdown of its socket, the event loop closes it within a few turns.
@@ -242,6 +246,7 @@ class HttpExchange:
                     raise error_of(response.status, await response.read())
                 # The response has begun, so from now on only `silence_ms` applies.
                 beginning.reschedule(None)
+                self._streams.add(response)
                 yield response
         except aiohttp.ConnectionTimeoutError as error:
             raise _unreachable(url, error, outgoing, sending) from error

@@ -17,7 +17,7 @@ from shoal.client.retry import awaits_election
 from shoal.client.selections import filter_params, fits_parameters, require_int, stream_path, time_params
 from shoal.client.sse import Message, Parser
 from shoal.client.transport import HttpTransport
-from shoal.errors import ShoalError, Unreachable
+from shoal.errors import ShoalError, ShuttingDown, Unreachable
 from shoal.model import event_json
 from shoal.model.reads.query import Matches, compile_filter, compile_within_stream
 from shoal.model.time.timestamps import beginning_of
@@ -99,7 +99,7 @@ class RemoteTail:
                                 yield batch
                 broken: ShoalError = Unreachable(f"{node.url} ended the stream")
             except ShoalError as error:
-                if not error.retryable:
+                if not error.retryable or (isinstance(error, ShuttingDown) and self._transport.is_closed):
                     raise
                 broken = error
             failures += 1

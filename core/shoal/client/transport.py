@@ -110,6 +110,11 @@ class HttpTransport:
         await self._exchange.close()
 
     @property
+    def is_closed(self) -> bool:
+        """Whether `close` was called."""
+        return self._exchange.closed
+
+    @property
     def traffic(self) -> Traffic:
         """Moves whenever any call of this client does."""
         return self._exchange.traffic
