@@ -43,7 +43,7 @@ class QueriedEvents(AllEvents, frozen=True):
     """A page of the events that match a query. Use its `next` as the `after` of the next page, or of a condition.
 
     `removed_through` is the last position beyond `after` at which a removed event may have matched, or 0. Only a
-    forward read with a token for all streams has it.
+    forward read has it, and with a token for some streams only if it has a `stream_pattern`.
     """
 
     removed_through: int | msgspec.UnsetType = msgspec.UNSET

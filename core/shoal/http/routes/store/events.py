@@ -192,8 +192,8 @@ async def query_events(call: Call, query: QueryRead) -> web.StreamResponse:
         selection, after, call.page_limit(sent.limit), query.direction, consistency="local"
     )
     body = responses.all_page(page, call.media)
-    # Removals are recorded for the whole store, so they would reveal the types and tags of other streams.
-    if query.direction == "forward" and not call.access.patterns:
+    # Without a pattern, the removals of the whole store count, which a token for some streams must not learn.
+    if query.direction == "forward" and (query.stream_pattern or not call.access.patterns):
         body = responses.QueriedEvents(body.events, body.head, body.next, page.removed_through or 0)
     return call.respond_with_data(body)
 
