@@ -14,6 +14,7 @@
     ├── StreamTombstoned          stream-tombstoned
     ├── BeginningRemoved          beginning-removed      an aggregate would lack the events that were removed
     ├── EventsLost                events-lost            an aggregate would lack events that damage has destroyed
+    ├── OtherRevision             other-revision         (client side: a projection's tables belong to other code)
     ├── Ambiguous                 ambiguous
     ├── NotFound                  not-found
     ├── AlreadyExists             already-exists
@@ -199,9 +200,10 @@ class OtherHistory(ShoalError):
     code = "other-history"
     title = "The position belongs to another history of the store"
 
-    def __init__(self, expected_history: str, actual_history: str) -> None:
+    def __init__(self, expected_history: str, actual_history: str, detail: str = "") -> None:
         super().__init__(
-            f"the position belongs to history {expected_history[:40]!r}, but the store's history is now "
+            detail
+            or f"the position belongs to history {expected_history[:40]!r}, but the store's history is now "
             f"{actual_history!r}. The store was restored from a backup, recovered on one node, or recreated, and may "
             "have lost events. Reconnect, and read again from the beginning or from an event known to be stored",
             expected_history=expected_history,
@@ -298,6 +300,13 @@ class EventsLost(ShoalError):
         )
         self.stream_id = stream_id
         self.version = version
+
+
+class OtherRevision(ShoalError):
+    """A projection's tables were not built by this code. `facts["revision"]` is the revision that rebuilds them."""
+
+    code = "other-revision"
+    title = "The tables belong to another revision of the projection"
 
 
 class Ambiguous(ShoalError):

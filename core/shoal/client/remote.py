@@ -119,6 +119,11 @@ class RemoteStore(AsyncOnly):
 
     load = Store.load
     decide = Store.decide
+    project = Store.project
+    follow = Store.follow
+
+    def _is_closed(self) -> bool:
+        return self._transport.is_closed
 
     async def aggregate(
         self,

@@ -135,6 +135,11 @@ class LocalStore:
 
     load = Store.load
     decide = Store.decide
+    project = Store.project
+    follow = Store.follow
+
+    def _is_closed(self) -> bool:
+        return not self._context.is_open
 
     async def aggregate(
         self,

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import AbstractAsyncContextManager
+from contextlib import AbstractAsyncContextManager, suppress
 from datetime import timedelta, tzinfo
 from importlib import import_module
 from inspect import iscoroutinefunction
@@ -12,11 +12,16 @@ from typing import Any, Literal, Self, TypeVar, cast
 from uuid import UUID
 
 from shoal import client
+from shoal.errors import ShuttingDown
 from shoal.store import api
 from shoal.store.api import Series
 from shoal.store.api.decisions.command import RETRY_MS, Command
 from shoal.store.api.decisions.fold import Calls, Fold
 from shoal.store.api.decisions.states import S
+from shoal.store.api.projections.catch_up import TIMEOUT_MS, CatchUp
+from shoal.store.api.projections.definition import Projection
+from shoal.store.api.projections.following import follow
+from shoal.store.api.projections.runner import Runner
 from shoal.sync.causation import Causation
 from shoal.sync.link import Link
 from shoal.sync.retention import Retention
@@ -80,11 +85,28 @@ class Store:
                 error.add_note(_NOT_PLAIN)
             raise
 
-    def _calls(self) -> Calls:
-        async def block(call: Coroutine[Any, Any, T]) -> T:
-            return self._loop.call(call)
+    def project(
+        self,
+        projection: Projection[Any],
+        *,
+        timeout_ms: int | None = TIMEOUT_MS,
+        discard_tables: bool = False,
+    ) -> int:
+        catch_up = CatchUp(self._runner(), projection, timeout_ms, discard_tables=discard_tables)
+        return _on_this_thread(catch_up.run())
 
-        return Calls(self._store.streams, self._store.snapshots, block)
+    def follow(self, projection: Projection[Any]) -> None:
+        with suppress(ShuttingDown):
+            _on_this_thread(follow(self._runner(), projection, lambda: not self._loop.thread.is_usable))
+
+    def _calls(self) -> Calls:
+        return Calls(self._store.streams, self._store.snapshots, self._send)
+
+    def _runner(self) -> Runner:
+        return Runner(self._store, self._send, _at_once)
+
+    async def _send(self, call: Coroutine[Any, Any, T]) -> T:
+        return self._loop.call(call)
 
     def aggregate(
         self,
@@ -149,6 +171,10 @@ class Store:
 
     def __exit__(self, *exc: object) -> None:
         self.close()
+
+
+async def _at_once(work: Callable[[], T]) -> T:
+    return work()
 
 
 def _on_this_thread(steps: Coroutine[Any, Any, T]) -> T:

@@ -8,7 +8,7 @@ import pytest
 
 from shoal import ANY_VERSION, Query, QueryItem
 from shoal.errors import WrongExpectedVersion
-from shoal.store.api.decisions import turns
+from shoal.store.common import turns
 from tests.support.bank import ONE, Account, OverdrawnError, book
 from tests.support.waiting import TIMEOUT_S, at_least, equal_to, eventually
 

@@ -37,7 +37,7 @@ MODULES = (
     *("shoal.telemetry", "shoal.types", "shoal.testing", "shoal.clock"),
     *("shoal.accel.aggregate", "shoal.accel.filter", "shoal.accel.hash"),
     *("shoal.accel.archive", "shoal.accel.crypto", "shoal.accel.graph"),
-    *("shoal.adapters.eventsourcing", "shoal.client"),
+    *("shoal.adapters.eventsourcing", "shoal.client", "shoal.projections"),
 )
 """The modules that are public as a whole."""
 NAMES = {

@@ -69,6 +69,12 @@ def after_fork(callback: Callable[[], None]) -> None:
         os.register_at_fork(after_in_child=callback)
 
 
+def around_fork(before: Callable[[], None], after: Callable[[], None]) -> None:
+    """Call `before` whenever this process is about to fork, and then `after` in both processes."""
+    if hasattr(os, "register_at_fork"):
+        os.register_at_fork(before=before, after_in_parent=after, after_in_child=after)
+
+
 def user_id() -> int | None:
     """Return the effective user id. Windows has none."""
     return os.geteuid() if hasattr(os, "geteuid") else None

@@ -29,6 +29,7 @@ STATUS: Final[dict[str, int]] = {
     "lease-expired": 409,
     "event-parked": 409,
     "other-history": 409,
+    "other-revision": 409,
     "ambiguous": 409,
     "beginning-removed": 409,
     "events-lost": 409,

@@ -4,12 +4,16 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from datetime import timedelta, tzinfo
-from typing import Literal, Protocol, Self, TypeVar
+from typing import Any, Literal, Protocol, Self, TypeVar
 from uuid import UUID
 
 from shoal.store.api.decisions.command import RETRY_MS, Command, Decision
 from shoal.store.api.decisions.fold import Calls, Fold
 from shoal.store.api.decisions.states import S
+from shoal.store.api.projections.catch_up import TIMEOUT_MS, CatchUp
+from shoal.store.api.projections.definition import Projection
+from shoal.store.api.projections.following import follow
+from shoal.store.api.projections.runner import Runner
 from shoal.store.api.retention import Retention
 from shoal.store.api.series import Series
 from shoal.store.api.snapshots import Snapshots
@@ -104,6 +108,35 @@ class Store(Protocol):
         calls = Calls(self.streams, self.snapshots)
         fold = Fold(calls, stream_id if query is None else query, state, allow_removed=allow_removed)
         return await Command(self, fold, stream_id, command_id).run(decision, timeout_ms)
+
+    async def project(
+        self,
+        projection: Projection[Any],
+        *,
+        timeout_ms: int | None = TIMEOUT_MS,
+        discard_tables: bool = False,
+    ) -> int:
+        """Apply every event that was acknowledged before this call to the tables, and return the position reached.
+
+        Any number of tasks, threads and processes may call this and `follow` at once. Each event counts once and in
+        order, and an append becomes visible as a whole. A higher revision rebuilds the tables, but only if the store
+        still has all the events in them. `discard_tables` rebuilds them even if it has not, or if it was restored.
+
+        Raises the errors of the node, the database and `apply`, and also OtherRevision, OtherHistory, BeginningRemoved
+        and EventsLost. After `timeout_ms`, no further batch begins, and Timeout is raised. Applied batches are kept.
+        """
+        return await CatchUp(Runner(self), projection, timeout_ms, discard_tables=discard_tables).run()
+
+    async def follow(self, projection: Projection[Any]) -> None:
+        """Keep the tables up to date until this is cancelled, or until a blocking store is closed.
+
+        Raises OtherHistory, BeginningRemoved and EventsLost, and ShuttingDown if an async store is closed. Any other
+        failure is retried, and the logger `shoal.projections` reports it at once and then every minute.
+        """
+        await follow(Runner(self), projection, self._is_closed)
+
+    def _is_closed(self) -> bool:
+        return False
 
     async def aggregate(
         self,

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Hashable, Sequence
 from contextlib import closing, suppress
 from inspect import isawaitable
 from typing import Final, Generic
@@ -33,8 +33,8 @@ from shoal.model.reads.query import compile_query
 from shoal.store.api.decisions.fold import Fold
 from shoal.store.api.decisions.instances import copy_of
 from shoal.store.api.decisions.states import S, apply
-from shoal.store.api.decisions.turns import Turn
 from shoal.store.common.checks import UNLIMITED, check_range
+from shoal.store.common.turns import Turn
 from shoal.types import (
     ANY_VERSION,
     MAX_VERSION,
@@ -101,7 +101,7 @@ class Command(Generic[S]):
             conflicts += 1
             # The pause is for the writers in other processes. It precedes the turn, so that it delays no other call.
             await self._run(asyncio.sleep(jitter() * backoff(conflicts, _FIRST_PAUSE_S, _LONGEST_PAUSE_S)))
-            with closing(Turn(self._store, self._stream_id, self._fold.source)) as turn:
+            with closing(Turn(self._store, *self._queues())) as turn:
                 if not await self._run(turn.take(deadline_ms - self._clock.monotonic_ms())):
                     break
                 outcome = await self._attempt(decision)
@@ -109,6 +109,12 @@ class Command(Generic[S]):
             return outcome
         outcome.add_note(f"other writers were faster for {timeout_ms} ms, and nothing was stored")
         raise outcome
+
+    def _queues(self) -> list[Hashable]:
+        # Decisions with the same query conflict even if they append to different streams, so the query has a queue too.
+        # Its key is a tuple, which cannot equal a stream's id.
+        source = self._fold.source
+        return [self._stream_id, (repr(source),)] if isinstance(source, Query) else [self._stream_id]
 
     async def _attempt(self, decision: Decision[S]) -> Appended | WrongExpectedVersion | ConditionFailed:
         """Decide once, and return the result or the conflict."""

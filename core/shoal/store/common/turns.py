@@ -1,7 +1,7 @@
-"""Lets the calls of `store.decide` that met a conflict try again one at a time, instead of overtaking each other.
+"""Lets the calls of `decide` or `project` that met a conflict try again one at a time, so that none works in vain.
 
 An attempt creates a `Turn`, waits in `take`, and calls `close` at its end. It must also close a turn that has timed
-out, because that may hold one of its two locks.
+out, because that may hold some of its locks.
 """
 
 from __future__ import annotations
@@ -13,8 +13,6 @@ from contextvars import ContextVar
 from typing import Final
 from weakref import WeakValueDictionary
 
-from shoal.types import Query
-
 _LOCKS: Final = WeakValueDictionary[Hashable, asyncio.Lock]()
 """A lock stays only while a call holds it or waits for it."""
 _LATEST: Final = ContextVar["Turn | None"]("turn", default=None)
@@ -24,17 +22,15 @@ _LATEST: Final = ContextVar["Turn | None"]("turn", default=None)
 class Turn:
     """One attempt's place in the queue. The queue is on the store's loop, which all threads of a store share."""
 
-    def __init__(self, store: object, stream_id: str, source: str | Query) -> None:
-        # Decisions with the same query conflict even if they append to different streams, so the query has a queue too.
-        # Its key is a tuple, which cannot equal a stream's id.
-        self._queues = [stream_id, (repr(source),)] if isinstance(source, Query) else [stream_id]
+    def __init__(self, store: object, *queues: Hashable) -> None:
+        self._queues = queues
         self._store_id = id(store)
         self._held = list[asyncio.Lock]()
         self.is_open = True
         self._loop: asyncio.AbstractEventLoop | None = None
         if (outer := _LATEST.get()) is not None and outer.is_open:
             # The user's function has called `decide` again. That call would wait for the locks of its own caller.
-            self._queues = []
+            self._queues = ()
         else:
             _LATEST.set(self)
 
@@ -42,7 +38,7 @@ class Turn:
         """Wait for the turn, on the store's loop. Returns whether it came in time."""
         self._loop = asyncio.get_running_loop()
         # A caller on another thread may have been interrupted by now. Nobody would release its locks.
-        queues = self._queues if self.is_open else []
+        queues = self._queues if self.is_open else ()
         with suppress(TimeoutError):
             async with asyncio.timeout(timeout_ms / 1_000):
                 for queue in queues:

@@ -1,0 +1,63 @@
+"""What `Projection` refuses, and the format of its checkpoint."""
+
+from __future__ import annotations
+
+import asyncio
+import sqlite3
+from contextlib import closing
+from dataclasses import replace
+
+import pytest
+
+from shoal import EventFilter, Query, QueryItem
+from shoal.errors import ConfigError
+from shoal.testing.clock import FakeClock
+from shoal.testing.memory_store import MemoryStore
+from tests.support.ledger import book, ledger, reset, seen
+
+
+@pytest.mark.parametrize(
+    ("name", "value"),
+    [
+        *(("name", each) for each in ("", "it's", "a" * 129, None)),
+        *(("revision", each) for each in (0, "2", 1.5, True, 2**63)),
+        ("allow_removed", "no"),
+        ("selection", EventFilter(since="2020-01-01T00:00:00Z")),
+        ("transaction", "orders.db"),
+        ("apply", asyncio.sleep),
+        ("reset", None),
+    ],
+)
+def test_a_mistake_is_refused_by_its_argument(name, value):
+    with pytest.raises(ConfigError) as raised:
+        replace(ledger(), **{name: value})
+    assert raised.value.key == name
+
+
+def test_a_connection_is_no_transaction():
+    with closing(sqlite3.connect(":memory:")) as connection, pytest.raises(ConfigError, match="opens one"):
+        ledger(connection)
+
+
+async def test_the_released_format_of_a_checkpoint_is_continued():
+    store = MemoryStore("main", FakeClock())
+    await book(store, count=3, tags=("shop:7", "b"))
+    query = Query((QueryItem(("booked",), ("b",)),))
+    projection = ledger(selection=EventFilter(("paid", "booked"), ("shop:7", "b"), "all", "account-*", query))
+    selection = (
+        '{"stream_pattern": "account-*", "types": ["booked", "paid"], "tags": ["b", "shop\\u003a7"], '
+        '"all_tags": true, "query": [[["booked"], ["b"]]]}'
+    )
+    columns = "name, revision, selection, history, position, epoch_us, events, unfinished"
+
+    def write():
+        with projection.transaction() as database:
+            reset(database)
+            database.execute(f"CREATE TABLE shoal_projections ({columns}, of_a_later_release)")
+            database.execute(
+                "INSERT INTO shoal_projections VALUES ('ledger', 1, ?, 'memory', 2, 0, 2, 0, 0)", (selection,)
+            )
+
+    await asyncio.to_thread(write)
+    await store.project(projection)
+    assert await seen(projection) == [3]
