@@ -12,7 +12,7 @@ from urllib.parse import quote
 import shoal
 from shoal.store.api import Consumer
 
-from .events import ORDERS, Cancelled, OrderEvent, Paid, Placed, Shipped, decode
+from .events import ORDERS, Cancelled, Paid, Placed, Shipped, decode
 
 SUBSCRIPTION = "mails"
 
@@ -23,13 +23,16 @@ def subscribe(store: shoal.Store) -> Consumer:
 
 
 async def send(outbox: Path, event: shoal.Event) -> None:
-    """Send the mail for an event. If this raises an error, the subscription delivers the event again later."""
+    """Send the mail for an event, if it has one. After an error, the subscription delivers the event again later."""
     change = decode(event)
-    mail = f"To: {change.customer}\nSubject: Your {event.stream_id}\n\n{_text(change)}\n"
+    if (text := _text(change)) is None:
+        return
+    mail = f"To: {change.customer}\nSubject: Your {event.stream_id}\n\n{text}\n"
     await asyncio.to_thread(_deliver, outbox, f"{event.stream_id}@{event.version}", mail)
 
 
-def _text(event: OrderEvent) -> str:
+def _text(event: object) -> str | None:
+    """Return the text of the event's mail, or None if it has no mail."""
     match event:
         case Placed():
             return f"Thank you for ordering {event.quantity} x {event.article}. Please pay {event.cents / 100:.2f} EUR."
@@ -39,6 +42,8 @@ def _text(event: OrderEvent) -> str:
             return "Your parcel is on its way."
         case Cancelled():
             return "Your order is cancelled."
+        case _:
+            return None
 
 
 def _deliver(outbox: Path, key: str, mail: str) -> None:

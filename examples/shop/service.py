@@ -9,21 +9,25 @@ from pathlib import Path
 import shoal
 
 from . import mails
-from .projection import Projection
+from .projection import Tables, tables_at
 
 
 @asynccontextmanager
-async def running(store: shoal.Store, directory: Path) -> AsyncIterator[Projection]:
-    """Keep `orders.db` and `mails` in `directory` up to date during the block.
+async def running(
+    store: shoal.Store, directory: Path, *, discard_tables: bool = False
+) -> AsyncIterator[Tables]:
+    """Keep `orders.db` and `mails` in `directory` up to date during the block. Several processes may share them.
 
     If that fails, the block is cancelled. Errors arrive in an ExceptionGroup, so catch them with `except*`.
     """
     outbox = directory / "mails"
     await asyncio.to_thread(outbox.mkdir, parents=True, exist_ok=True)
-    projection = await asyncio.to_thread(Projection, directory / "orders.db")
+    tables = tables_at(directory / "orders.db")
+    # A new revision rebuilds the tables here.
+    await store.project(tables, timeout_ms=None, discard_tables=discard_tables)
     async with mails.subscribe(store) as consumer, asyncio.TaskGroup() as tasks:
         tasks.create_task(consumer.run(partial(mails.send, outbox)))
-        following = tasks.create_task(projection.follow(store))
-        yield projection
+        following = tasks.create_task(store.follow(tables))
+        yield tables
         consumer.stop()  # This lets the current mail finish, so that an ordinary stop repeats none.
         following.cancel()

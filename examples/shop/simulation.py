@@ -1,9 +1,10 @@
-"""Customers and a warehouse that send commands. A real shop has a web server in their place."""
+"""Customers and a warehouse that send commands. `web.py` has a web server in their place."""
 
 import asyncio
 import logging
 import random
 from collections.abc import Awaitable, Callable
+from contextlib import suppress
 from functools import partial
 
 import shoal
@@ -11,19 +12,20 @@ from shoal.errors import Unavailable
 
 from . import orders
 from .ids import uuid7
-from .projection import Projection
+from .projection import Tables, orders_with
 
 log = logging.getLogger("shop")
 
 
-async def simulate(store: shoal.Store, projection: Projection, pause_s: float) -> None:
-    """Let a customer order after each pause, and ship what is paid, until this is cancelled."""
-    while True:
-        # The projection may be a moment behind. That does no harm, because each command decides from the store.
-        for order_id in await asyncio.to_thread(projection.orders, "paid"):
+async def simulate(store: shoal.Store, tables: Tables, pause_s: float, stop: asyncio.Event) -> None:
+    """Let a customer order after each pause, and ship what is paid, until `stop` is set."""
+    while not stop.is_set():
+        # The tables may be a moment behind. That does no harm, because each command decides from the store.
+        for order_id in await asyncio.to_thread(orders_with, tables, "paid"):
             await send(partial(orders.ship, store, order_id), f"{order_id}: ship")
         await visit(store)
-        await asyncio.sleep(pause_s)
+        with suppress(TimeoutError):
+            await asyncio.wait_for(stop.wait(), pause_s)
 
 
 async def visit(store: shoal.Store) -> None:

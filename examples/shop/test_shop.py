@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
@@ -11,7 +12,7 @@ from shoal.testing.memory_store import MemoryStore
 
 from . import mails, orders
 from .ids import uuid7
-from .projection import Projection
+from .projection import sales, tables_at
 from .service import running
 
 
@@ -19,12 +20,6 @@ async def order_two_teas(store: shoal.Store) -> str:
     order_id = orders.new_order_id()
     await orders.place(store, order_id, "customer-1", "tea", 2, command_id=uuid7())
     return order_id
-
-
-async def until_paid(projection: Projection, order_id: str) -> None:
-    async with asyncio.timeout(60):
-        while order_id not in await asyncio.to_thread(projection.orders, "paid"):  # noqa: ASYNC110 - a table can only be polled
-            await asyncio.sleep(0.01)
 
 
 def test_an_order_is_shipped_only_after_its_whole_price_is_paid() -> None:
@@ -72,12 +67,23 @@ def test_each_event_is_counted_and_mailed_once_across_a_restart(tmp_path: Path) 
         store = MemoryStore("main", FakeClock())
         for _ in range(2):
             order_id = await order_two_teas(store)
-            async with running(store, tmp_path) as projection:
+            async with running(store, tmp_path) as tables:
                 paid = await orders.pay(store, order_id, 1_240, command_id=uuid7())
                 await store.subscriptions.wait_for(mails.SUBSCRIPTION, paid.position)
-                await until_paid(projection, order_id)
+                await store.project(tables)
 
     asyncio.run(scenario())
-    assert Projection(tmp_path / "orders.db").sales() == [("tea", 4, 2_480)]
+    assert sales(tables_at(tmp_path / "orders.db")) == [("tea", 4, 2_480)]
     texts = [mail.read_text("utf-8") for mail in sorted((tmp_path / "mails").iterdir())]
     assert ["We have received 12.40 EUR" in text for text in texts] == [False, True, False, True]
+
+
+def test_an_event_without_a_mail_sends_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def scenario() -> None:
+        store = MemoryStore("main", FakeClock())
+        (event,) = await store.streams.read(await order_two_teas(store))
+        monkeypatch.setattr(mails, "decode", lambda _event: SimpleNamespace(customer="customer-1"))
+        await mails.send(tmp_path, event)
+
+    asyncio.run(scenario())
+    assert list(tmp_path.iterdir()) == []

@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
+import shutil
 import signal
 import sqlite3
 import subprocess
@@ -39,7 +41,7 @@ def projected(directory: Path) -> tuple[int, set[str]]:
     """Return the projection's position, and the events that it has applied."""
     with closing(sqlite3.connect(directory / "orders.db")) as database:
         rows = database.execute("SELECT id, version FROM orders").fetchall()
-        (position,) = database.execute("SELECT position FROM checkpoint").fetchone()
+        (position,) = database.execute("SELECT position FROM shoal_projections").fetchone()
     return position, {f"{name}@{at}" for name, version in rows for at in range(version + 1)}
 
 
@@ -58,8 +60,32 @@ def test_the_shop_continues_after_a_kill_and_closes_at_ctrl_c(tmp_path: Path) ->
         sent = store.subscriptions.get("mails").checkpoint
     keys = [f"{event.stream_id}@{event.version}" for event in events]
     position, applied = projected(tmp_path)
-    assert applied == {*keys[:position]} != set()
+    assert (position, applied) == (len(keys), {*keys})
     assert {*keys[:sent]} <= mailed(tmp_path) <= {*keys}
+
+
+def test_the_shop_keeps_the_tables_of_another_store_until_they_are_discarded(tmp_path: Path) -> None:
+    command = [sys.executable, "-m", "examples.shop", "--data-dir", tmp_path, "--pause", "600"]
+
+    def run_shop(*options: str) -> tuple[int, str]:
+        with subprocess.Popen(
+            [*command, *options], cwd=ROOT, env=clean_environ(), stderr=subprocess.PIPE, text=True
+        ) as shop:
+            said = next(
+                (line for line in shop.stderr if line.startswith(("order-", "The shop has failed"))), ""
+            )
+            if said.startswith("order-"):
+                shop.terminate()
+            shop.stderr.read()
+        return shop.returncode, said
+
+    assert run_shop()[0] == 0
+    before = projected(tmp_path)
+    shutil.rmtree(tmp_path / "store")
+    code, said = run_shop()
+    assert (code, "discard_tables" in said, projected(tmp_path)) == (1, True, before)
+    assert run_shop("--discard-tables")[0] == 0
+    assert projected(tmp_path)[1].isdisjoint(before[1])
 
 
 @pytest.mark.timeout(600)
@@ -80,8 +106,12 @@ def test_the_shop_survives_the_lab_which_reports_a_failing_consumer_beside_it(tm
     assert (shop["stopped"], shop["exit_code"]) == (True, 0), Path(shop["log"]).read_text()
     left = {each["name"]: each for each in report["subscriptions"]}
     assert left["mails"]["parked"] == 0
-    position, applied = projected(tmp_path)
-    assert position - 5 <= len(applied) <= position
+    _, applied = projected(tmp_path)
+    # Each command that is stored has a line in the log, and makes one event.
+    commands = re.findall(
+        r"^order-\S+: (?:place|pay|cancel|ship)[^:\n]*$", Path(shop["log"]).read_text(), re.MULTILINE
+    )
+    assert len(applied) == len(commands) > 0
     assert applied & mailed(tmp_path)
     assert len(applied - mailed(tmp_path)) <= left["mails"]["unprocessed"]
 

@@ -87,8 +87,8 @@ async def open_shop(url: str, directory: Path) -> AsyncIterator[None]:
     """Run the example shop during the block. It begins with enough orders for the page to look like a shop's."""
     async with shoal.connect(url, store=SHOP, timeout_ms=60_000) as store:
         await asyncio.gather(*(visit(store) for _ in range(EARLIER_ORDERS)))
-        async with running(store, directory) as projection, asyncio.TaskGroup() as tasks:
-            simulating = tasks.create_task(simulate(store, projection, TICK_S))
+        async with running(store, directory) as tables, asyncio.TaskGroup() as tasks:
+            simulating = tasks.create_task(simulate(store, tables, TICK_S, asyncio.Event()))
             yield
             simulating.cancel()
 
