@@ -22,6 +22,7 @@ from shoal_host.bench.scenarios import (
     microcontroller,
     other_stores,
     programs,
+    projections,
     push,
     reads,
     release,
@@ -60,6 +61,9 @@ SCENARIOS: Final[Mapping[str, Scenario]] = {
         Scenario("decide", "load, decide and append, compared with eventsourcing", programs.decisions),
         Scenario(
             "shop", "a shop's commands, compared with eventsourcing on SQLite and PostgreSQL", shop.rows
+        ),
+        Scenario(
+            "projection", "a rebuild into SQLite, compared with a tail and eventsourcing", projections.rows
         ),
         Scenario("memory", "RSS of shoald, idle and after many events", footprint.resident),
         Scenario("start", "time from process start to the first append", footprint.first_append),

@@ -53,8 +53,8 @@ async def rows(bench: Bench) -> list[Row]:
     """Compare an embedded store with eventsourcing on SQLite, and a node with eventsourcing on PostgreSQL."""
     rivals = {on_sqlite: ("SQLite", embedded, "embedded"), on_postgresql: ("PostgreSQL", over_http, "HTTP")}
     problems = {
-        on_sqlite: _missing("eventsourcing"),
-        on_postgresql: _missing("eventsourcing", "psycopg_pool")
+        on_sqlite: missing("eventsourcing"),
+        on_postgresql: missing("eventsourcing", "psycopg_pool")
         if postgresql.initdb()
         else postgresql.MISSING,
     }
@@ -84,7 +84,8 @@ async def rows(bench: Bench) -> list[Row]:
     ]
 
 
-def _missing(*packages: str) -> str | None:
+def missing(*packages: str) -> str | None:
+    """Return what to install if one of the packages is missing."""
     absent = [each for each in packages if not find_spec(each)]
     return f"{absent[0]} is not installed; {install_command('bench')}" if absent else None
 
