@@ -12,7 +12,7 @@ from typing import Any, Final
 import msgspec
 
 import shoal
-from shoal import aggregator, errors, telemetry, types
+from shoal import aggregator, errors, projections, telemetry, types
 from shoal.gateway import Gateway
 from shoal.store import api
 from shoal.store.common import causation_walk
@@ -58,9 +58,9 @@ def _signature(name: str, function: Callable[..., Any]) -> str:
         if each.name != "self"
     ]
     returns = signature.return_annotation
-    is_private = isinstance(returns, str) and returns.startswith("_")
+    is_hidden = inspect.isclass(function) or (isinstance(returns, str) and returns.startswith("_"))
     shown = signature.replace(
-        parameters=parameters, return_annotation=signature.empty if is_private else source(returns)
+        parameters=parameters, return_annotation=signature.empty if is_hidden else source(returns)
     )
     line = f"{'await ' if inspect.iscoroutinefunction(function) else ''}{name}{shown}"
     return "\n    ".join(_wrapped(line))
@@ -197,6 +197,7 @@ PARTS: Final[dict[str, Callable[[], str]]] = {
     "opening": partial(_functions, "shoal", shoal, "open connect"),
     "store": partial(_members, "store", api.Store),
     "series": lambda: "\n".join(map(_value, (api.Series, api.SeriesPoint))),
+    "projections": partial(_functions, "projections", projections, "Projection sqlite"),
     "streams": partial(_members, "store.streams", api.Streams),
     "events": partial(_values, "NewEvent Event"),
     "subscriptions": partial(_members, "store.subscriptions", api.Subscriptions),

@@ -5,28 +5,23 @@ from __future__ import annotations
 import asyncio
 import json
 import re
-import sqlite3
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress
 from pathlib import Path
-from types import SimpleNamespace
 
-import msgspec
 import pytest
 
-import shoal.sync
-from shoal import ANY_VERSION, NewEvent
-from shoal.errors import OtherHistory
-from shoal.types import LOST_MARK
 from tests.e2e.test_manual import DEFAULT_URL, PYTHON, TITLED, Block, activated, output_of
 from tests.support.processes import recipe_faults
 from tests.support.processes.shoald import Shoald
 from tests.support.shown_output import assert_printed
 
 RECIPES = [
-    block for block in PYTHON if block.page in {"event-sourcing", "recipes"} or "def decode(" in block.text
+    block
+    for block in PYTHON
+    if block.page in {"event-sourcing", "projections", "recipes"} or "def decode(" in block.text
 ]
 """The programs that may be run again. The other examples append again in each run."""
 OPENING = re.compile(rf'\.open\("main", [^)]*\)|\.connect\("{DEFAULT_URL}"\)')
@@ -119,72 +114,3 @@ def test_the_test_of_the_bank_passes_only_with_optimistic_concurrency(unguarded,
     command = [sys.executable, "-m", "pytest", "test_bank.py"]
     done = subprocess.run(command, cwd=tmp_path, env=activated(), capture_output=True, text=True, check=False)
     assert summary in done.stdout
-
-
-# -- what the manual says about its projection -------------------------------------------------------
-
-
-@pytest.fixture
-def recipe() -> SimpleNamespace:
-    """The definitions of the manual's projection."""
-    (block,) = [block for block in RECIPES if "def project(" in block.text]
-    names: dict[str, object] = {}
-    exec(block.text.partition("\nwith shoal")[0], names)  # noqa: S102 - the manual's own text
-    return SimpleNamespace(**names)
-
-
-@pytest.fixture
-def database(recipe: SimpleNamespace) -> Iterator[sqlite3.Connection]:
-    with closing(sqlite3.connect(":memory:")) as connection:
-        connection.executescript(recipe.SCHEMA)
-        yield connection
-
-
-@pytest.fixture
-def store(tmp_path: Path) -> Iterator[shoal.sync.Store]:
-    with shoal.sync.open("main", data_dir=tmp_path / "first") as opened:
-        deposit(opened, 1, 2, 4)
-        yield opened
-
-
-def deposit(store: shoal.sync.Store, *cents: int) -> None:
-    store.streams.append("account-1", ANY_VERSION, [NewEvent("deposited", {"cents": each}) for each in cents])
-
-
-def balances(database: sqlite3.Connection) -> list[int]:
-    return [cents for (cents,) in database.execute("SELECT cents FROM balances")]
-
-
-@pytest.mark.slow
-def test_the_projection_refuses_another_history_until_it_is_cleared(recipe, database, store, tmp_path):
-    recipe.project(store, database)
-    with shoal.sync.open("main", data_dir=tmp_path / "second") as other:
-        deposit(other, 10, 20, 40, 80)
-        with pytest.raises(OtherHistory):
-            recipe.project(other, database)
-        recipe.clear(database)
-        recipe.project(other, database)
-    assert balances(database) == [150]
-
-
-def test_the_projection_stops_at_removed_and_lost_events(recipe, database, store):
-    placeholder = msgspec.structs.replace(store.streams.read_event("account-1", 0), metadata_type=LOST_MARK)
-    with pytest.raises(RuntimeError, match="removed or lost"):
-        recipe.apply(database, placeholder)
-    store.streams.scavenge("account-1", keep_versions=1, require_snapshot=False)
-    with pytest.raises(RuntimeError, match="version 0 of account-1 was removed"):
-        recipe.project(store, database)
-    assert balances(database) == []
-
-
-def test_a_projection_that_is_cleared_while_it_runs_stops_and_is_then_rebuilt_whole(recipe, database, store):
-    def tail(*arguments, **named):
-        for event in store.streams.tail(*arguments, **named):
-            yield event
-            recipe.clear(database)
-
-    with pytest.raises(RuntimeError, match="cleared this projection"):
-        recipe.project(SimpleNamespace(history=store.history, streams=SimpleNamespace(tail=tail)), database)
-    assert balances(database) == []
-    recipe.project(store, database)
-    assert balances(database) == [7]

@@ -5,16 +5,19 @@ from __future__ import annotations
 import asyncio
 import re
 import socket
+import sqlite3
 import sys
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, closing
 from pathlib import Path
 
 import aiohttp
 import pytest
 
 import shoal
+from tests.e2e.test_manual import PYTHON, TITLED, output_of
 from tests.support.fixtures.http_node import running_node
 from tests.support.processes.shoald import clean_environ
+from tests.support.waiting import containing, equal_to, eventually
 
 pytestmark = pytest.mark.slow
 
@@ -111,3 +114,35 @@ async def test_the_worker_ends_on_sigterm_with_its_events_acknowledged(tmp_path)
         async with running("worker", tmp_path, node.url) as worker:
             await worker.stdout.readuntil(b"visit 2")
         assert (worker.returncode, (await store.subscriptions.stats("greeter")).lag) == (0, 0)
+
+
+async def test_the_guides_follower_ends_on_sigterm_and_its_alarm_reports_the_stall(tmp_path):
+    (first,) = [block for block in PYTHON if block.page == "projections"]
+    (tmp_path / "tables.py").write_text(first.text.partition("\nwith shoal")[0])
+    for name in ("follower", "mirror"):
+        (tmp_path / f"{name}.py").write_text(TITLED[name].text)
+    paid = shoal.NewEvent("paid", {"article": "tea", "cents": 1})
+
+    def sold():
+        with closing(sqlite3.connect(tmp_path / "orders.db")) as database:
+            return database.execute("SELECT cents FROM sales").fetchall()
+
+    async with running_node(tmp_path / "board") as node, shoal.connect(node.url) as store:
+
+        async def run(script):
+            await output_of("bash", "-ec", f"export SHOAL_URL={node.url}; {script}", cwd=tmp_path)
+
+        async def alarm():
+            return await output_of("shoal", "alarm", "list", "--url", node.url, cwd=tmp_path)
+
+        async with running("follower", tmp_path, node.url) as follower:
+            await store.streams.append("order-1", shoal.NO_STREAM, [paid] * 200)
+            await eventually(lambda: asyncio.to_thread(sold), equal_to([(200,)]), ignoring=sqlite3.Error)
+        assert follower.returncode == 0
+        await run(f"python mirror.py; {TITLED['stall'].text}")
+        assert (await store.subscriptions.stats("order-tables")).lag == 0
+        await store.streams.append("order-2", shoal.NO_STREAM, [paid] * 101)
+        await eventually(alarm, containing("firing"))
+        await store.streams.scavenge("order-2", keep_versions=1, require_snapshot=False)
+        await run("python mirror.py")
+        assert await asyncio.to_thread(sold) == [(301,)]

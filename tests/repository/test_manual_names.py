@@ -17,6 +17,7 @@ from shoal.accel.native import PURE_VARIABLE
 from shoal.config import CONFIGURATION
 from shoal.http.openapi import document
 from shoal.server.features import FEATURES
+from shoal.store.api.projections.checkpoint import CREATE_TABLE
 from shoal.types import Limits, SubscriptionOptions
 from shoal_host.bench.__main__ import bench
 from shoal_host.group import main
@@ -118,7 +119,8 @@ def unknown_variables(code: str) -> Iterator[str]:
 
 
 def unknown_metrics(code: str) -> Iterator[str]:
-    if re.fullmatch(r"shoal_\w+", code) and code.removeprefix("shoal_") not in ALL_METRICS:
+    is_table = code in CREATE_TABLE.split()
+    if re.fullmatch(r"shoal_\w+", code) and not is_table and code.removeprefix("shoal_") not in ALL_METRICS:
         yield code
 
 
