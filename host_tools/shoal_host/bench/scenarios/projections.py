@@ -48,7 +48,9 @@ async def rows(bench: Bench) -> list[Row]:
     """Compare a build and a rebuild with a tail and with eventsourcing, and the memory for two sizes of a shop."""
     orders = bench.sizes.earlier_orders
     problem = missing("eventsourcing")
-    ours, tails, theirs = [], [], []
+    ours = []
+    tails = []
+    theirs = []
     with bench.scratch("projection") as directory:
         async with shoald(directory / "data") as node:
             await _fill(node.url, range(orders))

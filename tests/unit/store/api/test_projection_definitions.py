@@ -34,9 +34,11 @@ def test_a_mistake_is_refused_by_its_argument(name, value):
     assert raised.value.key == name
 
 
-def test_a_connection_is_no_transaction():
-    with closing(sqlite3.connect(":memory:")) as connection, pytest.raises(ConfigError, match="opens one"):
-        ledger(connection)
+def test_neither_a_connection_nor_a_path_is_a_transaction():
+    with closing(sqlite3.connect(":memory:")) as connection:
+        for given in (connection, "orders.db"):
+            with pytest.raises(ConfigError, match="opens one"):
+                ledger(given)
 
 
 async def test_the_released_format_of_a_checkpoint_is_continued():
