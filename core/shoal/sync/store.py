@@ -18,8 +18,8 @@ from shoal.store.api import Series
 from shoal.store.api.decisions.command import RETRY_MS, Command
 from shoal.store.api.decisions.fold import Calls, Fold
 from shoal.store.api.decisions.states import S
-from shoal.store.api.projections.catch_up import TIMEOUT_MS, CatchUp
-from shoal.store.api.projections.definition import Projection
+from shoal.store.api.projections.catch_up import CatchUp
+from shoal.store.api.projections.definition import TIMEOUT_MS, Projection
 from shoal.store.api.projections.following import follow
 from shoal.store.api.projections.runner import Runner
 from shoal.sync.causation import Causation

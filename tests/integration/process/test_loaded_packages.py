@@ -38,7 +38,8 @@ async def test_a_client_loads_nothing_of_the_server(tmp_path):
     assert "shoal.client" in loaded
 
 
-async def test_an_embedded_store_loads_no_network_or_feature(tmp_path):
+async def test_an_embedded_store_loads_no_network_feature_projection_or_consumer(tmp_path):
     loaded = await modules_loaded(str(tmp_path / "data"))
     assert not {f"shoal.{name}" for name in ("client", "cluster", "features", "http", "peers")} & loaded
+    assert not {"shoal.store.api.projections.runner", "shoal.store.consumer.consumer"} & loaded
     assert "shoal.node" in loaded

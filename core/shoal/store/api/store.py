@@ -10,10 +10,7 @@ from uuid import UUID
 from shoal.store.api.decisions.command import RETRY_MS, Command, Decision
 from shoal.store.api.decisions.fold import Calls, Fold
 from shoal.store.api.decisions.states import S
-from shoal.store.api.projections.catch_up import TIMEOUT_MS, CatchUp
-from shoal.store.api.projections.definition import Projection
-from shoal.store.api.projections.following import follow
-from shoal.store.api.projections.runner import Runner
+from shoal.store.api.projections.definition import TIMEOUT_MS, Projection
 from shoal.store.api.retention import Retention
 from shoal.store.api.series import Series
 from shoal.store.api.snapshots import Snapshots
@@ -125,6 +122,9 @@ class Store(Protocol):
         Raises the errors of the node, the database and `apply`, and also OtherRevision, OtherHistory, BeginningRemoved
         and EventsLost. After `timeout_ms`, no further batch begins, and Timeout is raised. Applied batches are kept.
         """
+        from shoal.store.api.projections.catch_up import CatchUp  # a node runs no projection
+        from shoal.store.api.projections.runner import Runner
+
         return await CatchUp(Runner(self), projection, timeout_ms, discard_tables=discard_tables).run()
 
     async def follow(self, projection: Projection[Any]) -> None:
@@ -133,6 +133,9 @@ class Store(Protocol):
         Raises OtherHistory, BeginningRemoved and EventsLost, and ShuttingDown if an async store is closed. Any other
         failure is retried, and the logger `shoal.projections` reports it at once and then every minute.
         """
+        from shoal.store.api.projections.following import follow
+        from shoal.store.api.projections.runner import Runner
+
         await follow(Runner(self), projection, self._is_closed)
 
     def _is_closed(self) -> bool:

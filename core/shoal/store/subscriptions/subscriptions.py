@@ -17,7 +17,7 @@ import builtins
 from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
@@ -53,7 +53,6 @@ from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.checks import check_busy_streams, check_events, check_range, page_size
 from shoal.store.common.subscription_warnings import warn_of_removed, warn_of_selector, warn_of_unknown_stream
 from shoal.store.consumer.any_selector import despite_pool_size, despite_selector
-from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.streams.streams import LocalStreams
 from shoal.store.subscriptions import parked, requests
@@ -75,6 +74,9 @@ from shoal.types import (
     SubscriptionStats,
     SubscriptionType,
 )
+
+if TYPE_CHECKING:
+    from shoal.store.consumer.consumer import PullingConsumer
 
 COMMAND_BYTES = 256
 MAX_WAIT_MS = 600_000
@@ -319,6 +321,8 @@ class LocalSubscriptions(Subscriptions):
         any_selector: bool = False,
         **named: Any,
     ) -> PullingConsumer:
+        from shoal.store.consumer.consumer import PullingConsumer, unique_consumer_name  # few nodes consume
+
         if any_selector:
             named["any_selector"] = True
         if options is not None:

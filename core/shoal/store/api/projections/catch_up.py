@@ -20,7 +20,6 @@ from shoal.store.common.checks import check_flag, check_range
 from shoal.store.common.turns import Turn
 from shoal.types import MAX_VERSION
 
-TIMEOUT_MS: Final = 30_000
 FIRST_REPORT_MS: Final = 2_000
 REPORT_EVERY_MS: Final = 5_000
 RECOUNTS: Final = 3

@@ -17,6 +17,7 @@ from shoal.types import MAX_VERSION, Event, EventFilter
 
 D = TypeVar("D")
 
+TIMEOUT_MS: Final = 30_000
 NOT_ASYNC: Final = "give a function without `async`. An async store calls it in a thread"
 _NAME: Final = re.compile(r"[\w.-]{1,128}", re.ASCII)
 
