@@ -1,7 +1,7 @@
 """Tells customers what has happened to their orders.
 
-A subscription delivers each event at least once. The event's stream and version are therefore the mail's key, by which
-a repeat is recognised.
+A subscription delivers each event at least once. The event's stream and id are therefore the mail's key, by which a
+repeat is recognised. Its version would not do, because that changes when a deleted order is brought back.
 """
 
 import asyncio
@@ -28,7 +28,7 @@ async def send(outbox: Path, event: shoal.Event) -> None:
     if (text := _text(change)) is None:
         return
     mail = f"To: {change.customer}\nSubject: Your {event.stream_id}\n\n{text}\n"
-    await asyncio.to_thread(_deliver, outbox, f"{event.stream_id}@{event.version}", mail)
+    await asyncio.to_thread(_deliver, outbox, f"{event.stream_id}@{event.event_id}", mail)
 
 
 def _text(event: object) -> str | None:

@@ -74,8 +74,8 @@ def test_each_event_is_counted_and_mailed_once_across_a_restart(tmp_path: Path) 
 
     asyncio.run(scenario())
     assert sales(tables_at(tmp_path / "orders.db")) == [("tea", 4, 2_480)]
-    texts = [mail.read_text("utf-8") for mail in sorted((tmp_path / "mails").iterdir())]
-    assert ["We have received 12.40 EUR" in text for text in texts] == [False, True, False, True]
+    texts = [mail.read_text("utf-8") for mail in (tmp_path / "mails").iterdir()]
+    assert sorted("We have received 12.40 EUR" in text for text in texts) == [False, False, True, True]
 
 
 def test_an_event_without_a_mail_sends_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:

@@ -11,6 +11,7 @@ import sqlite3
 import subprocess
 import sys
 import tempfile
+from collections import Counter
 from contextlib import closing
 from pathlib import Path
 
@@ -61,7 +62,8 @@ def test_the_shop_continues_after_a_kill_and_closes_at_ctrl_c(tmp_path: Path) ->
     keys = [f"{event.stream_id}@{event.version}" for event in events]
     position, applied = projected(tmp_path)
     assert (position, applied) == (len(keys), {*keys})
-    assert {*keys[:sent]} <= mailed(tmp_path) <= {*keys}
+    mails = [f"{event.stream_id}@{event.event_id}" for event in events]
+    assert {*mails[:sent]} <= mailed(tmp_path) <= {*mails}
 
 
 def test_the_shop_keeps_the_tables_of_another_store_until_they_are_discarded(tmp_path: Path) -> None:
@@ -112,8 +114,9 @@ def test_the_shop_survives_the_lab_which_reports_a_failing_consumer_beside_it(tm
         r"^order-\S+: (?:place|pay|cancel|ship)[^:\n]*$", Path(shop["log"]).read_text(), re.MULTILINE
     )
     assert len(applied) == len(commands) > 0
-    assert applied & mailed(tmp_path)
-    assert len(applied - mailed(tmp_path)) <= left["mails"]["unprocessed"]
+    events, mails = (Counter(key.partition("@")[0] for key in keys) for keys in (applied, mailed(tmp_path)))
+    assert events & mails
+    assert (events - mails).total() <= left["mails"]["unprocessed"]
 
     assert left["invoices"]["parked"] + left["invoices"]["unprocessed"] == 5
     assert "KeyError" in Path(failing["log"]).read_text()

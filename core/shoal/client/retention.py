@@ -88,16 +88,19 @@ class RemoteRetention(Retention):
             with_archive(RetentionPolicy(named, pattern, max_age_ms, max_count, max_bytes), archive),
             UNLIMITED,
         )
-        fields = msgspec.structs.asdict(policy)
-        del fields["name"]
-        check_roll_up(roll_up_ms)
-        if roll_up_ms is not None:
-            fields["roll_up_ms"] = roll_up_ms
+        fields = _fields(policy, roll_up_ms)
         # The response is a *plan* of what the policy removes. A repeated request would return a plan without what has
         # been removed since the first, so `Effect.ONCE` allows a retry only if the request was certainly not applied.
         request = Request("PUT", _path(named), Effect.ONCE, body=wire.plain_body(fields))
         with explain_missing_options(fields):
             # Planning can take long. `unhurried` gives one attempt the whole timeout, instead of a share for each node.
+            return await self._plan(self._transport.unhurried(request))
+
+    async def preview(self, policy: RetentionPolicy, roll_up_ms: int | None) -> RetentionPlan:
+        """Return what `set` would remove, and change nothing. Age counts even while the clock is not trusted."""
+        fields = _fields(policy, roll_up_ms)
+        request = Request("POST", f"{_path(policy.name)}/preview", body=wire.plain_body(fields))
+        with explain_missing_options(fields):
             return await self._plan(self._transport.unhurried(request))
 
     async def get(self, name: str) -> RetentionPlan:
@@ -120,6 +123,15 @@ class RemoteRetention(Retention):
 
     async def remove(self, name: str) -> None:
         await self._transport.call(Request("DELETE", _path(name), Effect.ONCE))
+
+
+def _fields(policy: RetentionPolicy, roll_up_ms: int | None) -> dict[str, object]:
+    fields = msgspec.structs.asdict(policy)
+    del fields["name"]
+    check_roll_up(roll_up_ms)
+    if roll_up_ms is not None:
+        fields["roll_up_ms"] = roll_up_ms
+    return fields
 
 
 def _path(name: str) -> str:

@@ -691,6 +691,7 @@ class Node:
         await self._stores.close_subscriptions()
         if not self.failed.done():
             await self._wait_for_outcomes()
+        self.sequencer.audit_log.summarise()
         await self.jobs.close()
         broken = self.failed.done()
         self.consensus.stop()

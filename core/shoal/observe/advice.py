@@ -1,6 +1,7 @@
 """Decides what the owner should do to get damaged or missing data back. This module does no I/O.
 
-The way that loses least comes first. A command stands in backticks, and runs as it is, apart from words in capitals.
+The way that loses least comes first. A command stands in backticks or on an indented line, and runs as it is, apart
+from words in capitals.
 """
 
 # Advice about damage must keep the words "`shoal salvage", because the commands of earlier releases recognise damage by
@@ -13,7 +14,7 @@ The way that loses least comes first. A command stands in backticks, and runs as
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from pathlib import PurePosixPath
+from pathlib import Path, PurePosixPath
 from shlex import quote
 from typing import Final
 
@@ -32,6 +33,7 @@ from shoal.observe.incidents import (
     Salvaged,
     SalvageRequested,
     Setup,
+    WentBack,
 )
 
 _ANY_NODE: Final = Setup()
@@ -42,11 +44,7 @@ _FORM_CLUSTER: Final = (
     "`shoal manual operate/cluster`, with "
     "empty other nodes and new certificates. So copy neither of the directories member and shoal-ca"
 )
-_SERVE_COPY: Final = "start that copy with `shoald --data-dir rescued --listen 127.0.0.1:4599`"
-_COPY_EVENTS: Final = (
-    f"{_SERVE_COPY}, and run `shoal export missing.jsonl --url http://127.0.0.1:4599` and "
-    "`shoal import missing.jsonl`. Repeat these two with --store and another file for each further store"
-)
+_UNDO: Final = "'Undo a mistake' in `shoal manual operate/backup`"
 
 
 def advise(incident: Incident, node: Setup = _ANY_NODE) -> str:
@@ -79,6 +77,8 @@ def advise(incident: Incident, node: Setup = _ANY_NODE) -> str:
             ]
         case ForkRestored(other):
             sentences = _after_restore_of_fork(quote(str(other)))
+        case WentBack(later):
+            sentences = [_before_going_back(later)]
     return ". ".join(sentences)
 
 
@@ -198,6 +198,34 @@ def _after_salvage(to: str, node: Setup) -> list[str]:
     return [f"Take the next steps only if {_all_lost(node)}", start, keep]
 
 
+# -- going back in time --------------------------------------------------------------------------------
+
+
+def _before_going_back(later: Path | None) -> str:
+    lines = [
+        (
+            "Everything goes back to the time of this backup: events, and also deletes, erasures, alarms, policies and "
+            "the progress of subscriptions."
+        ),
+        (
+            "To bring back only a deleted stream or a dropped store, restore nothing, and run `shoal export FILE "
+            f"--backup BACKUPS --as-of TIME --pattern STREAM` and `shoal import FILE --reuse-ids`: see {_UNDO}."
+        ),
+        (
+            "Otherwise stop all writers and consumers, and keep those programs off until you repeat the later "
+            "deletes and erasures, which the node's log names. Consumers get the events since their former checkpoints "
+            "again, unless you reset their subscriptions."
+        ),
+    ]
+    if later is not None:
+        lines += [
+            "To keep the later events, run these commands as soon as the restored node is up:",
+            f"  shoal export later.jsonl --backup {quote(str(later))}  # --pattern can leave streams out",
+            "  shoal import later.jsonl --no-snapshot  # with the restored node's --url and token",
+        ]
+    return "\n".join(lines)
+
+
 # -- forks ---------------------------------------------------------------------------------------------
 
 
@@ -210,11 +238,14 @@ def _after_fork_of_backups(folders: Sequence[LeftFolder], stores: Sequence[str],
         "same heartbeats and MQTT sessions, and set that up from a backup"
     )
     add_events = (
-        f"run `shoal restore {_folder(best, node)} --data-dir rescued`, {_COPY_EVENTS}"
+        f"run {_copy_events(_folder(best, node))}"
         f"{'. Do the same for each other folder' if folders[1:] else ''}. "
         f"Then run `shoal cluster accept {quote(node.node_id)}`, which ends this finding"
     )
-    where = ["Commands need this node's --url and an admin token, unless they name another", _MANUAL]
+    where = [
+        "Commands need this node's --url and an admin token, unless they name another node or a --backup",
+        _MANUAL,
+    ]
     if node.installation == "embedded":
         serve = f"shoald --data-dir {quote(node.data_dir)}"
         where[0] = f"The commands need a server, so stop your program first, and run `{serve}` meanwhile"
@@ -239,6 +270,13 @@ def _after_fork_of_backups(folders: Sequence[LeftFolder], stores: Sequence[str],
         f"Either way, {_REPEAT}",
         *where,
     ]
+
+
+def _copy_events(backup: str) -> str:
+    return (
+        f"`shoal export missing.jsonl --backup {backup}` and `shoal import missing.jsonl`. Repeat these two with "
+        "--store and another file for each further store"
+    )
 
 
 def _continue_from(folder: LeftFolder, stores: Sequence[str], node: Setup) -> list[str]:
@@ -307,8 +345,8 @@ def _after_restore_of_fork(other: str) -> list[str]:
         f"{other} has what was stored on an old image or a copy",
         "Import the files that the finding history-forked had you export",
         (
-            f"If you made none, or events arrived afterwards, run `shoal restore {other} --data-dir rescued`, "
-            f"{_SERVE_COPY}, and export from there, with the finding's --after"
+            "If you made none, or events arrived afterwards, export from there, by adding "
+            f"--backup {other} to the finding's command"
         ),
     ]
 
@@ -322,10 +360,7 @@ def _after_fork_of_members(urls: Mapping[str, str | None]) -> list[str]:
                 "These steps add only events. If that side has roll-ups, alarms or subscriptions that you need, "
                 "keep it instead, as the manual describes"
             ),
-            (
-                f"To get the events back, run {steps[0]} and `shoal restore rescued.shoal --data-dir rescued`, "
-                f"{_COPY_EVENTS}"
-            ),
+            f"To get the events back, run {steps[0]}, {_copy_events('rescued.shoal')}",
             *(f"Do the same in another directory with {each}" for each in steps[1:]),
         ]
     removals = " and ".join(f"`shoal cluster remove {name}`" for name in urls)

@@ -106,6 +106,12 @@ class ForkRestored(NamedTuple):
     other: Path
 
 
+class WentBack(NamedTuple):
+    """A restore takes a backup that may not be the latest. The folder `later` has a newer one, if that is known."""
+
+    later: Path | None
+
+
 Incident = (
     Damaged
     | BackupsDamaged
@@ -117,4 +123,5 @@ Incident = (
     | MembersForked
     | Disputed
     | ForkRestored
+    | WentBack
 )

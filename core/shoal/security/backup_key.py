@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import re
 import secrets
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -33,6 +34,14 @@ def ensure_key(file: Path) -> str:
     if not file.exists() and not file.is_symlink():
         save_key(file, secrets.token_hex(32))
     return read_key(file)
+
+
+def keep_former_key(file: Path, new_key: str, former_data: Path) -> None:
+    """Copy the key that `new_key` is about to replace to the data that it belongs to. Raises OSError."""
+    with suppress(FileNotFoundError, ConfigError):  # a missing or damaged key opens nothing
+        # The keys are equal if an interrupted restore has replaced the file already.
+        if (key := read_key(file)) != new_key:
+            save_key(former_data / "backup-key", key)
 
 
 def save_key(file: Path, key: str) -> None:

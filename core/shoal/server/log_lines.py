@@ -17,7 +17,7 @@ import msgspec
 from shoal.base.text import escape_controls, escape_json_controls
 from shoal.config import Config
 from shoal.observe.recent_log import RecentLog
-from shoal.system.log_rate_limit import ENDED_AFTER_S, LogRateLimiter
+from shoal.system.log_rate_limit import AUDIT_LOGGER, ENDED_AFTER_S, LogRateLimiter
 from shoal.system.safe_output import STDERR
 
 MAX_BUFFERED_LINES: Final = 1000
@@ -72,7 +72,8 @@ class JsonFormatter(logging.Formatter):
 class PrintingHandler(logging.Handler):
     """Writes log lines in its own thread, because a pipe or a terminal may block for a long time.
 
-    - Repeated lines are rate limited, except at debug level. The next similar line reports how many were suppressed.
+    - Repeated lines are rate limited, except at debug level and in the audit log. The next similar line reports how
+      many were suppressed.
     - If the buffer is full or a write fails, lines are lost. The next line written reports how many.
     """
 
@@ -92,7 +93,7 @@ class PrintingHandler(logging.Handler):
 
     def emit(self, record: logging.LogRecord) -> None:
         try:
-            if record.levelno > logging.DEBUG:
+            if record.levelno > logging.DEBUG and record.name != AUDIT_LOGGER:
                 message = f"{record.name} {record.getMessage()}"
                 with self._repeats_lock:
                     was_idle = not self._repeats.has_suppressed

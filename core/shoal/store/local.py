@@ -10,6 +10,7 @@ from functools import partial
 from typing import Literal, Self
 
 from shoal.base.processes import Home, notice_fork
+from shoal.base.wildcard import compile_wildcard
 from shoal.errors import ShoalError
 from shoal.model.encoding.names import check_stream_id
 from shoal.store.api import Series, Store, documented_by
@@ -95,11 +96,16 @@ class LocalStore:
         changes, self._context.memory.stream_changes = self._context.memory.stream_changes, {}
         return changes
 
-    async def count_snapshots_and_tombstones(self, patterns: Sequence[str]) -> tuple[int, int]:
-        """Count both in the streams that match any pattern, without system streams."""
-        return await self._context.read_applied(
-            self._context.queries.count_snapshots_and_tombstones, patterns
+    async def count_omissions(self, patterns: Sequence[str]) -> dict[str, int]:
+        """Count what the streams that match any pattern have besides events and roll-ups, without system streams."""
+        context = self._context
+        selectors = [*map(compile_wildcard, patterns)]
+        edited = (await self.descriptions.index()).overrides
+        overrides = sum(any(selects(stream_id) for selects in selectors) for stream_id in edited)
+        snapshots, tombstones = await context.read_applied(
+            context.queries.count_snapshots_and_tombstones, patterns
         )
+        return {"overrides": overrides, "snapshots": snapshots, "tombstones": tombstones}
 
     def private_document(self, name: str) -> PrivateDocument:
         """Return a replicated document for the leader's internal state. It is writable only in the current term."""

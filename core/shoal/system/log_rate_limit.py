@@ -10,6 +10,8 @@ from typing import Final, Generic, TypeVar
 
 T = TypeVar("T")
 
+AUDIT_LOGGER: Final = "shoal.audit"
+"""Each of this logger's lines records another change, so none is suppressed as a repeat."""
 FREE: Final = 3
 """How many times a message may be logged before it is rate-limited."""
 PAUSE_S_MIN: Final = 60.0

@@ -26,7 +26,7 @@ from shoal.node.backups.sealed import Sealed, is_sealed
 from shoal.salvage.backups.left_out import former_node
 from shoal.salvage.report import Report
 from shoal.salvage.run import Progress, replaceable_node, salvage
-from shoal.security.backup_key import save_key
+from shoal.security.backup_key import keep_former_key, save_key
 from shoal.security.tokens import TokenFile
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.generation import layout_of
@@ -60,6 +60,10 @@ def carry_out(paths: BoardPaths, progress: Progress) -> None:
     # Since the exchange, this path holds the former data.
     if order is not None and paths.salvaged_store.exists():
         sync_directory(paths.data)
+        _remove(paths.salvage_backups)  # this makes room for the keys
+        if isinstance(order.request, StartRestore) and (key := order.request.backup_key):
+            keep_former_key(paths.backup_key, key, paths.salvaged_store)
+            save_key(paths.backup_key, key)
         move_durably(paths.salvaged_store, order.aside(paths))
     _remove(paths.salvage_backups)
     _remove_order(paths)
@@ -120,8 +124,6 @@ def _restored(paths: BoardPaths, request: StartRestore, progress: Progress) -> R
     settings = saved_provisioning(paths)
     own_input = broker_input_name(settings) if settings and settings.mqtt_password else ""
     restored = replacement.complete(former_node(config), sealed, paths.salvaged_store, own_input)
-    if sealed:
-        save_key(paths.backup_key, sealed.key)
     paths.broker_url.unlink(missing_ok=True)  # so that the agent gives the restored input this board's URL
     # List what the owner has to set up again. The agent itself looks after the input of the board's broker.
     set_again = [each for each in restored.set_again or () if not each.startswith(f"input {own_input}:")]

@@ -1,7 +1,8 @@
-"""How `shoal export` and `shoal import` name the streams that were deleted during an export."""
+"""How `shoal export` and `shoal import` name streams that were deleted."""
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Final
 
 from shoal.store.transfer.export_file import DeletedStreams
@@ -14,10 +15,15 @@ def deleted_notes(deleted: DeletedStreams, consequence: str) -> list[str]:
     """Return a note for the terminal if there are such streams."""
     if not deleted.names:
         return []
-    shown = deleted.names[:SHOWN_NAMES]
-    more = len(deleted.names) - len(shown) + deleted.unnamed
-    names = ", ".join(shown) + (f" and {more:,} more (see --json)" if more else "")
-    return [one_line(f"these streams were deleted during the export, {consequence}: {names}")]
+    names = named(deleted.names, deleted.unnamed)
+    return [f"these streams were deleted during the export, {consequence}: {names}"]
+
+
+def named(stream_ids: Sequence[str], unnamed: int = 0) -> str:
+    """Return the first names for the terminal, and count the others."""
+    shown = stream_ids[:SHOWN_NAMES]
+    more = len(stream_ids) - len(shown) + unnamed
+    return one_line(", ".join(shown)) + (f" and {more:,} more (see --json)" if more else "")
 
 
 def deleted_fields(deleted: DeletedStreams) -> dict[str, object]:

@@ -34,7 +34,7 @@ from shoal.base.portable.machine import require_linux
 from shoal.config import Config, load
 from shoal.errors import ConfigError
 from shoal.peers.addresses import reachable_urls
-from shoal.security.backup_key import ensure_key, save_key
+from shoal.security.backup_key import ensure_key, keep_former_key, save_key
 from shoal.security.token_rules import SERVICE_AGENT, without_those_of_boards
 from shoal.security.tokens import TokenFile, find, make_token
 from shoal.system.durable import write_durably
@@ -313,9 +313,11 @@ def _make_data_dir(system: System, data_dir: Path) -> None:
         os.chown(data_dir, *account)
 
 
-def adopt_backup_key(system: System, config: Config, key: str) -> None:
-    """Make the node encrypt its secrets with `key` from its next start on. Raises OSError."""
-    _provide_key(system, system.path(DATA_DIR / (config.backup_key_file or _BACKUP_KEY)), key)
+def adopt_backup_key(system: System, config: Config, key: str, former_data: Path) -> None:
+    """Make the node encrypt its secrets with `key`, and leave its former key in `former_data`. Raises OSError."""
+    key_file = system.path(DATA_DIR / (config.backup_key_file or _BACKUP_KEY))
+    keep_former_key(key_file, key, former_data)
+    _provide_key(system, key_file, key)
     if config.backup_key_file is None:
         file = system.path(SETTINGS)
         _write(file, _with_variable(_read(file), "SHOAL_BACKUP_KEY_FILE", str(_BACKUP_KEY)), 0o600)

@@ -9,7 +9,8 @@ These are the steps, with paths relative to the data directory:
 1. `Replacement` restores the backup to `restoring/db` and `restoring/journal`.
 2. The node is stopped. `Replacement.complete` adds its secrets, and the `sealed` ones from beside the backups.
 3. `_exchange` puts the new databases in `db`, and the former ones in `restoring/former/db`.
-4. `_finish` does the same for the journal, renames `restoring/former` to `before-restore-N`, and removes the mark.
+4. `_finish` does the same for the journal and any new backup key, renames `restoring/former` to `before-restore-N`, and
+   removes the mark.
 
 The mark is the text `_INCOMPLETE` in `db/CURRENT`, a file that normally names the generation of databases in use. From
 step 3 until the mark is gone, `restoring` may hold the only copy of the former data, and must not be deleted.
@@ -31,6 +32,7 @@ from shoal.node.backups.replacement import Replacement, copy_kept_files, exchang
 from shoal.node.backups.sealed import Sealed
 from shoal.salvage.backups.left_out import former_node
 from shoal.salvage.run import replaceable_node
+from shoal.security.backup_key import read_key, save_key
 from shoal.storage.disk.generation import CURRENT, FIRST_GENERATION, RESTORING
 from shoal.storage.recovery import Lock
 from shoal.system.durable import locked, move_durably, sync_directory, write_durably
@@ -51,6 +53,7 @@ class ServiceRestore:
         self.data_dir = self._config.data_dir
         self._new = self.data_dir / "restoring"
         self._former = self._new / "former"
+        self._new_key = self._new / "backup-key"
         self._current = self.data_dir / "db" / CURRENT
 
     def check(self) -> None:
@@ -74,7 +77,7 @@ class ServiceRestore:
                     self.check()  # a member may have joined meanwhile
                     restored = replacement.complete(former_node(self._config), sealed, self.data_dir)
                     if sealed:
-                        adopt_backup_key(self._system, self._config, sealed.key)
+                        save_key(self._new_key, sealed.key)
                     self._exchange()
                     set_again = [
                         *(restored.set_again or ()),
@@ -129,6 +132,9 @@ class ServiceRestore:
         names = (self.data_dir / f"before-restore-{number}" for number in count(1))
         aside = next(each for each in names if not each.exists())
         if self._former.exists():
+            # No node starts now, so the former data never meets the new key, nor the new data the former one.
+            if self._new_key.exists():
+                adopt_backup_key(self._system, self._config, read_key(self._new_key), self._former)
             move_durably(self._former, aside)
         # This comes last, because it removes the mark that keeps the node from starting.
         write_durably(self._current, FIRST_GENERATION.encode())

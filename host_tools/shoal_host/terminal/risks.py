@@ -4,8 +4,10 @@ from __future__ import annotations
 
 import sys
 import warnings as python_warnings
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager
+
+import click
 
 from shoal.base.portable.streams import is_in_background
 from shoal_host.terminal.exits import Failure, one_line
@@ -17,6 +19,26 @@ def can_ask() -> bool:
     """Return whether a person would see a question and could answer it."""
     # `timeout` puts the commands of a script in the background.
     return sys.stdin.isatty() and sys.stderr.isatty() and not is_in_background()
+
+
+def confirm_removal(
+    question: Callable[[], str | None], *, yes: bool, declined: str, refusal: str = ""
+) -> bool:
+    """Ask before events are removed, unless `yes` is set or nobody can answer. Return whether `question` was called.
+
+    `question` finds out the amount, and returns None if nothing would go. The answer no raises Failure with the text
+    `declined`. A removal with a `refusal` needs `yes` or an answer, and otherwise raises UsageError with that text.
+    """
+    if yes:
+        return False
+    # Where the only other way is to refuse, the question is worth asking even if stderr goes through `tee`.
+    if not (can_ask() or (refusal and sys.stdin.isatty() and not is_in_background())):
+        if refusal:
+            raise click.UsageError(refusal)
+        return False
+    if (text := question()) is not None and not ask_yes_no(text):
+        raise Failure(declined)
+    return True
 
 
 def warn(warnings: Sequence[str]) -> None:

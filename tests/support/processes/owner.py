@@ -9,17 +9,17 @@ import signal
 import subprocess
 import sys
 import time
-from contextlib import contextmanager
 from pathlib import Path
 
-from tests.support.processes.shoald import clean_environ, free_port
+from tests.support.processes.shoald import clean_environ
 from tests.support.waiting import eventually_sync
 
 SECOND_WAY = "To keep this node's data instead"
 
 
 def commands_in(advice):
-    return [each for each in re.findall(r"`([^`]+)`", advice) if not each.startswith("shoal manual")]
+    found = (quoted or indented for quoted, indented in re.findall(r"(?m)`([^`]+)`|^  (shoal .*)", advice))
+    return [each for each in found if not each.startswith("shoal manual")]
 
 
 class Owner:
@@ -60,27 +60,11 @@ class Owner:
 
         return eventually_sync(observe, lambda found: [each["kind"] for each in found] == wanted)
 
-    @contextmanager
-    def serving(self, line):
-        command = ["/bin/sh", "-c", f"exec {line} --discovery none"]
-        with subprocess.Popen(
-            command, cwd=self.directory, env=self.environ, stdout=subprocess.PIPE
-        ) as process:
-            try:
-                assert b"ready" in process.stdout.readline()
-                yield
-            finally:
-                process.terminate()
-
     def rescue(self, remedy):
         """Run the commands that add the events of the other side, except for the last, which is returned."""
-        remedy = remedy.replace("4599", str(free_port())).replace("DIR", "'my stick'")
-        *copy, start, export, store, last = commands_in(remedy.rpartition(SECOND_WAY)[2])
-        for line in copy:
+        *lines, last = commands_in(remedy.replace("DIR", "'my stick'").rpartition(SECOND_WAY)[2])
+        for line in lines:
             self.run(line)
-        with self.serving(start):
-            self.run(export)
-        self.run(store)
         return last
 
 

@@ -36,6 +36,7 @@ INCIDENTS = [
     incidents.MembersForked({"a": "http://a", "w": None}),
     incidents.Disputed(),
     incidents.ForkRestored(Path("other")),
+    incidents.WentBack(Path("my stick")),
 ]
 each_installation = pytest.mark.parametrize("installation", get_args(Installation))
 
@@ -49,7 +50,7 @@ def test_every_command_exists_and_suits_the_installation(installation):
         )
         assert {name for name, words in ONLY_FOR.items() if re.search(words, advice)} <= {installation}
         for line in commands_in(advice):
-            program, *words = shlex.split(line.rpartition("&&")[2].removeprefix("sudo "))
+            program, *words = shlex.split(line.rpartition("&&")[2].removeprefix("sudo "), comments=True)
             if program == "shoal":
                 command = main
                 while isinstance(command, click.Group):
@@ -68,10 +69,11 @@ def test_a_member_is_replaced_before_it_is_salvaged(installation):
 
 
 @each_installation
-def test_the_folder_of_a_copy_is_only_ever_restored_beside_the_node(installation):
+def test_the_folder_of_a_copy_is_only_exported_and_never_restored(installation):
     fork = BackupsForked([LeftFolder("copy", is_own=False, last_index=10**6)], ["main"])
     lines = commands_in(advise(fork, Setup(installation=installation)))
-    assert [each for each in lines if "restore" in each] == ["shoal restore copy --data-dir rescued"]
+    assert lines[0] == "shoal export missing.jsonl --backup copy"
+    assert not [each for each in lines if "restore" in each]
 
 
 def test_an_image_from_before_a_cluster_joins_that_cluster_again():

@@ -198,6 +198,10 @@ class StoreContext:
             command, size, lane=lane, lane_limit=self._queue_limit, timeout_ms=self.timeout_ms
         )
 
+    def log_scavenge(self, stream_id: str, removed: str) -> None:
+        """Add a scavenge to the audit log. Its commands are those of retention, so the decider cannot recognise it."""
+        self.sequencer.audit_log.scavenged(self.name, stream_id, removed)
+
     async def read_applied(self, query: Callable[..., T], *arguments: Any) -> T:
         """Run a query on the writer thread's SQLite connection, which sees all log entries applied so far.
 

@@ -52,6 +52,7 @@ from shoal.model.time.event_time import happened_us
 from shoal.raft.log import Kind, feature_level_of
 from shoal.raft.messages import Entry
 from shoal.store.common.ports import Applier, ApplyEntry, Need, Proposed, ReadSet, StoreChanges
+from shoal.store.pipeline.audit_log import Audited, Subject, subject_of
 from shoal.store.pipeline.lanes import Checked, Pending
 from shoal.store.pipeline.state_digest import check
 from shoal.store.state.memory import StoreMemory
@@ -182,7 +183,8 @@ class _View:
 class Decider:
     """Holds the in-memory state of all stores, and applies committed log entries to it.
 
-    Calls `catalog_changed` for each command that creates or drops a store, or changes the access tokens.
+    Calls `catalog_changed` for each command that creates or drops a store, or changes the access tokens. Calls
+    `audit` for each command that may destroy something, with the state of that before and after the command.
     """
 
     def __init__(self, applier: Applier) -> None:
@@ -194,6 +196,7 @@ class Decider:
         # Each store's `StoreContext` puts a function here that wakes the reads which wait for a change of the store.
         self.listeners: dict[str, Callable[[], None]] = {}
         self.catalog_changed: Callable[[CatalogCommand], None] = lambda _command: None
+        self.audit: Callable[[Audited | DropStore, Subject, Subject], None] = lambda *_: None
         self.counters = Counters()
         self.applied_index = 0
         self.applied_term = 0
@@ -271,8 +274,11 @@ class Decider:
             command = proposal.commands[place]
             # A command for the catalogue keeps the entry's index as its result.
             result: Any = proposed.index
+            # Only the leader that proposed a command and the node that got the request log it. An entry that is read
+            # from the log again has neither, so it is not logged twice.
+            is_requested = own or entry.futures[place] is not None
             if isinstance(command, _CATALOGUE):
-                self._decide_catalog(command, proposed.index)
+                self._decide_catalog(command, proposed.index, is_requested=is_requested)
                 catalog.append(command)
             elif (view := self._view(command.store, views, fetched)) is None:
                 result = NotFound(f"store {command.store!r} does not exist", store=command.store)
@@ -280,6 +286,10 @@ class Decider:
             elif count := _decide_plain(view, entry, place, proposed.index, responses):
                 place += count
                 continue
+            elif is_requested and isinstance(command, Audited):
+                before = subject_of(command, view.memory.state, view)
+                result = self._decide_command(view, command, proposal, proposed.index)
+                self.audit(command, before, subject_of(command, view.memory.state, view))
             else:
                 view.checked = entry.checked[place]
                 result = self._decide_command(view, command, proposal, proposed.index)
@@ -332,12 +342,14 @@ class Decider:
             view.apply(index, decision.change)
         return decision.result
 
-    def _decide_catalog(self, command: CatalogCommand, index: int) -> None:
+    def _decide_catalog(self, command: CatalogCommand, index: int, *, is_requested: bool) -> None:
         store = command.store
         if isinstance(command, DropStore):
             if (dropped := self.stores.pop(store, None)) is not None:
                 self.counters.events_of_dropped += dropped.events_appended
                 self.counters.bytes_of_dropped += dropped.bytes_appended
+                if is_requested:
+                    self.audit(command, dropped.state, None)
         elif isinstance(command, CreateStore) and store not in self.stores:
             self.stores[store] = StoreMemory(StoreState(), since=index, greatest_uuid=b"")
             self.listeners.setdefault(store, lambda: None)

@@ -42,6 +42,7 @@ from shoal.model.time.event_time import EventTime
 from shoal.raft.messages import Entry
 from shoal.store.common.loop import Loop, Timer
 from shoal.store.common.ports import Applier, Consensus, Fetcher, Proposed, ReadSet, Superseded
+from shoal.store.pipeline.audit_log import AuditLog
 from shoal.store.pipeline.command_queue import SWEEP_MS, CommandQueue, unknown_outcome
 from shoal.store.pipeline.condition_search import Conditions, look_up
 from shoal.store.pipeline.decider import Decidable, Decider, committed_entry, size_of
@@ -133,6 +134,8 @@ class Sequencer:
         self._failed = failed
         self.loop: Loop = loop or asyncio.get_running_loop()
         self.decider = Decider(applier)
+        self.audit_log = AuditLog(self.loop)
+        self.decider.audit = self.audit_log.decided
         """The in-memory state machine: the state of each store, plus the last applied index and term."""
         self._turn_scheduled = self._flush_scheduled = False
         self._sweep_timer: Timer | None = None

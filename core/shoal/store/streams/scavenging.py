@@ -158,8 +158,12 @@ async def remove_before(
     if how.dry_run:
         await removal.preview(stop)
     else:
-        with unknown_outcome_if(lambda: removal.first > first):
-            await removal.run(stop, how.policy, limited=how.limit is not None)
+        try:
+            with unknown_outcome_if(lambda: removal.first > first):
+                await removal.run(stop, how.policy, limited=how.limit is not None)
+        finally:
+            if how.policy is None and removal.first > first:
+                context.log_scavenge(stream_id, f"versions {first} to {removal.first - 1}")
     stop = removal.first
     held_by = sorted(each.subscription for each in holding)
     return Scavenged(

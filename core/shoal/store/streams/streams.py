@@ -24,7 +24,7 @@ from operator import attrgetter
 
 from shoal import telemetry
 from shoal.base.ids import pack
-from shoal.base.text import plain_text
+from shoal.base.text import counted, plain_text
 from shoal.base.wildcard import compile_wildcard
 from shoal.errors import (
     BodyTooLarge,
@@ -427,6 +427,8 @@ class LocalStreams(Streams):
         # `before_us` is set only if the call removes roll-ups instead of events.
         if before_us is not None:
             count, size = await remove_roll_ups(context, stream_id, head, before_us, dry_run=dry_run)
+            if count and not dry_run:
+                context.log_scavenge(stream_id, counted(count, "roll-up"))
             return Scavenged(stream_id, head.visible_from, 0, size, 0, dry_run, roll_ups=count)
         retained = (
             None

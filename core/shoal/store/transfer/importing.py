@@ -49,6 +49,7 @@ from shoal.model.time.timestamps import Exact
 from shoal.store.api import Store
 from shoal.store.transfer.duplicates import Duplicates
 from shoal.store.transfer.export_file import Beginning, DeletedStreams, Reader
+from shoal.store.transfer.revivals import Revivals
 from shoal.types import ANY_VERSION, CBOR, MAX_VERSION, Event, Limits, NewEvent, Snapshot, StreamWrite
 
 BATCH_EVENTS: Final = 1_000
@@ -84,6 +85,8 @@ class Import:
     ) -> None:
         self.stored = 0
         self.duplicates = Duplicates()
+        self.revivals = Revivals()
+        """What is wrong with the deleted streams that `reuse_ids` has brought back."""
         self.left_out = 0
         """How many events were not imported, because their stream is a system stream or was refused."""
         self.placeholders = 0
@@ -297,6 +300,8 @@ class Import:
             await self.duplicates.add(
                 self._store.streams, appended, [*map(as_new, batch[appended.stream_id])]
             )
+        for appended in result.results if self._reuse_ids else ():
+            await self.revivals.add(self._store.streams, appended, batch[appended.stream_id])
 
     async def _without_known(self, events: list[Event], error: EventIdReused) -> list[Event]:
         """Return those of `events` that are not stored yet, by comparing them with one page of their stream.

@@ -2,16 +2,18 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
 from typing import Any, Final
 
 import click
 import msgspec
 
-from shoal.errors import RemovedEventsWarning, SubscriptionWarning
+from shoal.errors import DatabaseCorrupt, RemovedEventsWarning, SubscriptionWarning
 from shoal.model.event_json import event_fields
 from shoal.model.machine.subscriptions import OUTPUT_PREFIX
 from shoal.store.api import Store
 from shoal.types import (
+    Beginning,
     ParkedEvent,
     ParkedPage,
     Subscription,
@@ -36,6 +38,7 @@ from shoal_host.terminal.output import (
 from shoal_host.terminal.risks import showing
 
 _OPTIONS: Final = ("selector", *SubscriptionOptions.__struct_fields__)
+_NAMED_PARKED: Final = 20
 
 
 @click.group()
@@ -130,10 +133,14 @@ def set_(target: Target, name: str, settings: tuple[str, ...], *, as_json: bool)
 def delete(target: Target, name: str, *, as_json: bool) -> None:
     """Delete the subscription NAME.
 
-    Its consumers stop, and its list of parked events is dropped. All events stay in their streams.
+    Its consumers stop, and its list of parked events is dropped. All events stay in their streams. The command prints
+    the former checkpoint, which --json calls "former_checkpoint".
     """
+    former, parked_ = with_store(target, lambda store: _progress(store, name, "beginning"))
     with_store(target, lambda store: store.subscriptions.unsubscribe(name))
-    print_result({"name": name}, f"deleted the subscription {visible(name)}", as_json=as_json)
+    _note_unparked(parked_)
+    text = f"deleted the subscription {visible(name)}, whose checkpoint was {former}"
+    print_result({"name": name, "former_checkpoint": former}, text, as_json=as_json)
 
 
 @subscription.command(epilog=examples("shoal subscription parked alarms --count 20"))
@@ -228,12 +235,34 @@ def reset(target: Target, name: str, to: Any, *, as_json: bool) -> None:
 
     TO is `beginning`, `end` or a position. All events after TO are delivered again. Any of them that were parked are no
     longer parked. If you also discard the results of the consumers, stop the consumers first.
+
+    The command prints the former checkpoint, which --json calls "former_checkpoint". To undo the reset, pass it as TO.
     """
+    former, parked_ = with_store(target, lambda store: _progress(store, name, to))
     with showing(RemovedEventsWarning):
         changed = with_store(target, lambda store: store.subscriptions.reset(name, to))
-    print_result(
-        _fields(changed), f"{visible(name)} continues after position {changed.checkpoint}", as_json=as_json
-    )
+    _note_unparked(parked_)
+    text = f"{visible(name)} continues after position {changed.checkpoint}; its checkpoint was {former}"
+    print_result(_fields(changed) | {"former_checkpoint": former}, text, as_json=as_json)
+
+
+async def _progress(store: Store, name: str, to: Beginning | int) -> tuple[int, ParkedPage]:
+    """Return the checkpoint, and the first of the parked events that a reset to `to` forgets."""
+    forgotten = ParkedPage([], None)
+    if to != "end":
+        after = 0 if to == "beginning" else to
+        # The events themselves may be damaged, which must not prevent a reset.
+        with suppress(DatabaseCorrupt):
+            forgotten = await store.subscriptions.parked_page(name, after, _NAMED_PARKED)
+    return (await store.subscriptions.get(name)).checkpoint, forgotten
+
+
+def _note_unparked(page: ParkedPage) -> None:
+    if page.events:
+        positions = ", ".join(str(each.position) for each in page.events) + (" and more" if page.next else "")
+        note(
+            f"the events at these positions were parked, and the former checkpoint would skip them: {positions}"
+        )
 
 
 def _fields(one: Subscription) -> dict[str, Any]:

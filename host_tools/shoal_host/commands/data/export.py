@@ -4,26 +4,25 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import aclosing, closing, suppress
+from contextlib import AbstractContextManager, aclosing, closing
+from functools import partial
 from importlib.util import find_spec
 from pathlib import Path
 from typing import BinaryIO, Final, NamedTuple
-from urllib.parse import quote
 
 import click
+from click.core import ParameterSource
 
 from shoal.base.extras import install_command
-from shoal.base.text import counted
-from shoal.client.support import lacks_route
-from shoal.errors import Forbidden, ShoalError
-from shoal.store.api import Store
+from shoal.base.portable.machine import require_posix
 from shoal.store.transfer.export_file import SUFFIXES, Beginning, Compression, DeletedStreams, Header, Writer
 from shoal.store.transfer.exporting import Export
 from shoal.types import MAX_VERSION, Event, EventFilter
 from shoal_host.arguments.csv_format import bom_option
-from shoal_host.arguments.options import Target, environment, examples, target_options
+from shoal_host.arguments.options import Target, examples, target_options
 from shoal_host.arguments.selection import pattern_option, type_option
-from shoal_host.arguments.times import since_option, until_option, warn_if_reversed
+from shoal_host.arguments.times import When, since_option, until_option, warn_if_reversed
+from shoal_host.commands.data.export_sources import Source, from_backup, from_node
 from shoal_host.event_files.csv_export import LOST_COLUMN, OWN_COLUMNS, EventTable
 from shoal_host.event_files.deleted_streams import deleted_fields, deleted_notes
 from shoal_host.terminal.atomic_file import new_file
@@ -33,14 +32,13 @@ from shoal_host.terminal.progress import ProgressBar
 from shoal_host.terminal.signals import run_until_signalled
 
 _SUFFIXES: Final = (*SUFFIXES, ".csv", ".parquet")
-_OMITTED: Final = (("override", " (edited tiles)"), ("snapshot", ""), ("tombstone", " (hard deletes)"))
-"""The noun for each thing that an export may lack, and a text to add. The plural is its key in the node's counts."""
 
 
 class _Written(NamedTuple):
     events: int
     notes: list[str]
     deleted: DeletedStreams
+    backup_fields: dict[str, str]
 
 
 @click.command(
@@ -49,6 +47,7 @@ class _Written(NamedTuple):
         "shoal export freezer.jsonl --pattern 'freezer-*' --since '30d ago' --sign freezer.key",
         "shoal export readings.parquet --type measured --double-column celsius",
         "shoal export for-excel.csv --bom",
+        "shoal export order.jsonl --backup ./backups --as-of 2h --pattern order-17",
     )
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path))
@@ -62,6 +61,20 @@ class _Written(NamedTuple):
     default=0,
     metavar="POSITION",
     help="Only the events that were stored after this position, whenever they occurred.",
+)
+@click.option(
+    "--backup",
+    "backups",
+    multiple=True,
+    type=click.Path(exists=True, path_type=Path),
+    metavar="PATH",
+    help="Read a backup instead of a node: a directory of backups, or a file. Repeat it for the file's increments.",
+)
+@click.option(
+    "--as-of",
+    type=When("until"),
+    metavar="TIME",
+    help="With --backup, take the directory's last backup up to this time: 2h (ago), '2026-12-12 18:00'.",
 )
 @click.option(
     "--sign",
@@ -88,6 +101,8 @@ def export(
     since: int | None,
     until: int | None,
     after: int,
+    backups: tuple[Path, ...],
+    as_of: int | None,
     key_path: Path | None,
     bom: bool,
     doubles: tuple[str, ...],
@@ -101,7 +116,11 @@ def export(
     and the events that are appended during the export. Notes on stderr name what else the file lacks, and the
     streams that were deleted meanwhile.
 
-    With --json it prints one document: {"file", "events", "bytes", "signature"?, "public_key"?, "deleted_streams"?}.
+    --backup needs no node, and changes nothing in the backup. It unpacks all stores in TMPDIR (by default /var/tmp),
+    which needs space for them until the command ends.
+
+    With --json it prints one document: {"file", "events", "bytes", "signature"?, "public_key"?, "deleted_streams"?,
+    "backup_made_at"?}.
     """
     from shoal_host.event_files import signatures
 
@@ -109,6 +128,7 @@ def export(
     suffix = _suffix(file)
     signature = signatures.signature_path(file)
     _check_table_options(suffix, doubles, bom=bom)
+    _check_backup_options(backups, as_of)
     if signature.exists() and not file.exists():
         raise Failure(
             f"the signature {signature} is left from an earlier export: "
@@ -121,7 +141,8 @@ def export(
     selection = EventFilter(types=types, stream_pattern=pattern, since=since, until=until)
     # The export is moved to FILE only after the signature is written, so FILE never exists unsigned.
     with new_file(file) as content:
-        events, notes, deleted = _write(target, selection, after, file, content, doubles, bom=bom)
+        source = partial(from_backup, backups, as_of, target.store) if backups else partial(from_node, target)
+        events, notes, deleted, made = _write(source, selection, after, file, content, doubles, bom=bom)
         size = content.tell()
         if key is not None:
             with new_file(signature) as signed:
@@ -130,13 +151,17 @@ def export(
         note(f"shoal: {text}")
     extra = {} if key is None else {"signature": str(signature), "public_key": signatures.public_text(key)}
     if as_json:
-        print_json({"file": str(file), "events": events, "bytes": size} | extra | deleted_fields(deleted))
+        counts = {"file": str(file), "events": events, "bytes": size}
+        print_json(counts | extra | deleted_fields(deleted) | made)
         return
     click.echo(one_line(f"{file}: {events:,} events, {size:,} bytes"))
     if extra:
         click.echo(one_line(f"signature: {signature}") + f"\npublic key: {extra['public_key']}")
     if not events:
-        note("no event was found")
+        note(
+            "no event was found"
+            + (". If it was deleted before this backup, take an earlier one" if backups else "")
+        )
 
 
 def _suffix(file: Path) -> str:
@@ -162,8 +187,17 @@ def _check_table_options(suffix: str, doubles: tuple[str, ...], *, bom: bool) ->
             )
 
 
+def _check_backup_options(backups: tuple[Path, ...], as_of: int | None) -> None:
+    if as_of is not None and not backups:
+        raise click.UsageError("--as-of needs --backup. To select events by their time, pass --until")
+    if backups and click.get_current_context().get_parameter_source("url") is ParameterSource.COMMANDLINE:
+        raise click.UsageError("--backup reads no node: leave out --url")
+    if backups:
+        require_posix("exporting from a backup")
+
+
 def _write(
-    target: Target,
+    open_source: Callable[[], AbstractContextManager[Source]],
     selection: EventFilter,
     after: int,
     path: Path,
@@ -175,10 +209,12 @@ def _write(
     """Write the selected events to `file`, the draft of `path`."""
     suffix = _suffix(path)
     if suffix in SUFFIXES:
-        return run_until_signalled(_write_lines(target, selection, after, SUFFIXES[suffix], file))
+        with open_source() as source:
+            return run_until_signalled(_write_lines(source, selection, after, SUFFIXES[suffix], file))
     with closing(EventTable(path)) as table:
-        events, left_out, deleted = run_until_signalled(_fill_table(target, selection, after, table))
-        with ProgressBar("writing the table", total=events) as work:
+        with open_source() as source:
+            filled = run_until_signalled(_fill_table(source, selection, after, table))
+        with ProgressBar("writing the table", total=filled.events) as work:
             if suffix == ".csv":
                 notes = table.write(lambda text: file.write(text.encode()), work.advance, bom=bom)
             else:
@@ -189,73 +225,47 @@ def _write(
             notes.append(
                 f"some rows stand for lost events and have no data: the column {LOST_COLUMN} marks them"
             )
-        return _Written(events, notes + left_out, deleted)
+        return filled._replace(notes=notes + filled.notes)
 
 
 async def _write_lines(
-    target: Target, selection: EventFilter, after: int, compression: Compression | None, file: BinaryIO
+    source: Source, selection: EventFilter, after: int, compression: Compression | None, file: BinaryIO
 ) -> _Written:
-    async with environment().connect(target) as store:
-        source = Export(store, selection, after=after)
-        writer = Writer(await _start(source), compression)
-        await _read(source, lambda items: file.write(writer.encode(items)))
-        await asyncio.to_thread(file.write, writer.end(source.deleted))
-        notes = _left_out(source) + await _omissions(store, selection, source.snapshots)
-        return _Written(writer.events, notes, source.deleted)
+    async with source.open() as (store, omissions):
+        job = Export(store, selection, after=after)
+        writer = Writer(source.header(await _start(job)), compression)
+        await _read(job, lambda items: file.write(writer.encode(items)))
+        await asyncio.to_thread(file.write, writer.end(job.deleted))
+        notes = _left_out(job) + await omissions(selection.stream_pattern, job.snapshots)
+        return _Written(writer.events, notes, job.deleted, source.backup_fields)
 
 
-async def _fill_table(target: Target, selection: EventFilter, after: int, table: EventTable) -> _Written:
-    async with environment().connect(target) as store:
-        source = Export(store, selection, after=after)
-        await _start(source)
-        events = await _read(
-            source, lambda items: table.take(item for item in items if isinstance(item, Event))
-        )
-        return _Written(events, _left_out(source) + await _omissions(store, selection, 0), source.deleted)
+async def _fill_table(source: Source, selection: EventFilter, after: int, table: EventTable) -> _Written:
+    async with source.open() as (store, omissions):
+        job = Export(store, selection, after=after)
+        await _start(job)
+        events = await _read(job, lambda items: table.take(item for item in items if isinstance(item, Event)))
+        notes = _left_out(job) + await omissions(selection.stream_pattern, 0)
+        return _Written(events, notes, job.deleted, source.backup_fields)
 
 
-async def _omissions(store: Store, selection: EventFilter, written_snapshots: int) -> list[str]:
-    """Name what the node has besides these events. The file is complete by now, so a failure is only noted."""
-    from shoal.client.remote import RemoteStore
-
-    if not isinstance(store, RemoteStore):
-        return []
-    query = f"?stream_pattern={quote(selection.stream_pattern, safe='')}" if selection.stream_pattern else ""
-    found = []
-    try:
-        with suppress(Forbidden):  # only an admin may learn of other stores
-            names = (each["name"] for each in (await store.ask("GET", "/v1/stores"))["stores"])
-            if others := ", ".join(name for name in names if name != store.name):
-                found.append(f"the other stores ({others}): export each with --store")
-        counts = await store.ask("GET", f"/v1/stores/{store.name}/export/omissions{query}")
-        counts["snapshots"] -= written_snapshots
-        if some := [
-            counted(counts[f"{noun}s"], noun) + what for noun, what in _OMITTED if counts[f"{noun}s"] > 0
-        ]:
-            found.append(f"{', '.join(some)}: `shoal backup` keeps everything")
-    except ShoalError as error:
-        reason = "its release is older" if lacks_route(error) else error
-        found.append(f"any overrides, snapshots and tombstones, which the node cannot count: {reason}")
-    return [one_line(f"the export leaves out {each}") for each in found]
-
-
-def _left_out(source: Export) -> list[str]:
+def _left_out(job: Export) -> list[str]:
     counts = {
-        "the export leaves out the roll-ups of {}: `shoal backup` keeps them": source.roll_ups_left_out,
-        "the first events of {} were removed by retention or scavenging": source.beginnings_removed,
+        "the export leaves out the roll-ups of {}: `shoal backup` keeps them": job.roll_ups_left_out,
+        "the first events of {} were removed by retention or scavenging": job.beginnings_removed,
     }
     return [text.format("1 stream" if n == 1 else f"{n:,} streams") for text, n in counts.items() if n]
 
 
-async def _start(source: Export) -> Header:
+async def _start(job: Export) -> Header:
     with ProgressBar("listing the streams") as work:
-        return await source.start(work.advance)
+        return await job.start(work.advance)
 
 
-async def _read(source: Export, take: Callable[[list[Event | Beginning]], object]) -> int:
+async def _read(job: Export, take: Callable[[list[Event | Beginning]], object]) -> int:
     events = 0
-    with ProgressBar("exporting", total=source.head) as work:
-        async with aclosing(source.pages()) as pages:
+    with ProgressBar("exporting", total=job.head) as work:
+        async with aclosing(job.pages()) as pages:
             items = await anext(pages, None)
             while items is not None:
                 events += sum(isinstance(item, Event) for item in items)
@@ -267,5 +277,5 @@ async def _read(source: Export, take: Callable[[list[Event | Beginning]], object
                 finally:
                     following.cancel()
                     await asyncio.gather(following, return_exceptions=True)
-                work.advance(source.position - work.done)
+                work.advance(job.position - work.done)
     return events

@@ -9,13 +9,13 @@ from typing import Final
 
 import click
 
-from shoal.errors import Forbidden, ShoalError
+from shoal.errors import Forbidden, NotFound, ShoalError
 from shoal.store.api import Store
 from shoal.store.transfer.export_file import FILE_BYTES, DamagedFile, Reader
 from shoal.store.transfer.importing import Import
 from shoal_host.arguments.amounts import SIZES_BYTES, Amount
 from shoal_host.arguments.options import Target, environment, examples, target_options
-from shoal_host.event_files.deleted_streams import deleted_fields, deleted_notes
+from shoal_host.event_files.deleted_streams import deleted_fields, deleted_notes, named
 from shoal_host.terminal.exits import CONFLICT, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_result
 from shoal_host.terminal.progress import ProgressBar
@@ -46,7 +46,12 @@ _DELETED: Final = "and may be incomplete here, so remove those that were importe
     is_flag=True,
     help="Import a stream even if it has a gap, or lacks its beginning and a snapshot. Its aggregate is then wrong.",
 )
-@click.option("--reuse-ids", is_flag=True, help="Also import events whose ids belonged to a deleted stream.")
+@click.option(
+    "--reuse-ids",
+    is_flag=True,
+    help="Also import events whose ids belonged to a deleted stream. This undoes a soft delete.",
+)
+@click.option("--create-store", is_flag=True, help="Create --store if it is missing.")
 @click.option(
     "--max-size",
     type=Amount("size", SIZES_BYTES, "100G"),
@@ -61,6 +66,7 @@ def import_files(
     keep_order: bool,
     no_snapshot: bool,
     reuse_ids: bool,
+    create_store: bool,
     max_size: int,
     target: Target,
     as_json: bool,
@@ -69,18 +75,21 @@ def import_files(
 
     Streams, ids, types, data, metadata, tags and times are restored. An import can be interrupted and repeated: an
     event is skipped if its stream already has an event with the same id and content. If a stream is refused, the others
-    are still imported, and the exit code is 3. A missing --store is created if the file was exported from a store of
-    that name.
+    are still imported, and the exit code is 3. A missing --store is created with --create-store, and also if the file
+    was exported from a store of that name other than main.
 
     With --json it prints one document: {"stored", "already_there", "left_out"}, and "removed" if the store has
     removed some of the events. Those are not stored again. "deleted_streams" names the streams that were deleted
-    while the file was exported.
+    while the file was exported. With --reuse-ids, "with_newer_events" names the streams in which the imported events
+    come after newer ones, and "incomplete" those that were deleted at a later version than the files have.
     """
 
     async def run() -> Import:
         async with environment().connect(target) as store:
             job = Import(store, keep_order=keep_order, require_snapshot=not no_snapshot, reuse_ids=reuse_ids)
             try:
+                if create_store:
+                    await _create_if_missing(store)
                 await _import_all(job, store, files, max_size)
             except ShoalError as error:
                 _explain(error, job, as_json=as_json)
@@ -92,7 +101,7 @@ def import_files(
         note(f"shoal: {_flattened(job)}")
     if job.duplicates.removed:
         note(f"shoal: warning: {_REMOVED}")
-    for text in deleted_notes(job.deleted, _DELETED):
+    for text in _warnings(job):
         note(f"shoal: warning: {text}")
     print_result(_counts(job), _summary(job), as_json=as_json)
 
@@ -147,13 +156,30 @@ def _explain(error: ShoalError, job: Import, *, as_json: bool) -> None:
         error.add_note(_REMOVED)
     if job.placeholders:
         error.add_note(_flattened(job))
-    for text in deleted_notes(job.deleted, _DELETED):
+    for text in _warnings(job, is_complete=False):
         error.add_note(text)
     if job.awaiting_snapshot:
         names = ", ".join(map(repr, job.awaiting_snapshot))
         error.add_note(f"the aggregates of {names:.200} are wrong until the import is complete")
+    if isinstance(error, NotFound) and "store" in error.facts:
+        error.add_note("to create it, pass --create-store")
     if job.stored or job.in_flight:
         error.add_note("the import can be repeated: nothing is stored twice")
+
+
+def _warnings(job: Import, *, is_complete: bool = True) -> list[str]:
+    warnings = deleted_notes(job.deleted, _DELETED)
+    if newer := sorted(job.revivals.with_newer_events):
+        warnings.append(
+            "these streams have newer events before the imported ones. To put them in order, see 'Undo a mistake' "
+            f"in `shoal manual operate/backup`: {named(newer)}"
+        )
+    if is_complete and (incomplete := sorted(job.revivals.incomplete)):
+        warnings.append(
+            "these streams were deleted at a later version than the files have, so their last events may be missing. "
+            f"A later backup may have them: {named(incomplete)}"
+        )
+    return warnings
 
 
 def _flattened(job: Import) -> str:
@@ -163,7 +189,12 @@ def _flattened(job: Import) -> str:
 def _counts(job: Import) -> dict[str, object]:
     counts = {"stored": job.stored, "already_there": job.duplicates.readable, "left_out": job.left_out}
     rare = {"removed": job.duplicates.removed, "sent_before": job.duplicates.unchecked}
-    return counts | {name: count for name, count in rare.items() if count} | deleted_fields(job.deleted)
+    streams = {
+        "with_newer_events": sorted(job.revivals.with_newer_events),
+        "incomplete": sorted(job.revivals.incomplete),
+    }
+    found = {name: value for name, value in (*rare.items(), *streams.items()) if value}
+    return counts | found | deleted_fields(job.deleted)
 
 
 def _summary(job: Import) -> str:

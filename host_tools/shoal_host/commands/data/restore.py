@@ -11,7 +11,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import shlex
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -21,8 +20,7 @@ import msgspec
 from shoal.base.portable.machine import require_posix
 from shoal.errors import DiskFull
 from shoal.observe.advice import advise
-from shoal.observe.incidents import ForkRestored
-from shoal.types import timestamp
+from shoal.observe.incidents import ForkRestored, Incident, WentBack
 from shoal_host.arguments.options import (
     DIRECTORY,
     Target,
@@ -32,10 +30,10 @@ from shoal_host.arguments.options import (
     json_option,
 )
 from shoal_host.arguments.times import backup_until_option
-from shoal_host.terminal.exits import DAMAGED, UNAVAILABLE, Failure, Interrupted, one_line
+from shoal_host.commands.data.backup_source import chosen_files
+from shoal_host.terminal.exits import UNAVAILABLE, Failure, Interrupted, one_line
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import ProgressBar
-from shoal_host.terminal.prompts import asking
 
 if TYPE_CHECKING:
     from shoal.config import Config
@@ -169,7 +167,7 @@ def restore(
     from shoal.storage.backups.selection import relatives_of
     from shoal_host.commands.data.restore_in_place import chosen_secrets, into_service, onto_card
 
-    paths, later = chosen_files(files, until)
+    paths, made_us, later = chosen_files(files, until)
     folder = paths[0].resolve().parent
     # These are the encrypted tokens and secrets that lie beside the backups, or None without a key file.
     sealed_secrets = chosen_secrets(folder, (later or folder).resolve(), key_file)
@@ -177,9 +175,10 @@ def restore(
     # `relatives_of` lists the folders whose histories descend from the restored one, and the last of them is taken.
     later = later or next((each.path for each in reversed(relatives_of(folder)[1])), None)
     if later and _has_forked(later, folder):
-        note(one_line(advise(ForkRestored(later))))
-    else:
-        _note_later(later)
+        _advise(ForkRestored(later))
+    # Only a directory of backups shows whether the files are the latest.
+    elif later or made_us is None:
+        _advise(WentBack(later))
     if url is None:
         restored = into_service(paths, later, sealed_secrets, root or Path("/"), yes=yes)
     else:
@@ -215,8 +214,9 @@ def _restore_new(
         "nats.monitor_urls": nats_monitor,
     }
     settings = _settings(data_dir, for_nats, {"config": config, "node_id": node_id, "cluster_id": cluster_id})
-    paths, later = chosen_files(files, until)
-    _note_later(later)
+    paths, _, later = chosen_files(files, until)
+    if later:
+        _advise(WentBack(later))
     with ProgressBar("checking the files", in_bytes=True) as work:
         backups, rounds = open_files(paths, work.advance)
     with ProgressBar("restoring", in_bytes=True) as work:
@@ -239,34 +239,6 @@ def _restore_new(
     _report(data_dir, node_id, cluster_id, as_json=as_json)
 
 
-def chosen_files(files: tuple[Path, ...], until_us: int | None) -> tuple[list[Path], Path | None]:
-    """Return the files to restore, and any folder with later changes. For a directory, say which backup is taken."""
-    from shoal.storage.backups.layout import line_of
-    from shoal.storage.backups.selection import Selection, select
-
-    def find(source: Path) -> Selection:
-        with ProgressBar("finding the files", in_bytes=True) as work:
-            return select(source, until_us, work.advance)
-
-    # Files are taken as given, unless a single one lies in a folder of backups (`line_of`), which supplies the rest.
-    if not any(each.is_dir() for each in files) and (len(files) > 1 or not line_of(files[0])):
-        if until_us is not None:
-            raise click.UsageError("--until chooses from a directory of backups: name the directory")
-        return [*files], None
-    if len(files) > 1:
-        raise click.UsageError("name either one directory or files")
-    # `asking` calls `find`, and lets the user pick a folder if `find` cannot choose between several.
-    chosen = asking(find, files)
-    made = timestamp(chosen.made_us)
-    for warning in chosen.warnings:
-        note(one_line(f"warning: {warning}"))
-    if not chosen.is_latest:
-        how = f"name {chosen.paths[-1]} in place of the directory, or pass --until {made}"
-        raise Failure(f"the latest backup cannot be restored. For the last intact one, {how}", DAMAGED)
-    note(f"taking the backup of {made}")
-    return chosen.paths, chosen.later
-
-
 def _has_forked(later: Path, restored: Path) -> bool:
     """Return whether the folder `later` has forked from `restored`."""
     from shoal.storage.backups.selection import folders_in
@@ -276,15 +248,9 @@ def _has_forked(later: Path, restored: Path) -> bool:
     return any(each.origins.get(history) == 0 for each in folders_in(later) for history in histories)
 
 
-def _note_later(later: Path | None) -> None:
-    if later:
-        note("to keep the readings that arrived since then, run these commands once the restored node is up:")
-        note(one_line(f"  shoal restore {shlex.quote(str(later))} --data-dir later"))
-        note(
-            "  shoald --data-dir later --listen 127.0.0.1:4599  # in another terminal, until the export ends"
-        )
-        note("  shoal export later.jsonl --url http://127.0.0.1:4599  # --pattern can leave streams out")
-        note("  shoal import later.jsonl --no-snapshot  # with the restored node's --url and token")
+def _advise(incident: Incident) -> None:
+    for line in advise(incident).split("\n"):
+        note(one_line(line))
 
 
 def _settings(data_dir: Path | None, for_nats: dict[str, str | None], given: dict[str, str | None]) -> Config:

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import sys
-
 import click
 
 from shoal.base.wildcard import compile_wildcard
@@ -12,10 +10,9 @@ from shoal.model.machine.retention_policies import archives_of
 from shoal.store.api import Store
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.arguments.positions import parse_expected_version
-from shoal_host.terminal.exits import Failure, visible
+from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import print_json
-from shoal_host.terminal.prompts import ask_yes_no
-from shoal_host.terminal.risks import can_ask, warn, warning_of
+from shoal_host.terminal.risks import confirm_removal, warn, warning_of
 
 
 @click.command(epilog=examples("shoal delete user-1", "shoal delete user-1 --hard --yes"))
@@ -38,8 +35,9 @@ def delete(
 ) -> None:
     """Delete STREAM with all its events and roll-ups.
 
-    The events cannot be brought back. Unless --hard is given, a later append creates the stream again and
-    continues its version numbers. Deleting a stream that does not exist is not an error.
+    Only a backup can bring the events back: see 'Undo a mistake' in `shoal manual operate/backup`. Unless --hard is
+    given, a later append creates the stream again and continues its version numbers. Deleting a stream that does not
+    exist is not an error.
 
     On a terminal, the command asks first. It writes nothing to an archive, and warns if the stream has one.
 
@@ -50,13 +48,12 @@ def delete(
     With --json it prints one document: {"stream_id", "deleted", "existed"}. "deleted" is "hard" if this delete
     or an earlier one was permanent, otherwise "soft". "existed" says whether there was anything to delete.
     """
-    asks = not yes and (sys.stdin.isatty() if hard else can_ask())
-    if hard and not (yes or asks):
-        raise click.UsageError("--hard cannot be undone: pass --yes as well")
-    if asks:
-        question = with_store(target, lambda store: _prepare_question(store, stream_id, hard=hard))
-        if question is not None and not ask_yes_no(question):
-            raise Failure("nothing was deleted")
+    asks = confirm_removal(
+        lambda: with_store(target, lambda store: _prepare_question(store, stream_id, hard=hard)),
+        yes=yes,
+        declined="nothing was deleted",
+        refusal="--hard cannot be undone: pass --yes as well" if hard else "",
+    )
 
     async def delete_it(store: Store) -> tuple[bool, bool, str]:
         existed = await store.streams.exists(stream_id)
@@ -109,7 +106,8 @@ async def _prepare_question(store: Store, stream_id: str, *, hard: bool) -> str 
     warn(await _archive_warnings(store, stream_id))
     count = page.version + 1 - page.events[0].version if page.events else 0
     events = "Its 1 event" if count == 1 else f"Its {count:,} events"
-    return f"Delete {name}{await _and_roll_ups(store, stream_id)}{how}? {events} cannot be brought back."
+    also = await _and_roll_ups(store, stream_id)
+    return f"Delete {name}{also}{how}? {events} cannot be brought back without a backup."
 
 
 async def _archive_warnings(store: Store, stream_id: str) -> list[str]:

@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
-import sys
 from collections.abc import Sequence
-from typing import Any
+from typing import TYPE_CHECKING, Any, cast
 
 import click
 
 from shoal.base.text import human_bytes
+from shoal.client.support import lacks_route
 from shoal.errors import DatabaseCorrupt, NotFound, Unavailable
 from shoal.model.machine.retention_policies import DAY_MS, overrules, with_archive, with_roll_up
 from shoal.store.api import Store
@@ -16,9 +16,13 @@ from shoal.types import MAX_VERSION, RetentionPlan, RetentionPolicy
 from shoal_host.arguments.amounts import DURATIONS_MS, SIZES_BYTES, Age, Amount, WarnOfMinutes, duration_us
 from shoal_host.arguments.options import NAME, Target, examples, target_options, with_store
 from shoal_host.commands.events.history_checks import disorder_warnings
-from shoal_host.terminal.exits import Failure, visible
+from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import note, print_json, print_result, print_table
-from shoal_host.terminal.prompts import ask_yes_no
+from shoal_host.terminal.risks import confirm_removal
+
+if TYPE_CHECKING:
+    from shoal.client.retention import RemoteRetention
+    from shoal.store.retention import LocalRetention
 
 archive_option = click.option(
     "--archive",
@@ -101,13 +105,14 @@ def set_(
 
     In PATTERN `*` stands for any characters and `?` for one.
 
-    The limits apply to each stream separately, and a stream's last event is kept. The command shows what will be
-    removed, and removal begins within seconds. --max-age applies only after the node's clock has been
-    synchronised for 24 hours, so pass --max-bytes too for boards without a network.
+    The limits apply to each stream separately, and a stream's last event is kept. Removal begins within seconds.
+    --max-age applies only after the node's clock has been synchronised for 24 hours, so pass --max-bytes too for boards
+    without a network.
 
     All policies that match a stream apply, so the strictest one decides. The command warns if the new policy overrules
     another one, if it would remove newer readings before older ones, or if an age such as 6m (minutes) may mean months.
-    On a terminal, it also asks for confirmation.
+
+    On a terminal, it asks first if it has warned, or if the policy would remove events now. It then shows how many.
     """
     if max_age is None and max_count is None and max_bytes is None:
         raise click.UsageError("set a limit with --max-age, --max-count or --max-bytes")
@@ -123,8 +128,13 @@ def set_(
     for warning in warnings:
         note(f"warning: {warning}")
     _note_others(wanted, others)
-    if warnings and not yes and sys.stdin.isatty() and not ask_yes_no("Set this policy?"):
-        raise Failure("the policy was not set")
+
+    def question() -> str | None:
+        # A policy that is in force already removes the same events whatever the answer.
+        amount = "" if wanted in others else with_store(target, lambda store: _amount(store, wanted))
+        return f"{amount}Set this policy?" if amount or warnings else None
+
+    confirm_removal(question, yes=yes, declined="the policy was not set")
     plan: RetentionPlan = with_store(
         target,
         lambda store: store.retention.set(
@@ -140,9 +150,7 @@ def set_(
     if as_json:
         print_json(plan)
         return
-    verb = "removes" if plan.archive is None else "archives and removes"
-    verb += " at least" if plan.at_least else ""
-    click.echo(f"{verb} {plan.events:,} events of {plan.streams:,} streams now ({human_bytes(plan.bytes)})")
+    click.echo(_removal(plan, "now"))
     if plan.at_least:
         note("only some of the many matching streams were counted, but the policy applies to all of them")
     if plan.roll_up_ms is not None:
@@ -151,6 +159,27 @@ def set_(
         note("the policy makes no more roll-ups; the existing ones stay until `shoal scavenge --roll-ups`")
     for text in _delays(plan):
         note(text)
+
+
+async def _amount(store: Store, wanted: RetentionPolicy) -> str:
+    """Return a sentence that says what the policy would remove, or "" if that is nothing."""
+    retention = cast("RemoteRetention | LocalRetention", store.retention)
+    try:
+        plan = await retention.preview(with_roll_up(wanted, None), wanted.roll_up_ms)
+    except NotFound as error:
+        if not lacks_route(error):
+            raise
+        return "The node's release cannot count the events that this removes. "
+    if not (plan.events or plan.at_least):
+        return ""
+    waits = plan.max_age_ms is not None and not plan.age_counts
+    return f"This {_removal(plan, 'as soon as the clock is trusted, or sooner' if waits else 'now')}. "
+
+
+def _removal(plan: RetentionPlan, when: str) -> str:
+    verb = "removes" if plan.archive is None else "archives and removes"
+    verb += " at least" if plan.at_least else ""
+    return f"{verb} {plan.events:,} events of {plan.streams:,} streams {when} ({human_bytes(plan.bytes)})"
 
 
 def _losses(wanted: RetentionPolicy, others: Sequence[RetentionPolicy]) -> list[str]:

@@ -20,9 +20,10 @@ from shoal_host.arguments.options import NAME, Target, examples, target_options,
 from shoal_host.arguments.selection import pattern_option
 from shoal_host.arguments.times import When
 from shoal_host.commands.events.retention import archive_option
-from shoal_host.terminal.exits import ERROR, visible
+from shoal_host.terminal.exits import visible
 from shoal_host.terminal.output import note, print_json
 from shoal_host.terminal.progress import steps
+from shoal_host.terminal.risks import confirm_removal
 
 _MAX_STREAMS_NAMED = 5
 """The maximum number of streams to name when explaining why events were not removed."""
@@ -116,14 +117,23 @@ def scavenge(
 
     if before is not None and before.warning is not None:
         note(f"warning: {before.warning}")
-    if not (dry_run or yes):
-        if not sys.stdin.isatty():
-            what = "roll-ups" if roll_ups else "events"
-            raise click.UsageError(f"removed {what} cannot be brought back: pass --yes as well, or --dry-run")
-        _confirm(_streams(with_store(target, partial(remove, preview=True))), archive)
-    with steps(quiet=as_json or not sys.stderr.isatty()) as show:
-        show("checking" if dry_run else "removing")
-        done: Scavenged | ScavengedStreams = with_store(target, partial(remove, preview=dry_run))
+    previews: list[Scavenged | ScavengedStreams] = []
+
+    def question() -> str | None:
+        previews.append(with_store(target, partial(remove, preview=True)))
+        return _prepare_question(_streams(previews[0]), archive)
+
+    what = "roll-ups" if roll_ups else "events"
+    refusal = f"removed {what} cannot be brought back: pass --yes as well, or --dry-run"
+    confirm_removal(question, yes=yes or dry_run, declined="nothing was removed", refusal=refusal)
+    done: Scavenged | ScavengedStreams
+    if previews and not _removes(_streams(previews[0])):
+        # Nobody was asked, so whatever has become removable since the preview must stay.
+        done = previews[0]
+    else:
+        with steps(quiet=as_json or not sys.stderr.isatty()) as show:
+            show("checking" if dry_run else "removing")
+            done = with_store(target, partial(remove, preview=dry_run))
     if as_json:
         print_json(done)
     else:
@@ -149,12 +159,13 @@ def _check_bounds(
         )
 
 
-def _confirm(planned: Sequence[Scavenged], archive: str | None) -> None:
-    """Exit unless the user agrees to the removal, or it removes nothing."""
+def _prepare_question(planned: Sequence[Scavenged], archive: str | None) -> str | None:
+    """Warn of what the roll-ups leave out, and return a question that says what goes, or None if nothing does."""
+    if not _removes(planned):
+        return None
     _note_roll_ups(planned)
     how = "permanently" if archive is None else f"after writing them to the archive '{archive}'"
-    if _removes(planned) and not click.confirm(f"Remove {_what(planned)} {how}?", err=True):
-        sys.exit(ERROR)
+    return f"Remove {_what(planned)} {how}?"
 
 
 def _note_roll_ups(removed: Sequence[Scavenged]) -> None:

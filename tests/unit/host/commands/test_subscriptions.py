@@ -252,7 +252,8 @@ def test_subscriptions_are_listed_changed_reset_and_deleted(shoal: Shell) -> Non
     assert text == "alarms: max_retries is 2, backoff_ms is [1,2], strategy is by_stream\n"
     assert shoal.json("subscription", "set", "alarms", "ordered=true")["ordered"] is True
     assert (
-        shoal("subscription", "reset", "alarms", "beginning").stdout == "alarms continues after position 0\n"
+        shoal("subscription", "reset", "alarms", "beginning").stdout
+        == "alarms continues after position 0; its checkpoint was 5\n"
     )
     assert shoal("subscription", "delete", "alarms").stdout == "deleted the subscription alarms\n"
     for call in (["show"], ["delete"], ["parked"], ["replay"], ["skip"]):

@@ -14,7 +14,6 @@ from typing import TYPE_CHECKING, Final, Literal
 import msgspec
 from aiohttp import web
 
-from shoal.base.wildcard import compile_wildcard
 from shoal.errors import ShuttingDown, TooBusy
 from shoal.http.formats.ndjson import telling_of_damage
 from shoal.http.protocol import cancellation, negotiation
@@ -78,10 +77,8 @@ async def omissions(call: Call, query: OmissionsQuery) -> web.StreamResponse:
     """Count the overrides, snapshots and tombstones of the selected streams."""
     pattern = call.access.confine(query.stream_pattern)
     check_stream_texts(call.context.limits, stream_pattern=pattern)
-    selects = compile_wildcard(pattern) if pattern else call.access.allows
-    overrides = sum(map(selects, (await call.store.descriptions.index()).overrides))
     patterns = [pattern] if pattern else call.access.patterns or ["*"]
-    return call.respond(Omissions(overrides, *await call.store.count_snapshots_and_tombstones(patterns)))
+    return call.respond(Omissions(**await call.store.count_omissions(patterns)))
 
 
 @ROUTES.add(
