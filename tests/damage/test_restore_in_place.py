@@ -12,12 +12,15 @@ from pathlib import Path
 from tempfile import TemporaryDirectory
 
 import pytest
+from msgspec import UNSET
 
 import shoal.sync
 from shoal import ANY_VERSION, NewEvent
 from shoal.errors import DiskFull, InvalidRequest, StorageError
 from shoal.firmware.device import StartRestore
 from shoal.salvage.directory import DamagedDirectory
+from shoal.security import backup_key
+from shoal.security.backup_key import read_key, save_key
 from shoal.security.tokens import TokenFile, find
 from shoal.storage.transfer.backup_file import BackupFile, BackupWriter, Foot
 from shoal_device.salvage import job
@@ -31,6 +34,7 @@ from tests.support.processes.supervised_board import CLUSTER_ID, NODE_ID, Superv
 from tests.support.waiting import equal_to, eventually_sync
 
 FORMER, RESTORED = ["oven"], ["freezer"]
+FORMER_KEY, RESTORED_KEY = "a" * 64, "b" * 64
 
 
 class PowerCut(BaseException):
@@ -45,6 +49,7 @@ class Fuse:
         for name in ("write_durably", "move_durably", "sync_directory", "exchange", "copy_kept_files"):
             monkeypatch.setattr(module, name, self._before(getattr(module, name)))
         monkeypatch.setattr("shoal.system.node_files.move_durably", module.move_durably)
+        monkeypatch.setattr(backup_key, "write_durably", module.write_durably)
 
     def _before(self, function: Callable) -> Callable:
         def call(*arguments):
@@ -83,14 +88,14 @@ def install(root: Path, backup: Path) -> Path:
     return shutil.copytree(backup.with_name("own"), root / "var/lib/shoal")
 
 
-def restore_service(root: Path, backup: Path, answer: str = "y\n"):
-    return run("restore", str(backup), "--service", "--root", str(root), stdin=answer)
+def restore_service(root: Path, backup: Path, answer: str = "y\n", *options: str):
+    return run("restore", str(backup), "--service", "--root", str(root), *options, stdin=answer)
 
 
-def order(board: SupervisedBoard, content: bytes, order_id: str = "1") -> SalvageOrders:
+def order(board: SupervisedBoard, content: bytes, order_id: str = "1", key=UNSET) -> SalvageOrders:
     orders, sha256, size = SalvageOrders(board.paths), hashlib.sha256(content).hexdigest(), len(content)
     orders.backups.write(sha256, f"bytes 0-{size - 1}/{size}", content)
-    orders.start_restore(StartRestore(order_id, (size,), sha256), publish(board.paths), None)
+    orders.start_restore(StartRestore(order_id, (size,), sha256, key), publish(board.paths), None)
     return orders
 
 
@@ -149,18 +154,29 @@ def test_a_card_keeps_its_data_if_the_backup_is_damaged_or_too_large(
 def test_a_service_survives_a_power_cut_at_any_step(
     tmp_path: Path, backup: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    save_key(tmp_path / "key", RESTORED_KEY)
     fuse = Fuse(monkeypatch, service_restore)
     for step in count(1):
-        root, fuse.left = tmp_path / "root", step
-        data = install(root, backup)
+        root = tmp_path / "root"
+        data, key = install(root, backup), root / "etc/shoal/backup-key"
+        save_key(key, FORMER_KEY)
+        fuse.left = step
         with suppress(PowerCut), monkeypatch.context() as patch:
             patch.setattr(service_restore.ServiceRestore, "_discard_new", lambda _: None)
-            restore_service(root, backup)
+            restore_service(root, backup, "y\n", "--key-file", str(tmp_path / "key"))
             break
+        starts = False
         with suppress(StorageError):  # a node may refuse to start, but never starts on a mixture
-            assert streams_in(data) == FORMER
+            assert (streams_in(data), read_key(key)) == (FORMER, FORMER_KEY)
+            starts = True
+        # Without --key-file, this adopts the key only by finishing the interrupted restore.
         assert restore_service(root, backup).exit_code == 0
         assert (streams_in(data), streams_in(data / "before-restore-1")) == (RESTORED, FORMER)
+        if not starts:
+            assert (read_key(key), read_key(data / "before-restore-1/backup-key")) == (
+                RESTORED_KEY,
+                FORMER_KEY,
+            )
         shutil.rmtree(root)
     assert step > 8
 
@@ -171,14 +187,21 @@ def test_a_card_finishes_after_a_power_cut_at_any_step(
 ) -> None:
     paths, fuse = board.paths, Fuse(monkeypatch, job)
     for step in count(1):
-        before, orders, fuse.left = contents(paths.store), order(board, backup.read_bytes(), str(step)), step
+        save_key(paths.backup_key, FORMER_KEY)
+        before, orders = contents(paths.store), order(board, backup.read_bytes(), str(step), RESTORED_KEY)
+        fuse.left = step
         with suppress(PowerCut):
             job.carry_out(paths, lambda *_: None)
             break
+        if contents(paths.store) == before:  # the job may give up now
+            assert read_key(paths.backup_key) == FORMER_KEY
         if paths.salvage_order.exists():
             job.carry_out(paths, lambda *_: None)
         assert orders.status(publish(paths), of_restore=True).state == "done"
-        assert contents(paths.before_restore(str(step))) == before
+        assert contents(paths.before_restore(str(step))) == before | {
+            Path("backup-key"): f"{FORMER_KEY}\n".encode()
+        }
+        assert read_key(paths.backup_key) == RESTORED_KEY
         assert find(TokenFile(paths.store).tokens(), board.token)
     assert step > 6
     assert streams_in(paths.store) == RESTORED

@@ -12,14 +12,15 @@ import subprocess
 import sys
 import tempfile
 from collections import Counter
-from contextlib import closing
+from contextlib import closing, contextmanager
 from pathlib import Path
 
 import pytest
 
 import shoal.sync
 from tests.support.fixtures.cli import run
-from tests.support.processes.shoald import clean_environ
+from tests.support.processes.owner import Owner
+from tests.support.processes.shoald import clean_environ, running
 from tests.support.waiting import at_least, eventually_sync
 
 ROOT = Path(__file__).parents[2]
@@ -121,3 +122,52 @@ def test_the_shop_survives_the_lab_which_reports_a_failing_consumer_beside_it(tm
     assert left["invoices"]["parked"] + left["invoices"]["unprocessed"] == 5
     assert "KeyError" in Path(failing["log"]).read_text()
     assert {each.name for each in Path(shop["log"]).parent.iterdir()} == {"program-1.log", "program-2.log"}
+
+
+@pytest.mark.timeout(600)
+def test_an_order_that_was_deleted_from_three_nodes_comes_back_without_a_second_mail(tmp_path) -> None:
+    (tmp_path / "backups").mkdir()
+    with running(tmp_path, *"abc") as nodes, shoal.sync.connect(*(each.url for each in nodes)) as store:
+        owner = Owner(tmp_path, nodes)
+        eventually_sync(lambda: owner.run("shoal append probe t 1", (0, 4, 5)))
+
+        @contextmanager
+        def open_shop(*options):
+            command = [
+                sys.executable,
+                "-m",
+                "examples.shop",
+                "--connect",
+                "--data-dir",
+                tmp_path,
+                "--pause",
+                "0.05",
+            ]
+            wanted = len(mailed(tmp_path)) + 20
+            with subprocess.Popen([*command, *options], cwd=ROOT, env=owner.environ) as shop:
+                try:
+                    eventually_sync(lambda: len(mailed(tmp_path)), at_least(wanted))
+                    yield
+                finally:
+                    shop.terminate()
+            assert shop.returncode == 0
+
+        with open_shop():
+            order = store.streams.read_events(shoal.EventFilter(types=("shipped",))).events[0].stream_id
+            former = store.streams.read(order)
+            store.subscriptions.wait_for("mails", former[-1].position)
+            owner.run(f"shoal backup backups && shoal delete {order}")
+        owner.run(f"shoal export order.jsonl --backup backups --pattern {order}")
+        owner.run("shoal import order.jsonl --reuse-ids")
+        with open_shop("--discard-tables"):
+            store.subscriptions.wait_for("mails", store.streams.read(order)[-1].position)
+        assert [each.event_id for each in store.streams.read(order)] == [each.event_id for each in former]
+        assert sum(key.startswith(f"{order}@") for key in mailed(tmp_path)) == len(former)
+        events = store.streams.read_events(shoal.EventFilter(stream_pattern="order-*"), 0, None).events
+    with closing(sqlite3.connect(tmp_path / "orders.db")) as database:
+        assert dict(database.execute("SELECT id, status FROM orders")) == {
+            each.stream_id: each.event_type for each in events
+        }
+        assert database.execute("SELECT sum(cents) FROM sales").fetchone()[0] == sum(
+            each.data["cents"] for each in events if each.event_type == "paid"
+        )

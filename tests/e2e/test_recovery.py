@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import re
 import shlex
 import subprocess
 import time
@@ -22,6 +23,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
 
 PAGE_BYTES = 4096
 DURING_ELECTION = (503, 504)
+MANUAL = (Path(__file__).parents[2] / "docs/operate/backup.md").read_text("utf-8")
 
 
 class Site(Owner):
@@ -33,6 +35,7 @@ class Site(Owner):
         self.node = nodes[0]
         self.began_s = int(time.time())
         self.added = []
+        self.checkpoint = 0
         (stick := directory / "my stick").mkdir()
         (stick / "shoal-archive").touch()
         (config := directory / "node.toml").write_text("[storage]\ncommit_interval_ms = 3_600_000\n")
@@ -99,6 +102,15 @@ class Site(Owner):
         for age in range(5, 0, -1):
             self.store("orders", [age])
         self.back_up()
+
+    def make_mistake(self, command, logged):
+        """Run a command or a function, and return its line in the log. Later backups no longer have what it removed."""
+        command() if callable(command) else self.run(command)
+        lines = [line for node in self.nodes for line in node.call("GET", "/v1/log")["lines"]]
+        line = next(each for each in lines if logged in each["message"])
+        self.mistake_at = line["time"]
+        self.back_up()
+        return line["message"]
 
     def store_on_the_image(self):
         """Append late readings, also to a store that the other side has never had."""
@@ -239,6 +251,109 @@ def test_the_printed_commands_keep_all_that_any_copy_has_held(tmp_path, names, f
         site.back_up()
         kinds = {each["kind"] for each in site.call("GET", "/v1/health")["findings"]}
         assert not kinds & {"history-forked", "damage", "backup-directory"}
+
+
+# -- mistakes; each returns what the owner has, once the manual's section has been followed -------------
+
+
+def follow_manual(site, title, block=0):
+    """Run a block of the section, with the time that the log gives for the mistake."""
+    section = MANUAL.partition(f"### {title}\n")[2].partition("\n##")[0]
+    lines = re.findall(r"(?s)```text\n(.*?)```", section)[block]
+    lines = lines.replace("--backup backups", "--backup 'my stick'").replace("order-17", "orders")
+    lines = lines.replace("'2026-12-12 18:00:41'", site.mistake_at).replace(
+        "mails 173", f"packer {site.checkpoint}"
+    )
+    for line in lines.splitlines():
+        site.run(line)
+
+
+def soft_delete(site):
+    site.make_mistake("shoal delete orders", "deleted stream 'orders'")
+    follow_manual(site, "A deleted stream")
+    assert site.notes == ""
+    return {}
+
+
+def soft_delete_and_newer_events(site):
+    before = site.events("orders")
+    site.make_mistake("shoal delete orders", "deleted stream 'orders'")
+    site.store("orders", [9000])
+    follow_manual(site, "A deleted stream")
+    assert "newer events" in site.notes
+    follow_manual(site, "A deleted stream", 1)
+    assert site.notes == ""
+    return {"orders": [*before, "<orders 9000>"]}
+
+
+def shortened_stream(site):
+    chart = site.content()["chart"]
+    site.make_mistake("shoal retention remove attic && shoal delete attic", "deleted stream 'attic'")
+    follow_manual(site, "A deleted stream that was shortened")
+    # The chart has lost its roll-ups, as the manual says.
+    without_roll_ups = site.content()["chart"]
+    assert without_roll_ups != chart
+    return {"chart": without_roll_ups}
+
+
+def dropped_store(site):
+    site.make_mistake(lambda: site.call("DELETE", "/v1/stores/shop"), "store shop: dropped")
+    follow_manual(site, "A dropped store")
+    return {}
+
+
+def reset_subscription(site):
+    line = site.make_mistake("shoal subscription reset packer beginning", "reset subscription 'packer'")
+    site.checkpoint = int(re.search(r"from checkpoint (\d+)", line)[1])
+    follow_manual(site, "A reset or deleted subscription")
+    return {}
+
+
+def hard_delete(site):
+    before = site.events("orders")
+    site.make_mistake("shoal delete orders --hard --yes", "deleted stream 'orders' permanently")
+    follow_manual(site, "A hard delete or a wrong policy")
+    assert site.events("orders", "rescued") == before
+    return {"orders": 410}
+
+
+def wrong_policy(site):
+    before = site.events("orders")
+    site.run("shoal subscription reset packer end")
+    progress = site.content()["progress"]
+    site.make_mistake("shoal retention set orders --max-bytes 200", "changed retention policy 'orders'")
+    left = eventually_sync(lambda: site.events("orders"), lambda events: len(events) < 10)
+    site.run("shoal retention remove orders")
+    follow_manual(site, "A hard delete or a wrong policy")
+    assert site.events("orders", "rescued") == before
+    return {"orders": left, "progress": progress}
+
+
+MISTAKES = (
+    soft_delete_and_newer_events,
+    shortened_stream,
+    dropped_store,
+    reset_subscription,
+    hard_delete,
+    wrong_policy,
+)
+
+
+@pytest.mark.parametrize(
+    ("names", "mistake"),
+    [
+        ("abc", soft_delete),
+        *(("a", each) for each in MISTAKES),
+        *(pytest.param("abc", each, marks=pytest.mark.soak) for each in MISTAKES),
+    ],
+)
+def test_the_manual_undoes_a_mistake_and_nothing_else(tmp_path, names, mistake):
+    with running(tmp_path, *names) as nodes:
+        site = Site(tmp_path, nodes)
+        site.live()
+        expected = site.content()
+        expected |= mistake(site)
+        assert site.content() == expected
 
 
 def test_the_manual_keeps_the_side_of_a_member_whose_majority_went_back(tmp_path):

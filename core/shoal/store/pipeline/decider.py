@@ -184,7 +184,8 @@ class Decider:
     """Holds the in-memory state of all stores, and applies committed log entries to it.
 
     Calls `catalog_changed` for each command that creates or drops a store, or changes the access tokens. Calls
-    `audit` for each command that may destroy something, with the state of that before and after the command.
+    `audit` for each command that may destroy something, with the state of that before and after the command. That
+    happens only for this node's `own` proposals, and so neither on a follower nor when the journal is replayed.
     """
 
     def __init__(self, applier: Applier) -> None:
@@ -274,11 +275,8 @@ class Decider:
             command = proposal.commands[place]
             # A command for the catalogue keeps the entry's index as its result.
             result: Any = proposed.index
-            # Only the leader that proposed a command and the node that got the request log it. An entry that is read
-            # from the log again has neither, so it is not logged twice.
-            is_requested = own or entry.futures[place] is not None
             if isinstance(command, _CATALOGUE):
-                self._decide_catalog(command, proposed.index, is_requested=is_requested)
+                self._decide_catalog(command, proposed.index, own=own)
                 catalog.append(command)
             elif (view := self._view(command.store, views, fetched)) is None:
                 result = NotFound(f"store {command.store!r} does not exist", store=command.store)
@@ -286,7 +284,7 @@ class Decider:
             elif count := _decide_plain(view, entry, place, proposed.index, responses):
                 place += count
                 continue
-            elif is_requested and isinstance(command, Audited):
+            elif own and isinstance(command, Audited):
                 before = subject_of(command, view.memory.state, view)
                 result = self._decide_command(view, command, proposal, proposed.index)
                 self.audit(command, before, subject_of(command, view.memory.state, view))
@@ -342,13 +340,13 @@ class Decider:
             view.apply(index, decision.change)
         return decision.result
 
-    def _decide_catalog(self, command: CatalogCommand, index: int, *, is_requested: bool) -> None:
+    def _decide_catalog(self, command: CatalogCommand, index: int, *, own: bool) -> None:
         store = command.store
         if isinstance(command, DropStore):
             if (dropped := self.stores.pop(store, None)) is not None:
                 self.counters.events_of_dropped += dropped.events_appended
                 self.counters.bytes_of_dropped += dropped.bytes_appended
-                if is_requested:
+                if own:
                     self.audit(command, dropped.state, None)
         elif isinstance(command, CreateStore) and store not in self.stores:
             self.stores[store] = StoreMemory(StoreState(), since=index, greatest_uuid=b"")

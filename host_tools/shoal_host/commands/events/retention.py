@@ -173,7 +173,7 @@ async def _amount(store: Store, wanted: RetentionPolicy) -> str:
     if not (plan.events or plan.at_least):
         return ""
     waits = plan.max_age_ms is not None and not plan.age_counts
-    return f"This {_removal(plan, 'as soon as the clock is trusted, or sooner' if waits else 'now')}. "
+    return f"This {_removal(plan, 'now or once the clock is trusted' if waits else 'now')}. "
 
 
 def _removal(plan: RetentionPlan, when: str) -> str:

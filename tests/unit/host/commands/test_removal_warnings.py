@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import asyncio
+from unittest.mock import AsyncMock
+
 import pytest
 from click import testing
 
+from shoal import ANY_VERSION, NewEvent
+from shoal.errors import NotFound
 from tests.support.fixtures.cli import Shell
 
 
@@ -73,3 +78,76 @@ def test_scavenge_warns_of_minutes_and_names_the_event_that_ends_it(shoal: Shell
     assert "not months" in shoal("scavenge", "s", "--before", "6M", "--no-snapshot", "--dry-run").stderr
     done = shoal("scavenge", "s", "--before", "2010-01-01", "--no-snapshot", "--yes")
     assert "after version 1, which is dated 2020-01-01" in done.stderr
+
+
+def fill(shoal: Shell, count: int) -> None:
+    shoal("append", "attic", "t", "-", stdin="{}\n" * count)
+
+
+@pytest.mark.usefixtures("_terminal")
+@pytest.mark.parametrize("limit", [("--max-count", "1"), ("--max-bytes", "1"), ("--max-age", "1h")])
+def test_a_policy_that_would_remove_events_shows_the_amount_and_asks(limit) -> None:
+    shoal = Shell()
+    fill(shoal, 2_000)
+    shoal.clock.set_wall(shoal.clock.wall().epoch_us + 86_400_000_000)
+    said = shoal("retention", "set", "a*", *limit, stdin="n\n", code=1).stderr
+    assert "This removes 1,999 events of 1 streams" in said
+    assert ("once the clock is trusted" in said) == ("--max-age" in limit)
+    assert names(shoal) == []
+    shoal("retention", "set", "a*", *limit, stdin="y\n")
+    assert names(shoal) == ["a*"]
+
+
+@pytest.mark.usefixtures("_terminal")
+def test_a_policy_that_removes_nothing_or_is_in_force_asks_nothing() -> None:
+    shoal = Shell()
+    assert shoal("retention", "set", "a*", "--max-count", "10").stderr == ""
+    fill(shoal, 20)
+    assert shoal("retention", "set", "a*", "--max-count", "10").stderr == ""
+
+
+def test_a_script_sets_a_policy_that_removes_events() -> None:
+    shoal = Shell()
+    fill(shoal, 20)
+    assert shoal("retention", "set", "a*", "--max-count", "1").stdout.startswith("removes 19 events")
+
+
+@pytest.mark.usefixtures("_terminal")
+def test_a_node_that_cannot_count_gets_the_question_anyway(shoal: Shell) -> None:
+    shoal.store.retention.preview = AsyncMock(side_effect=NotFound("nothing is at /preview"))
+    assert "cannot count" in shoal("retention", "set", "a", "--max-count", "1", stdin="n\n", code=1).stderr
+
+
+@pytest.mark.usefixtures("_terminal")
+def test_an_empty_preview_ends_a_scavenge(shoal: Shell) -> None:
+    fill(shoal, 5)
+    streams = shoal.store.streams
+
+    async def while_events_arrive(*arguments, scavenge=streams.scavenge, **options):
+        done = await scavenge(*arguments, **options)
+        await streams.append("attic", ANY_VERSION, [NewEvent("t", {})] * 5)
+        return done
+
+    streams.scavenge = while_events_arrive
+    assert "nothing to remove" in shoal("scavenge", "attic", "--keep-versions", "5", "--no-snapshot").stdout
+    assert len(shoal.json("read", "attic")["events"]) == 10
+
+
+@pytest.mark.usefixtures("_terminal")
+@pytest.mark.parametrize(
+    "words", [("reset", "mails", "beginning"), ("reset", "mails", "1"), ("delete", "mails")]
+)
+def test_a_subscription_asks_nothing_but_says_what_it_has_lost(shoal: Shell, words) -> None:
+    fill(shoal, 5)
+
+    async def consume() -> None:
+        subscriptions = shoal.store.subscriptions
+        await subscriptions.create("stream", "attic", "mails")
+        first, second, third = (each.lease for each in await subscriptions.pull("mails", 3))
+        await subscriptions.nack("mails", [second], "park")
+        await subscriptions.ack_leases("mails", [first, third])
+
+    asyncio.run(consume())
+    done = shoal("subscription", *words)
+    assert done.stdout.endswith("checkpoint was 3\n")
+    assert done.stderr.endswith("would skip them: 2\n")
