@@ -16,12 +16,14 @@ from msgspec import UNSET
 
 import shoal.sync
 from shoal import ANY_VERSION, NewEvent
+from shoal.config import Config
 from shoal.errors import DiskFull, InvalidRequest, StorageError
 from shoal.firmware.device import StartRestore
 from shoal.salvage.directory import DamagedDirectory
 from shoal.security import backup_key
 from shoal.security.backup_key import read_key, save_key
 from shoal.security.tokens import TokenFile, find
+from shoal.storage.backups.selection import select
 from shoal.storage.transfer.backup_file import BackupFile, BackupWriter, Foot
 from shoal_device.salvage import job
 from shoal_device.salvage.orders import SalvageOrders
@@ -119,6 +121,33 @@ def test_a_service_keeps_its_names_keys_tokens_and_former_data(
     for directory, streams in ((data, RESTORED), (data / "before-restore-1", FORMER)):
         assert find(TokenFile(directory).tokens(), token)
         assert streams_in(directory) == streams
+
+
+@pytest.mark.parametrize("source", ["latest", "earlier", "file"])
+def test_going_back_in_time_is_explained_before_the_question(
+    tmp_path: Path, backup: Path, source: str
+) -> None:
+    install(tmp_path, backup)
+    (stick := tmp_path / "my stick").mkdir()
+    (stick / "shoal-archive").touch()
+    times = []
+    for _ in range(2):
+        with shoal.sync.open(data_dir=tmp_path / "data", config=Config(backup_dir=stick)) as store:
+            store.streams.append("door", ANY_VERSION, [NewEvent("opened", {})])
+        times.append(str(select(stick).made_us))
+    options = ("--until", times[0]) if source == "earlier" else ()
+    said, question, _ = restore_service(
+        tmp_path, backup if source == "file" else stick, "n\n", *options
+    ).stderr.partition("[y/N]")
+    assert question
+    words = (
+        "deletes, erasures, alarms, policies",
+        "subscriptions",
+        "stop all writers and consumers",
+        "--reuse-ids",
+    )
+    assert {each in said for each in words} == {source != "latest"}
+    assert ("\n  shoal export later.jsonl --backup '" in said) == (source == "earlier")
 
 
 def test_a_member_of_a_cluster_is_refused(

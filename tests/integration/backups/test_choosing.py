@@ -172,17 +172,13 @@ async def test_the_advice_keeps_the_readings_since_a_mistake(
         await server.append("s", 3)
         await asyncio.to_thread(shoal, "backup", disk, "--url", server.url)
     said = await asyncio.to_thread(shoal, "restore", disk, "--until", until, "--data-dir", "new")
-    copy, start, export, take = (
+    export, take = (
         shlex.split(line, comments=True)[1:] for line in said.splitlines() if line.startswith("  shoal")
     )
     async with running_node(tmp_path / "new") as server:
         await server.append("s", 4)
         await asyncio.to_thread(shoal, "backup", disk, "--url", server.url)
-        assert "to keep" not in await asyncio.to_thread(shoal, *copy)
-        async with running_node(tmp_path / start[1]) as later:
-            await asyncio.to_thread(
-                real, *(later.url if each == f"http://{start[3]}" else each for each in export)
-            )
+        await asyncio.to_thread(real, *export)
         await asyncio.to_thread(real, *take, "--url", server.url)
         read = await server.call("GET", "/v1/streams/s")
     assert [event["data"] for event in read.json["events"]] == [0, 1, 2, 4, 3]

@@ -563,3 +563,23 @@ async def test_the_time_quality_of_a_programs_event_is_compared(old: Board, new:
         await board.add("s", NewEvent("t", 1, {"time_quality": quality}, event_id="e"))
     await old.shoal("export", file)
     await new.shoal("import", file, code=3)
+
+
+async def test_a_missing_store_is_created_only_on_request(old: Board, file: Path) -> None:
+    await old.count_to("a", 2)
+    await old.shoal("export", file)
+    async with connect(old.url, store=uuid4().hex) as store:
+        other = Board(old.url, store)
+        option = (await other.shoal("import", file, code=4)).split()[-1]
+        await other.shoal("import", file, option)
+        assert await other.content() == await old.content()
+
+
+async def test_a_node_previews_a_policy_without_setting_it(
+    old: Board, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr("shoal_host.terminal.risks.can_ask", lambda: True)
+    await old.count_to("a/b", 5)
+    said = await old.shoal("retention", "set", "a/*", "--max-count", "2", "--roll-up", "1h", code=1)
+    assert "This removes 3 events of 1 streams now" in said
+    assert await old.store.retention.list() == []

@@ -85,7 +85,7 @@ def on_terminal(arguments: list[str], keys: bytes, before: str = "") -> tuple[in
 @pytest.mark.parametrize(
     ("words", "table", "said", "done"),
     [
-        ("delete s", "", "Delete s? Its 2 events cannot be brought back.", "stored []"),
+        ("delete s", "", "Delete s? Its 2 events cannot be brought back without a backup.", "stored []"),
         ("retention set s --max-count 5", "", "add --archive usb", "events of"),
         ("append s other --file", "c\n1\n2\n", "would store rows again", "'version': 3"),
         ("append s t --file", "7,8\n5,6\n", "first row looks like data", "'version': 2"),

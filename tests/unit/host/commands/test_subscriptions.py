@@ -255,7 +255,10 @@ def test_subscriptions_are_listed_changed_reset_and_deleted(shoal: Shell) -> Non
         shoal("subscription", "reset", "alarms", "beginning").stdout
         == "alarms continues after position 0; its checkpoint was 5\n"
     )
-    assert shoal("subscription", "delete", "alarms").stdout == "deleted the subscription alarms\n"
+    assert (
+        shoal("subscription", "delete", "alarms").stdout
+        == "deleted the subscription alarms, whose checkpoint was 0\n"
+    )
     for call in (["show"], ["delete"], ["parked"], ["replay"], ["skip"]):
         assert "alarms" in shoal("subscription", *call, "alarms", code=4).stderr
     assert "OPTION=VALUE" in shoal("subscription", "set", "alarms", "ordered", code=2).stderr
