@@ -34,13 +34,14 @@ def test_each_change_is_logged_and_a_restart_logs_none_again(tmp_path, names) ->
             lambda: owner.run("shoal append a t 1 && shoal subscribe mails a --count 1", (0, 4, 5))
         )
         for number, node in enumerate(nodes):
+            # This comes first, because it commits the databases.
+            node.call("PUT", f"/v1/stores/shop{number}")
+            node.call("DELETE", f"/v1/stores/shop{number}")
             node.call("POST", f"/v1/streams/s{number}", [{"event_type": "t", "data": 1}])
             node.call("DELETE", f"/v1/streams/s{number}")
             # Lines that differ only in numbers usually count as repeats.
             for _ in range(6):
                 node.call("POST", "/v1/subscriptions/mails/reset", {"to": "beginning"})
-            node.call("PUT", f"/v1/stores/shop{number}")
-            node.call("DELETE", f"/v1/stores/shop{number}")
         lines = [each for node in nodes for each in audited(node)]
         for number in range(len(nodes)):
             assert lines.count(f"store main: deleted stream 's{number}', with versions 0 to 0") == 1

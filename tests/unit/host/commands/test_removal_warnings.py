@@ -10,6 +10,7 @@ from click import testing
 
 from shoal import ANY_VERSION, NewEvent
 from shoal.errors import NotFound
+from shoal.types import RetentionPlan
 from tests.support.fixtures.cli import Shell
 
 
@@ -116,6 +117,15 @@ def test_a_script_sets_a_policy_that_removes_events() -> None:
 def test_a_node_that_cannot_count_gets_the_question_anyway(shoal: Shell) -> None:
     shoal.store.retention.preview = AsyncMock(side_effect=NotFound("nothing is at /preview"))
     assert "cannot count" in shoal("retention", "set", "a", "--max-count", "1", stdin="n\n", code=1).stderr
+
+
+@pytest.mark.usefixtures("_terminal")
+def test_a_preview_that_has_not_reached_all_streams_is_no_proof(shoal: Shell) -> None:
+    plan = RetentionPlan(
+        "a", "a", None, 1, None, streams=0, events=0, bytes=0, age_counts=True, at_least=True
+    )
+    shoal.store.retention.preview = AsyncMock(return_value=plan)
+    assert "at least" in shoal("retention", "set", "a", "--max-count", "1", stdin="n\n", code=1).stderr
 
 
 @pytest.mark.usefixtures("_terminal")

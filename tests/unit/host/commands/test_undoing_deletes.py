@@ -70,3 +70,13 @@ def test_an_event_between_two_attempts_is_reported(shoal: Shell) -> None:
     warned(shoal, "part.jsonl")
     shoal("append", "order", "t", "5")
     assert warned(shoal, "old.jsonl") == {"with_newer_events": ["order"]}
+
+
+def test_older_events_and_a_shortened_beginning_are_no_cause_for_a_warning(shoal: Shell) -> None:
+    elsewhere = Shell()
+    elsewhere.clock.advance(DAY_MS)
+    elsewhere("append", "order", "t", "5")
+    elsewhere("export", "later.jsonl")
+    shoal("scavenge", "order", "--keep-versions", "1", "--no-snapshot", "--yes")
+    assert warned(shoal, "later.jsonl") == {}
+    assert data(shoal) == [4, 5]
