@@ -131,18 +131,19 @@ def test_an_order_that_was_deleted_from_three_nodes_comes_back_without_a_second_
         owner = Owner(tmp_path, nodes)
         eventually_sync(lambda: owner.run("shoal append probe t 1", (0, 4, 5)))
 
+        command = [
+            sys.executable,
+            "-m",
+            "examples.shop",
+            "--connect",
+            "--data-dir",
+            tmp_path,
+            "--pause",
+            "0.05",
+        ]
+
         @contextmanager
         def open_shop(*options):
-            command = [
-                sys.executable,
-                "-m",
-                "examples.shop",
-                "--connect",
-                "--data-dir",
-                tmp_path,
-                "--pause",
-                "0.05",
-            ]
             wanted = len(mailed(tmp_path)) + 20
             with subprocess.Popen([*command, *options], cwd=ROOT, env=owner.environ) as shop:
                 try:
@@ -159,6 +160,14 @@ def test_an_order_that_was_deleted_from_three_nodes_comes_back_without_a_second_
             owner.run(f"shoal backup backups && shoal delete {order}")
         owner.run(f"shoal export order.jsonl --backup backups --pattern {order}")
         owner.run("shoal import order.jsonl --reuse-ids")
+        refused = subprocess.run(
+            command, cwd=ROOT, env=owner.environ, capture_output=True, text=True, check=False
+        )
+        assert (refused.returncode, "--discard-tables" in refused.stderr, "Traceback" in refused.stderr) == (
+            1,
+            True,
+            False,
+        )
         with open_shop("--discard-tables"):
             store.subscriptions.wait_for("mails", store.streams.read(order)[-1].position)
         assert [each.event_id for each in store.streams.read(order)] == [each.event_id for each in former]

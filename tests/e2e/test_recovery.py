@@ -256,10 +256,10 @@ def test_the_printed_commands_keep_all_that_any_copy_has_held(tmp_path, names, f
 # -- mistakes; each returns what the owner has, once the manual's section has been followed -------------
 
 
-def follow_manual(site, title, block=0):
-    """Run a block of the section, with the time that the log gives for the mistake."""
+def follow_manual(site, title):
+    """Run the section's commands, with the time that the log gives for the mistake."""
     section = MANUAL.partition(f"### {title}\n")[2].partition("\n##")[0]
-    lines = re.findall(r"(?s)```text\n(.*?)```", section)[block]
+    lines = re.findall(r"(?s)```text\n(.*?)```", section)[0]
     lines = lines.replace("--backup backups", "--backup 'my stick'").replace("order-17", "orders")
     lines = lines.replace("'2026-12-12 18:00:41'", site.mistake_at).replace(
         "mails 173", f"packer {site.checkpoint}"
@@ -279,9 +279,7 @@ def soft_delete_and_newer_events(site):
     before = site.events("orders")
     site.make_mistake("shoal delete orders", "deleted stream 'orders'")
     site.store("orders", [9000])
-    follow_manual(site, "A deleted stream")
-    assert "newer events" in site.notes
-    follow_manual(site, "A deleted stream", 1)
+    follow_manual(site, "A deleted stream with newer events")
     assert site.notes == ""
     return {"orders": [*before, "<orders 9000>"]}
 

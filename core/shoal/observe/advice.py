@@ -208,18 +208,18 @@ def _before_going_back(later: Path | None) -> str:
             "the progress of subscriptions."
         ),
         (
-            "To bring back only a deleted stream or a dropped store, restore nothing, and run `shoal export FILE "
-            f"--backup BACKUPS --as-of TIME --pattern STREAM` and `shoal import FILE --reuse-ids`: see {_UNDO}."
+            "To bring back only a deleted stream, restore nothing, and run `shoal export FILE --backup BACKUPS --as-of "
+            f"TIME --pattern STREAM` and `shoal import FILE --reuse-ids`. See {_UNDO}, also for a dropped store."
         ),
         (
-            "Otherwise stop all writers and consumers, and keep those programs off until you repeat the later "
-            "deletes and erasures, which the node's log names. Consumers get the events since their former checkpoints "
-            "again, unless you reset their subscriptions."
+            "Otherwise stop all writers and consumers, and start those programs only at the very end. Once the "
+            "restored node is up, repeat the later deletes and erasures that you meant, which the node's log names. "
+            "Consumers get the events since their former checkpoints again, unless you reset their subscriptions."
         ),
     ]
     if later is not None:
         lines += [
-            "To keep the later events, run these commands as soon as the restored node is up:",
+            "After those deletes, keep the later events with these commands:",
             f"  shoal export later.jsonl --backup {quote(str(later))}  # --pattern can leave streams out",
             "  shoal import later.jsonl --no-snapshot  # with the restored node's --url and token",
         ]

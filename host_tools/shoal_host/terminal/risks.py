@@ -22,7 +22,12 @@ def can_ask() -> bool:
 
 
 def confirm_removal(
-    question: Callable[[], str | None], *, yes: bool, declined: str, refusal: str = ""
+    question: Callable[[], str | None],
+    *,
+    yes: bool,
+    declined: str,
+    is_doubtful: bool = False,
+    refusal: str = "",
 ) -> bool:
     """Ask before events are removed, unless `yes` is set or nobody can answer. Return whether `question` was called.
 
@@ -31,8 +36,9 @@ def confirm_removal(
     """
     if yes:
         return False
-    # Where the only other way is to refuse, the question is worth asking even if stderr goes through `tee`.
-    if not (can_ask() or (refusal and sys.stdin.isatty() and not is_in_background())):
+    # For these, the question is worth the risk that nobody sees it. It may well be shown, as through `tee`.
+    insists = (is_doubtful or refusal) and sys.stdin.isatty() and not is_in_background()
+    if not (insists or can_ask()):
         if refusal:
             raise click.UsageError(refusal)
         return False

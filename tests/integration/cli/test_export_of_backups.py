@@ -10,7 +10,9 @@ import subprocess
 import sys
 import time
 from pathlib import Path
+from unittest.mock import Mock
 
+import apsw
 import pytest
 from click.testing import CliRunner
 
@@ -156,6 +158,11 @@ def test_a_mistake_is_explained(made, words, code, said, tmp_path, monkeypatch) 
     assert [*tmp_path.glob("out*")] == []
 
 
+@pytest.mark.parametrize(("option", "said"), [("--as-of", "in the future"), ("--until", "pass --as-of")])
+def test_a_time_that_chooses_no_backup_is_pointed_out(made, option, said) -> None:
+    assert said in shoal("export", "all.jsonl", "--backup", made / "backups", option, "2200-01-01").stderr
+
+
 def test_a_damaged_latest_backup_is_not_passed_over_in_silence(made) -> None:
     (last,) = shutil.copytree(made / "backups", Path("copy")).rglob("*-round-*")
     last.write_bytes(last.read_bytes()[:-1])
@@ -164,11 +171,9 @@ def test_a_damaged_latest_backup_is_not_passed_over_in_silence(made) -> None:
     assert "guest" in streams_in("all.jsonl")
 
 
-def test_a_full_disk_is_blamed_on_the_scratch_space(made, monkeypatch) -> None:
-    def full(*_, **__):
-        raise DiskFull("the disk is full")
-
-    monkeypatch.setattr("shoal.node.backups.restore.import_backups", full)
+@pytest.mark.parametrize("error", [DiskFull("the disk is full"), apsw.IOError("disk I/O error")])
+def test_a_failing_disk_is_blamed_on_the_scratch_space(made, monkeypatch, error) -> None:
+    monkeypatch.setattr("shoal.node.backups.restore.import_backups", Mock(side_effect=error))
     assert "set TMPDIR" in shoal("export", "all.jsonl", "--backup", made / "backups", code=5).stderr
 
 

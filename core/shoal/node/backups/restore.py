@@ -6,6 +6,7 @@ interrupted restore can simply be run again.
 
 from __future__ import annotations
 
+import errno
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import ExitStack, closing, contextmanager
 from functools import partial
@@ -124,6 +125,8 @@ def explaining(directory: Path, files: Files) -> Iterator[None]:
             f"{directory} has no space for the backup; only {files.free_bytes(directory):,} bytes are free: "
             "free some space, then start the same command again"
         ) from error
+    except apsw.IOError as error:
+        raise OSError(errno.EIO, str(error), str(directory)) from error
     except TransferRefused as error:
         raise StorageError(f"the backup cannot be restored by this release: {error.detail}") from error
 

@@ -18,38 +18,43 @@ class Revivals:
     """Examines the appends of one import. A stream that the store numbers as the file does costs no read."""
 
     def __init__(self) -> None:
+        self.found = False
+        """Whether any of the imported streams had been deleted."""
         self.with_newer_events: set[str] = set()
         """The streams in which imported events have landed after newer ones."""
         self.incomplete: dict[str, int] = {}
         """Maps each stream to the version at which it was deleted, until the files have reached that version."""
         self._reached = LastVersions()
-        """The store's version of each stream's last imported event."""
+        """The highest version that the store has given to an imported event of each stream."""
 
     async def add(self, streams: Streams, result: Appended, events: Sequence[Event]) -> None:
         """Examine the file's `events` of one stream, whose append has returned `result`."""
         stream_id = result.stream_id
-        reached = self._reached.swap(stream_id, result.version)
+        reached = self._reached.get(stream_id)
+        self._reached.swap(stream_id, max(result.version, reached or 0))
+        # If nothing lies between the events, this is the version before them.
+        before = result.version - len(events)
         if result.version != events[-1].version:
-            # The token may only append to the stream, or another client has just removed its events.
-            with suppress(Forbidden, NotFound, StreamNotFound, StreamTombstoned):
-                if reached is None:
-                    page = await streams.read_page(stream_id, None, 1)
-                    if page.begins_at is None:
-                        self.incomplete[stream_id] = page.events[0].version - 1
-                if await _follows_newer(streams, result, events, reached):
-                    self.with_newer_events.add(stream_id)
+            if reached is None:
+                # The token may only append to the stream, or another client has just removed its events.
+                with suppress(Forbidden, NotFound, StreamNotFound, StreamTombstoned):
+                    await self._examine_beginning(streams, events[0], before)
+            elif before > reached:
+                self.with_newer_events.add(stream_id)
         if events[-1].version >= self.incomplete.get(stream_id, NO_STREAM):
             self.incomplete.pop(stream_id, None)
 
-
-async def _follows_newer(
-    streams: Streams, result: Appended, events: Sequence[Event], reached: int | None
-) -> bool:
-    stored = 0 if result.duplicate else len(events) - result.skipped
-    before = result.version - stored
-    if not stored or before in {NO_STREAM, reached}:
-        return False
-    # The page is empty if the event before the stored ones is a deleted one.
-    page = await streams.read_page(result.stream_id, before, 1, "backward")
-    imported = {event.event_id for event in events}
-    return any(each.epoch_us > events[0].epoch_us and each.event_id not in imported for each in page.events)
+    async def _examine_beginning(self, streams: Streams, first: Event, before: int) -> None:
+        """Examine what the store has up to the version `before`, ahead of the file's `first` event."""
+        stream_id = first.stream_id
+        page = await streams.read_page(stream_id, None, 1)
+        begins = page.events[0].version
+        if page.begins_at is None and begins > 0:
+            self.found = True
+            self.incomplete[stream_id] = begins - 1
+        if before >= begins:
+            other = await streams.read_event(stream_id, before)
+            # An earlier import has stored the stream's archives late, but they have kept their times.
+            is_archived = before + 1 - begins == first.version
+            if (other.clock_us if is_archived else other.epoch_us) > first.epoch_us:
+                self.with_newer_events.add(stream_id)

@@ -8,7 +8,7 @@ from collections.abc import AsyncIterator, Iterator, Sequence
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
 from tempfile import TemporaryDirectory
-from typing import TYPE_CHECKING, NamedTuple
+from typing import TYPE_CHECKING, Any, Final, NamedTuple
 
 import click
 
@@ -24,6 +24,9 @@ from shoal_host.terminal.signals import ending_signals
 if TYPE_CHECKING:
     from shoal.config import Config
     from shoal.store.local import LocalStore
+
+_TIMEOUT_MS: Final = 86_400_000
+"""Nobody else waits for a copy, so a slow disk or Ctrl-Z should not fail its reads."""
 
 
 class Chosen(NamedTuple):
@@ -91,7 +94,8 @@ def temporary_copy(files: Sequence[Path], as_of_us: int | None, store: str) -> I
     from shoal.storage.disk.generation import layout_of
 
     with ExitStack() as stack:
-        stack.enter_context(_interrupted_by_signals())
+        # Every signal that ends the command acts like Ctrl-C, so that the scratch space does not stay behind.
+        stack.enter_context(_handling_signals(signal.default_int_handler))
         try:
             paths, made_us, _ = chosen_files(files, as_of_us, "--as-of")
             with ProgressBar("checking the files", in_bytes=True) as work:
@@ -102,10 +106,16 @@ def temporary_copy(files: Sequence[Path], as_of_us: int | None, store: str) -> I
             made_us = backups[-1].head.made_us
             note(f"taking the backup of {timestamp(made_us)}")
         try:
-            scratch = stack.enter_context(TemporaryDirectory(prefix="shoal-export-", dir=scratch_directory()))
+            scratch = TemporaryDirectory(prefix="shoal-export-", dir=scratch_directory())
+            stack.callback(_remove, scratch)
             # Nobody appends to the copy, so it needs neither a reserve nor room for a journal.
             storage = StorageConfig(segment_bytes=64 * 1024, reserve_bytes=0)
-            config = Config(data_dir=Path(scratch), stores=(StoreConfig(store),), storage=storage)
+            config = Config(
+                data_dir=Path(scratch.name),
+                stores=(StoreConfig(store),),
+                storage=storage,
+                timeout_ms=_TIMEOUT_MS,
+            )
             with ProgressBar("unpacking the backup", in_bytes=True) as work:
                 identity = restore(backups, config, Dependencies(), work.advance, rounds)
             with changing(layout_of(config), identity, Dependencies()) as engine:
@@ -121,11 +131,15 @@ def temporary_copy(files: Sequence[Path], as_of_us: int | None, store: str) -> I
         yield Copy(made_us, stores, config)
 
 
+def _remove(scratch: TemporaryDirectory[str]) -> None:
+    with _handling_signals(signal.SIG_IGN):  # an impatient second Ctrl-C would leave a copy of all stores
+        scratch.cleanup()
+
+
 @contextmanager
-def _interrupted_by_signals() -> Iterator[None]:
-    """Treat every signal that ends the command like Ctrl-C, so that the scratch space does not stay behind."""
+def _handling_signals(handler: Any) -> Iterator[None]:
     with ExitStack() as stack:
         if threading.current_thread() is threading.main_thread():  # only the main thread can handle signals
             for number in ending_signals():
-                stack.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
+                stack.callback(signal.signal, number, signal.signal(number, handler))
         yield

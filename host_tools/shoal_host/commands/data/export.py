@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import Callable
 from contextlib import AbstractContextManager, aclosing, closing
 from functools import partial
@@ -128,7 +129,7 @@ def export(
     suffix = _suffix(file)
     signature = signatures.signature_path(file)
     _check_table_options(suffix, doubles, bom=bom)
-    _check_backup_options(backups, as_of)
+    _check_backup_options(backups, as_of, until)
     if signature.exists() and not file.exists():
         raise Failure(
             f"the signature {signature} is left from an earlier export: "
@@ -187,13 +188,22 @@ def _check_table_options(suffix: str, doubles: tuple[str, ...], *, bom: bool) ->
             )
 
 
-def _check_backup_options(backups: tuple[Path, ...], as_of: int | None) -> None:
+def _check_backup_options(backups: tuple[Path, ...], as_of: int | None, until: int | None) -> None:
     if as_of is not None and not backups:
         raise click.UsageError("--as-of needs --backup. To select events by their time, pass --until")
     if backups and click.get_current_context().get_parameter_source("url") is ParameterSource.COMMANDLINE:
         raise click.UsageError("--backup reads no node: leave out --url")
     if backups:
         require_posix("exporting from a backup")
+    if as_of is not None and as_of > time.time_ns() // 1_000:
+        note(
+            "warning: --as-of is in the future, so the latest backup is taken. If the time is from another zone, add "
+            "its offset, as in 2026-12-12T18:00+09:00"
+        )
+    if as_of is None and until is not None and any(each.is_dir() for each in backups):
+        note(
+            "warning: --until selects events, and the latest backup is taken. To take an earlier one, pass --as-of"
+        )
 
 
 def _write(

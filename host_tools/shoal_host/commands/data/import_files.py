@@ -104,6 +104,10 @@ def import_files(
     for text in _warnings(job):
         note(f"shoal: warning: {text}")
     print_result(_counts(job), _summary(job), as_json=as_json)
+    if job.revivals.found and job.stored and not as_json:
+        click.echo(
+            "subscriptions get the returned events again, and projections need `discard_tables=True` once"
+        )
 
 
 async def _import_all(job: Import, store: Store, files: tuple[Path, ...], max_size: int) -> None:
@@ -171,8 +175,8 @@ def _warnings(job: Import, *, is_complete: bool = True) -> list[str]:
     warnings = deleted_notes(job.deleted, _DELETED)
     if newer := sorted(job.revivals.with_newer_events):
         warnings.append(
-            "these streams have newer events before the imported ones. To put them in order, see 'Undo a mistake' "
-            f"in `shoal manual operate/backup`: {named(newer)}"
+            "these streams have newer events before the imported ones, and retention would remove those first. "
+            f"To put them in order, see 'Undo a mistake' in `shoal manual operate/backup`: {named(newer)}"
         )
     if is_complete and (incomplete := sorted(job.revivals.incomplete)):
         warnings.append(

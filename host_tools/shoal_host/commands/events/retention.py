@@ -134,7 +134,7 @@ def set_(
         amount = "" if wanted in others else with_store(target, lambda store: _amount(store, wanted))
         return f"{amount}Set this policy?" if amount or warnings else None
 
-    confirm_removal(question, yes=yes, declined="the policy was not set")
+    confirm_removal(question, yes=yes, declined="the policy was not set", is_doubtful=bool(warnings))
     plan: RetentionPlan = with_store(
         target,
         lambda store: store.retention.set(

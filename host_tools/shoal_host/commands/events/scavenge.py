@@ -8,6 +8,7 @@ from contextlib import suppress
 from functools import partial
 
 import click
+from msgspec.structs import replace
 
 from shoal.base.text import human_bytes
 from shoal.errors import NotFound, StreamNotFound, StreamTombstoned
@@ -129,7 +130,7 @@ def scavenge(
     done: Scavenged | ScavengedStreams
     if previews and not _removes(_streams(previews[0])):
         # Nobody was asked, so whatever has become removable since the preview must stay.
-        done = previews[0]
+        done = _as_result(previews[0])
     else:
         with steps(quiet=as_json or not sys.stderr.isatty()) as show:
             show("checking" if dry_run else "removing")
@@ -166,6 +167,12 @@ def _prepare_question(planned: Sequence[Scavenged], archive: str | None) -> str 
     _note_roll_ups(planned)
     how = "permanently" if archive is None else f"after writing them to the archive '{archive}'"
     return f"Remove {_what(planned)} {how}?"
+
+
+def _as_result(preview: Scavenged | ScavengedStreams) -> Scavenged | ScavengedStreams:
+    if isinstance(preview, Scavenged):
+        return replace(preview, dry_run=False)
+    return replace(preview, streams=[replace(each, dry_run=False) for each in preview.streams])
 
 
 def _note_roll_ups(removed: Sequence[Scavenged]) -> None:

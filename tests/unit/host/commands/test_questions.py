@@ -176,3 +176,11 @@ def test_a_stream_without_an_archive_is_deleted_without_a_warning() -> None:
     shoal = prepared()
     shoal("append", "other", "t", "1")
     assert shoal("delete", "other").stderr == ""
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("words", ["delete s --hard", "retention set s --max-count 5"])
+def test_a_doubtful_removal_asks_even_through_tee(words: str) -> None:
+    through_pipe = "import subprocess; os.dup2((cat := subprocess.Popen('cat', stdin=-1)).stdin.fileno(), 2)"
+    code, screen = on_terminal(words.split(), b"n\n", through_pipe)
+    assert (code, "[y/N]" in screen) == (1, True)

@@ -139,7 +139,8 @@ def test_an_empty_preview_ends_a_scavenge(shoal: Shell) -> None:
         return done
 
     streams.scavenge = while_events_arrive
-    assert "nothing to remove" in shoal("scavenge", "attic", "--keep-versions", "5", "--no-snapshot").stdout
+    done = shoal.json("scavenge", "attic", "--keep-versions", "5", "--no-snapshot")
+    assert (done["events"], done["dry_run"]) == (0, False)
     assert len(shoal.json("read", "attic")["events"]) == 10
 
 

@@ -80,3 +80,20 @@ def test_older_events_and_a_shortened_beginning_are_no_cause_for_a_warning(shoal
     shoal("scavenge", "order", "--keep-versions", "1", "--no-snapshot", "--yes")
     assert warned(shoal, "later.jsonl") == {}
     assert data(shoal) == [4, 5]
+
+
+def test_a_repeated_import_warns_again_of_newer_events(shoal: Shell) -> None:
+    shoal("delete", "order")
+    shoal("append", "order", "t", "5")
+    assert "projections need" in shoal("import", "part.jsonl", "--reuse-ids").stdout
+    assert warned(shoal, "old.jsonl") == warned(shoal, "old.jsonl") == {"with_newer_events": ["order"]}
+
+
+def test_a_beginning_that_was_imported_separately_is_not_taken_for_newer_events(shoal: Shell) -> None:
+    shoal("scavenge", "order", "--keep-versions", "2", "--no-snapshot", "--yes")
+    shoal("export", "rest.jsonl")
+    shoal("delete", "order")
+    shoal.clock.advance(1_000)
+    warned(shoal, "part.jsonl")
+    assert warned(shoal, "rest.jsonl") == {}
+    assert data(shoal) == [0, 1, 2, 3, 4]
