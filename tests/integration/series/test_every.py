@@ -96,7 +96,7 @@ async def test_a_node_without_time_zones_knows_utc_and_offsets(node, monkeypatch
     def missing(name):
         raise zoneinfo.ZoneInfoNotFoundError(name)
 
-    monkeypatch.setattr("shoal.store.common.zones.ZoneInfo", missing)
+    monkeypatch.setattr("zoneinfo.ZoneInfo", missing)
     assert "tzdata" in (await get(node, f"stream=meter-a&{DAYS}")).json["detail"]
     for zone, start in (("UTC", "2026-01-01T00:00"), ("%2B05:30", "2025-12-31T18:30")):
         found = (await get(node, f"stream=meter-a&field=kwh&every=1mo&zone={zone}")).json

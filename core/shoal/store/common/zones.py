@@ -6,7 +6,6 @@ import re
 from contextlib import suppress
 from datetime import UTC, datetime, tzinfo
 from typing import Final
-from zoneinfo import ZoneInfo
 
 from shoal.errors import InvalidRequest
 
@@ -16,6 +15,8 @@ _NAME: Final = re.compile(r"[A-Za-z][\w+-]{0,31}(/[A-Za-z][\w+-]{0,31}){0,3}", r
 
 def parse_zone(name: str, pointer: str) -> tzinfo:
     """Return the zone for a name such as Europe/Berlin, UTC or +01:00. May read a file. Raises InvalidRequest."""
+    from zoneinfo import ZoneInfo  # late, because it takes memory, and many nodes never need a zone
+
     if name == "UTC":
         return UTC
     with suppress(LookupError, ValueError, OSError):
