@@ -289,7 +289,7 @@ async def test_a_key_that_is_found_later_revives_nothing_and_hides_no_loss(servi
     await new.restore("--key-file", first.key)
     assert f"{folder} has tokens and secrets" in new.said
     await new.restore("--key-file", first.key, source=folder)
-    assert "to keep the readings" in new.said
+    assert "keep the later events" in new.said
     async with new.running() as node:
         assert [(await Sender(node, name).post("hello")).status for name in ("revoked", "kept")] == [401, 200]
 
