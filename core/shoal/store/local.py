@@ -96,15 +96,18 @@ class LocalStore:
         changes, self._context.memory.stream_changes = self._context.memory.stream_changes, {}
         return changes
 
+    async def count_snapshots_and_tombstones(self, patterns: Sequence[str]) -> tuple[int, int]:
+        """Count both in the streams that match any pattern, without system streams."""
+        return await self._context.read_applied(
+            self._context.queries.count_snapshots_and_tombstones, patterns
+        )
+
     async def count_omissions(self, patterns: Sequence[str]) -> dict[str, int]:
-        """Count what the streams that match any pattern have besides events and roll-ups, without system streams."""
-        context = self._context
+        """Count the overrides too, which gives all that an export of these streams lacks besides roll-ups."""
         selectors = [*map(compile_wildcard, patterns)]
         edited = (await self.descriptions.index()).overrides
         overrides = sum(any(selects(stream_id) for selects in selectors) for stream_id in edited)
-        snapshots, tombstones = await context.read_applied(
-            context.queries.count_snapshots_and_tombstones, patterns
-        )
+        snapshots, tombstones = await self.count_snapshots_and_tombstones(patterns)
         return {"overrides": overrides, "snapshots": snapshots, "tombstones": tombstones}
 
     def private_document(self, name: str) -> PrivateDocument:
