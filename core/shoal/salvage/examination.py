@@ -32,6 +32,7 @@ from __future__ import annotations
 from collections.abc import Callable, Sequence
 from typing import Any, Final
 
+from shoal.model.encoding.names import PRIVATE_PREFIX
 from shoal.model.lost import LOST_STREAM
 from shoal.model.machine.commands import Append
 from shoal.model.machine.feature_levels import CUTS
@@ -291,6 +292,7 @@ class Examination:
         evidence.execute("DELETE FROM kept WHERE position > ?", (end,))
         missing = end - one("SELECT count(*) FROM kept")
         gaps = Gaps(evidence, end, self._step(f"placing the lost events of {self._store.name}", missing))
+        sum_misleads = gaps.sum_may_hide_versions()
         gaps.place_lost_versions()
         gaps.place_lost_positions(self.names)
         if gaps.end > end:
@@ -312,7 +314,7 @@ class Examination:
                 one("SELECT max(total) FROM deletion WHERE total < ?", _IMPLAUSIBLE_COUNT) or 0,
             ),
         )
-        self._find_start(meta, reached, heads_known=counted >= end)
+        self._find_start(meta, reached, heads_known=counted >= end and not sum_misleads)
         self._use_earlier_folders(streams, placeholders=meta is not None and WITHHELD not in meta)
         self._describe(streams)
 
@@ -439,11 +441,14 @@ class Examination:
             "ON s.id = k.stream WHERE source = ? AND k.version >= visible_from AND name NOT GLOB '$*'",
             FoundIn.BACKUP,
         )
-        open_ended = (
-            []
-            if self.start.heads_known
-            else self.evidence.execute("SELECT name FROM stream WHERE NOT certain")
-        )
+        if not self.start.heads_known:
+            # Of some streams only the name is left, in the index of names or in a snapshot.
+            sql = (
+                "SELECT name FROM named WHERE kind = 'stream' "
+                "UNION SELECT name FROM claim WHERE witness = 'snapshot' AND instr(name, ?) != 1 "
+                "EXCEPT SELECT name FROM stream WHERE certain"
+            )
+            losses.open_ended.update(name for (name,) in self.evidence.execute(sql, (PRIVATE_PREFIX,)))
         # These streams have readable versions, but no verified event whose hash would prove their name. `min` over the
         # comparison is true only if every witness of the name is an index.
         only_indexed = self.evidence.execute(
@@ -469,7 +474,6 @@ class Examination:
                 findings.without_deletion,
                 "It cannot be known whether these streams were deleted or only shortened",
             ),
-            ([name for (name,) in open_ended], "These streams may have had later versions"),
         ):
             if names:
                 losses.report.unknown.append(f"{sentence}: {listed(names)}.")

@@ -300,6 +300,15 @@ class Gaps:
             )
         self._execute("UPDATE stream SET version = ?, tombstoned = 0 WHERE id = ?", (version, stream))
 
+    def sum_may_hide_versions(self) -> bool:
+        """Whether versions may be missing even if those of all streams add up. Ask before `$lost` gets new ones."""
+        # An earlier salvage's placeholders may count a position twice.
+        was_salvaged = self._one("SELECT 1 FROM stream WHERE name = ?", LOST_STREAM)
+        may_lack_versions = not self._evidence.is_whole("stream") or self._one(
+            "SELECT 1 FROM stream WHERE NOT certain"
+        )
+        return bool(was_salvaged and may_lack_versions)
+
     def _unexplained(self) -> Iterator[int]:
         """Yield the free positions that no delete or cut of a known stream accounts for."""
         # If no stream has ever had events removed, every free position held an event that is now lost.
@@ -309,12 +318,7 @@ class Gaps:
         # Each position was given to one version of one stream, and streams are never forgotten. So if the known streams
         # have had as many versions as there are positions, no position is left for an unknown one.
         known_versions = self._one("SELECT total(version + 1) FROM stream")
-        # An earlier salvage's placeholders may count a position twice, so the sum can hide missing versions.
-        was_salvaged = self._one("SELECT 1 FROM stream WHERE name = ?", LOST_STREAM)
-        may_lack_versions = not self._evidence.is_whole("stream") or self._one(
-            "SELECT 1 FROM stream WHERE NOT certain"
-        )
-        if known_versions >= self.end and not (was_salvaged and may_lack_versions):
+        if known_versions >= self.end and not self.sum_may_hide_versions():
             return
         # The first tree is the event table, and the others are its indexes.
         has_whole_index = any(map(self._evidence.is_whole, EVENT_TREES[1:]))

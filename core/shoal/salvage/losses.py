@@ -13,6 +13,14 @@ from shoal.model.lost import LOST_STREAM
 from shoal.salvage.report import Positions, StoreReport, Versions
 
 _NAMED: Final = 10
+_MOVED: Final = (
+    "The versions of these streams may have moved, and events may be missing without a placeholder, so check them "
+    "before you rely on their aggregates"
+)
+_DISPLACING: Final = (
+    "The journal proves that versions of these streams are missing. Their placeholders have moved all later "
+    "positions, and the stream $lost may count the same events again"
+)
 
 
 class Losses:
@@ -24,6 +32,11 @@ class Losses:
         """Whether a position may now belong to another event than before."""
         self.refused = 0
         """The number of appends that were refused now, but may have been accepted originally."""
+        self.moved: set[str] = set()
+        """The streams for `StoreReport.moved`."""
+        self.open_ended: set[str] = set()
+        """The streams for `StoreReport.open_ended`."""
+        self._displacing: set[str] = set()
         self._doubted: list[int] = []
         self._lost: dict[str, list[Versions]] = {}
         self._estimated: dict[str, list[Versions]] = {}
@@ -51,15 +64,25 @@ class Losses:
         self.new_history = True
         self._doubted.append(position)
 
+    def displace(self, stream_id: str) -> None:
+        """Record that placeholders of a stream have got positions that belonged to later events."""
+        self.new_history = True
+        self._displacing.add(stream_id)
+
     @property
     def nothing(self) -> bool:
         """Whether nothing has been recorded."""
-        return self.report.complete and not (self._lost or self._unverified or self._doubted)
+        streams = self._lost or self._unverified or self.moved or self.open_ended
+        return self.report.complete and not (streams or self._doubted)
 
     @property
     def has_gaps(self) -> bool:
         """Whether an event is lost."""
         return bool(self._lost or self.report.lost_positions)
+
+    def has_gap_in(self, stream_id: str) -> bool:
+        """Whether an event of this stream is known to be lost."""
+        return stream_id in self._lost
 
     def finish(self, first_readable: Callable[[str], int]) -> StoreReport:
         """Return the report, without the events that the journal's replay has deleted anyway. Call it once."""
@@ -67,6 +90,15 @@ class Losses:
         report.lost, report.estimated, report.unverified = (
             _readable(runs, first_readable) for runs in (self._lost, self._estimated, self._unverified)
         )
+        report.moved = sorted(self.moved)
+        report.open_ended = sorted(self.open_ended)
+        for names, sentence in (
+            (report.open_ended, "These streams may have had later versions"),
+            (report.moved, _MOVED),
+            (sorted(self._displacing), _DISPLACING),
+        ):
+            if names:
+                report.unknown.append(f"{sentence}: {listed(names)}.")
         if report.estimated:
             report.unknown.append(
                 f"The positions of {sum(each.count for each in report.estimated):,} lost events are not known "

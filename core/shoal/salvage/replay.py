@@ -9,14 +9,18 @@ that the damaged file shows, but whose entries are lost. A *cut* removes a strea
 
 - The replay is *shifted* once entries are missing, or if its start is not exact. Later events may then get other
   versions and positions than they had, and are reported as unverified.
+- It is *displaced* once it has inserted placeholders for versions that a command proves. Later events then get higher
+  positions, and are reported as unverified too.
 - An append is *doubted* if it is stored now, but may originally have been refused.
+- A stream is *moved* if its events may have other versions than before, or if it may have gained or lost an event
+  without a placeholder. The report names it.
 
 Some queries read the scratch database `Evidence`. There, `kept` lists the events of the new store, and its `candidate`
 is NULL for a lost one. `by_id` is what remains of the index of event ids.
 """
 
-# As an example of a relaxed check, suppose that entries are missing, and the next append expects version 7 of a stream
-# that ends at 5. Its sender must have seen versions 6 and 7, so they get placeholders, and the append is stored.
+# As an example of a relaxed check, suppose that entries or rows are missing, and an append expects version 7 of a
+# stream that ends at 5. Its sender must have seen versions 6 and 7, so they get placeholders, and the append is stored.
 #
 # A store may be written and replayed twice. Suppose that version 3 of a stream is lost, and its placeholder is put at
 # position 40 by a guess. Position 40 may really have held a lost event of an unknown stream. If the replay then deletes
@@ -30,7 +34,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable
-from itertools import chain
+from itertools import chain, takewhile
 from pathlib import Path
 
 import msgspec
@@ -72,7 +76,9 @@ from shoal.model.rows import POSITION, STREAM_ID, VERSION
 from shoal.raft.log import Kind
 from shoal.salvage.directory import DamagedDirectory, DamagedStore, proposal_of
 from shoal.salvage.evidence import Evidence
+from shoal.salvage.logged import commands_of
 from shoal.salvage.losses import Losses, listed
+from shoal.salvage.proofs import Displacement, fixes_versions, proven_ends
 from shoal.storage.disk.files import Files
 from shoal.storage.engine.sql_view import SqlView
 from shoal.storage.engine.store_db import StoreDb
@@ -80,11 +86,16 @@ from shoal.storage.queries.placeholders import note_new_placeholders
 from shoal.storage.tables.deletions_db import has_deletions, save_deletion
 from shoal.storage.tables.hash_chain import GENESIS
 from shoal.storage.tables.oversized import ROW_BYTES, without_oversized
-from shoal.types import ANY_VERSION, LOST_MARK, Query
+from shoal.types import ANY_VERSION, LOST_MARK, NO_STREAM, STREAM_EXISTS, Query
 
 _COMMIT_BYTES = 4 * 1024 * 1024
 _GAP_VERSIONS = 100_000
-"""The most placeholders that one expected version may cause. A larger step is taken for a client's mistake."""
+"""The most placeholders that expected versions may cause, besides one for each lost event of an unknown stream.
+
+Neither a client's mistake nor versions that retention has removed long ago may fill the disk. After lost entries, whose
+number of events is unknown, the limit applies to each command alone.
+"""
+_PLACEHOLDER_ROWS = 2_000
 
 
 class Start(msgspec.Struct, frozen=True):
@@ -115,7 +126,7 @@ class _View(SqlView):
         self.least_revision = 0
         """Documents count as having at least this revision, so that a lost save cannot make the next one fail."""
         self.unchecked: set[str] = set()
-        """The streams that the command appends to at any version. An exact version shows that it is no retry."""
+        """The streams that the command appends to at no fixed version. A fixed one shows that it is no retry."""
         sql = (
             "SELECT DISTINCT name FROM kept k JOIN stream s ON s.id = k.stream WHERE candidate IS NULL AND NOT EXISTS "
             "(SELECT 1 FROM by_id i WHERE i.position = k.position AND i.stream = k.stream)"
@@ -171,6 +182,10 @@ class Replayer:
         """How many events of each stream were stored although they may originally have been refused."""
         self._first_unsure: dict[str, int] = {}
         """For each stream, the first replayed event that may originally have had a later version."""
+        self._shortened: set[str] = set()
+        """The streams to which the replay has refused an append that may have been accepted originally."""
+        self._displacement = Displacement()
+        self._placeholders_left = _GAP_VERSIONS + sum(each.count for each in losses.report.lost_positions)
         self._not_rolled_up: dict[str, None] = {}
         """The streams that the replay has not rolled up as far as the damaged store may have."""
         self._shifted = not start.exact
@@ -190,6 +205,8 @@ class Replayer:
         start = self._start
         size = 0
         last = start.after
+        if not start.heads_known:
+            self._extend_to_proven_ends(directory, damaged)
         for record in directory.journal.entries(min(start.after, start.meta_after)):
             if record.index > last + 1:
                 self._skip(last + 1, record.index - 1)
@@ -219,6 +236,18 @@ class Replayer:
                 f"stream, or missing from its charts: {listed(names)}."
             )
         return last
+
+    def _extend_to_proven_ends(self, directory: DamagedDirectory, damaged: DamagedStore) -> None:
+        """Add placeholders for what the journal still tells about the entries that the file had applied."""
+        applied = takewhile(lambda each: each[0] <= self._start.after, commands_of(directory, damaged))
+        for stream_id, end in proven_ends(command for _, _, command in applied).items():
+            head = self._view.head(stream_id)
+            if self._knows_head(stream_id) or (head is not None and head.tombstoned):
+                continue
+            # A stream that has left no other trace would otherwise seem never to have existed.
+            if head is None:
+                self._losses.open_ended.add(stream_id)
+            self._extend(stream_id, end)
 
     def _repeat_lost_removals(self) -> None:
         """Carry out the deletes and cuts whose entries are lost, but which some state of the file shows."""
@@ -310,15 +339,20 @@ class Replayer:
         self._lose(LOST_STREAM, 1)
 
     def _lose(self, stream_id: str, count: int) -> None:
-        for _ in range(count):
+        for done in range(0, count, _PLACEHOLDER_ROWS):
             state = self._store.state
             head = self._view.head(stream_id) or Head(-1)
-            state.position += 1
-            head = replace(head, version=head.version + 1)
-            row = placeholder(stream_id, head.version, state.position, state.epoch_us)
-            # False says that no client has chosen the placeholder's id.
-            self._store.apply([RowsAppended([row], [False], [(stream_id, head)], state.epoch_us)], state)
-            self._losses.lose(stream_id, head.version, state.position, estimated=True)
+            size = min(_PLACEHOLDER_ROWS, count - done)
+            rows = [
+                placeholder(stream_id, head.version + step, state.position + step, state.epoch_us)
+                for step in range(1, size + 1)
+            ]
+            state.position += size
+            heads = [(stream_id, replace(head, version=head.version + size))]
+            # False says that no client has chosen a placeholder's id.
+            self._store.apply([RowsAppended(rows, [False] * size, heads, state.epoch_us)], state)
+            for row in rows:
+                self._losses.lose(stream_id, row[VERSION], row[POSITION], estimated=True)
         note_new_placeholders(self._store.connection)
 
     def _apply(self, index: int, proposal: Proposal, original: StoreCommand, level: int) -> None:
@@ -328,14 +362,13 @@ class Replayer:
         command = self._adapted(original)
         if command is None:
             return
-        writes = command.writes if isinstance(command, Append) else ()
-        view.unchecked = {write.stream_id for write in writes if write.expected_version < 0}
+        if isinstance(command, Append):
+            view.unchecked = {each.stream_id for each in command.writes if not fixes_versions(command, each)}
         state = self._store.state
         try:
             change = self._decide(state, command, proposal, level)
         except ShoalError:
-            if (self._shifted or self._doubted) and isinstance(command, Append):
-                self._losses.refused += 1
+            self._note_refusal(original)
             if isinstance(command, RollUpAndCut) and self._may_have_been_accepted(command):
                 self._not_rolled_up[command.stream_id] = None
             return  # otherwise the command also failed when it was first applied
@@ -346,16 +379,47 @@ class Replayer:
             return
         self._store.apply([change], state)
         for each in simple_changes([change]):
-            if isinstance(each, RowsAppended):
-                # If the file already had this entry's effects, an accepted append would now be a duplicate. As it has
-                # stored new rows instead, it may originally have been refused.
-                if view.doubted or index <= self._start.probably:
-                    self._losses.doubt(each.rows[0][POSITION])
-                    self._doubted.update(row[STREAM_ID] for row in each.rows)
-                for row in each.rows:
-                    if self._shifted or not self._knows_head(row[STREAM_ID]):
-                        self._losses.distrust(row[STREAM_ID], row[VERSION])
-                        self._first_unsure.setdefault(row[STREAM_ID], row[VERSION])
+            if isinstance(each, RowsAppended) and isinstance(command, Append):
+                self._note_stored(index, command, each)
+
+    def _note_stored(self, index: int, command: Append, stored: RowsAppended) -> None:
+        """Record the doubts about an append that the replay has accepted."""
+        view = self._view
+        streams = {stream_id for stream_id, _ in stored.heads}
+        moved = set(filter(self._may_differ, streams & view.unchecked))
+        # An append that lost a race fits the version too, if the winner is lost. Only a placeholder would show the gap.
+        moved |= {each for each in streams if self._may_be_short(each) and not self._losses.has_gap_in(each)}
+        # If the file already had this entry's effects, an accepted append would now be a duplicate. As it has stored
+        # new rows instead, it may originally have been refused.
+        if view.doubted or index <= self._start.probably:
+            self._losses.doubt(stored.rows[0][POSITION])
+            self._doubted.update(row[STREAM_ID] for row in stored.rows)
+            moved = streams
+        if self._condition_may_differ(command):
+            moved = streams
+        # An append is stored whole or not at all, so a check that may have failed puts its other streams in doubt.
+        for write in command.writes:
+            if write.expected_version != ANY_VERSION and self._may_differ(write.stream_id):
+                moved |= streams - {write.stream_id}
+        self._losses.moved |= moved
+        for row in stored.rows:
+            stream_id = row[STREAM_ID]
+            may_be_short = self._may_be_short(stream_id)
+            if may_be_short or self._displacement:
+                self._losses.distrust(stream_id, row[VERSION])
+            if may_be_short and stream_id in view.unchecked:
+                self._first_unsure.setdefault(stream_id, row[VERSION])
+
+    def _note_refusal(self, command: StoreCommand) -> None:
+        """Record a refused append or delete, if a loss may be the reason. Otherwise it was refused originally too."""
+        if isinstance(command, DeleteStream) and self._may_differ(command.stream_id):
+            self._losses.moved.add(command.stream_id)
+        if isinstance(command, Append):
+            streams = {write.stream_id for write in command.writes}
+            if any(map(self._may_differ, streams)) or self._condition_may_differ(command):
+                self._losses.refused += 1
+                self._losses.moved |= streams
+                self._shortened |= streams
 
     def _decide(
         self, state: StoreState, command: StoreCommand, proposal: Proposal, level: int
@@ -369,8 +433,8 @@ class Replayer:
             # The meta table's counter is lost or outdated, and a mismatch must not refuse the command.
             command = replace(command, removals=state.roll_up_removals)
         if isinstance(command, RollUpAndCut):
-            # A doubted stream's versions may have moved, so the command would cut too few events.
-            if command.stream_id in self._doubted:
+            # If versions have moved, the command would cut other events than those that it has rolled up.
+            if command.stream_id in self._doubted or self._safe_end(command) < command.before_version:
                 raise RollUpsOutdated(command.stream_id)
             # The policy that asked for these roll-ups was lost with the meta table, so the state machine would refuse
             # them. Let it decide only the cut, and attach the roll-ups to its result below.
@@ -394,7 +458,7 @@ class Replayer:
         """Return whether a cut that the replay refuses may have succeeded originally, and had events to remove."""
         first = (self._view.head(command.stream_id) or Head(-1)).visible_from
         # The versions may have moved, or an earlier cut is missing, from whose end this one continues.
-        unsure = self._shifted or command.stream_id in self._doubted or command.first_version > first
+        unsure = self._may_differ(command.stream_id) or command.first_version > first
         return unsure and command.before_version > first
 
     def _knows_head(self, stream_id: str) -> bool:
@@ -403,8 +467,27 @@ class Replayer:
             not self._heads_mislead and bool(self._evidence.one(sql, stream_id))
         )
 
+    def _may_be_short(self, stream_id: str) -> bool:
+        """Whether the stream may have had more versions at this point of the journal than it has now."""
+        return self._shifted or stream_id in self._shortened or not self._knows_head(stream_id)
+
+    def _may_differ(self, stream_id: str) -> bool:
+        """Whether the stream may have had more or fewer versions at this point of the journal than it has now."""
+        return self._may_be_short(stream_id) or stream_id in self._losses.moved
+
+    def _condition_may_differ(self, command: Append) -> bool:
+        """Whether the append has a condition that may now cover other events than it did."""
+        # Without all of the table `removed`, the new file assumes that any removed event may have matched.
+        differs = self._shifted or self._doubted or self._shortened or not self._evidence.is_whole("removed")
+        return command.condition is not None and bool(differs)
+
+    def _safe_end(self, command: CutStream) -> int:
+        """Return the version at which a cut must stop, to spare the events whose versions may be too low."""
+        return min(command.before_version, self._first_unsure.get(command.stream_id, command.before_version))
+
     def _adapted(self, command: StoreCommand) -> StoreCommand | None:
         """Return the command in a form that lost entries or rows cannot make fail, or None to leave it out."""
+        now = self._displacement.of
         if isinstance(command, AppendAndSave) and (self._shifted or not self._evidence.is_whole("snapshot")):
             self._view.least_revision = command.document.version - 1
         if isinstance(command, Append):
@@ -412,16 +495,25 @@ class Replayer:
                 replace(w, expected_version=self._expect(w.stream_id, w.expected_version))
                 for w in command.writes
             ]
-            return replace(command, writes=writes)
+            condition = command.condition and replace(command.condition, after=now(command.condition.after))
+            return replace(command, writes=writes, condition=condition)
         if isinstance(command, DeleteStream):
-            return replace(
-                command, expected_version=self._expect(command.stream_id, command.expected_version)
-            )
+            expected = self._expect(command.stream_id, command.expected_version)
+            # A delete must hold even if the versions before it were too many for placeholders.
+            version = (self._view.head(command.stream_id) or Head(-1)).version
+            if self._may_be_short(command.stream_id) and version < expected < self._store.state.position:
+                expected = ANY_VERSION
+            return replace(command, expected_version=expected)
         if isinstance(command, CutStream):
             # This only adds the placeholders of lost versions that the cut refers to.
             self._expect(command.stream_id, command.before_version)
-        # After a shift, a subscription's command may name the wrong events. Dropping it only causes redeliveries.
-        return None if self._shifted and isinstance(command, Settle | ResetSubscription) else command
+            if not isinstance(command, RollUpAndCut):
+                return replace(command, before_version=self._safe_end(command))
+        if isinstance(command, CorrectTimes) and (new := command.new) is not None:
+            return replace(command, new=replace(new, first=now(new.first), last=now(new.last)))
+        # A subscription's command may now name the wrong events. Dropping it only causes redeliveries.
+        positions_moved = self._shifted or self._displacement
+        return None if positions_moved and isinstance(command, Settle | ResetSubscription) else command
 
     def _expect(self, stream_id: str, expected: int) -> int:
         """Return the version to expect. If the sender had seen versions that are lost, add their placeholders first."""
@@ -429,20 +521,34 @@ class Replayer:
         # The sender may have seen more events than the stream's row shows.
         if expected > head.version and not self._start.heads_known:
             self._evidence.execute("UPDATE stream SET certain = 0 WHERE name = ?", (stream_id,))
-        certain = not self._shifted and self._knows_head(stream_id)
-        # The stream is exactly as it was, so the check gives its original result.
-        if certain and stream_id not in self._doubted:
-            return expected
         # The stream may be ahead only because the replay has stored events that were originally refused.
         if expected >= 0 and 0 < head.version - expected <= self._doubted[stream_id]:
             self._view.doubted = True
             return ANY_VERSION
-        # No loss can explain a difference, so the check stays.
-        if certain or head.tombstoned or not 0 < expected - head.version <= _GAP_VERSIONS:
-            return expected
-        # The stream's row may be outdated, so the append may have been acknowledged, and is stored.
-        if not self._shifted:
-            # The positions of the missing versions already have placeholders in `$lost`.
-            return ANY_VERSION
-        self._lose(stream_id, expected - head.version)
+        # Unless a loss can explain a difference, the check gives its original result.
+        if self._may_be_short(stream_id) and not head.tombstoned:
+            needs_an_event = expected == STREAM_EXISTS and head.actual == NO_STREAM
+            self._extend(stream_id, head.version + 1 if needs_an_event else expected)
+            if needs_an_event:
+                self._losses.moved.add(stream_id)
         return expected
+
+    def _extend(self, stream_id: str, version: int) -> None:
+        """Add placeholders to a stream that may be short, until it has a version that a command proves."""
+        missing = version - (self._view.head(stream_id) or Head(-1)).version
+        position = self._store.state.position
+        # Each version took a position, so a higher one is a client's mistake, unless entries are lost.
+        is_possible = version < position
+        if missing <= 0 or not (is_possible or self._shifted):
+            return
+        if missing > max(self._placeholders_left, _GAP_VERSIONS if self._shifted else 0):
+            self._losses.moved.add(stream_id)
+            if not is_possible:
+                return
+            missing = 1  # This is enough to keep the stream from looking whole.
+        self._placeholders_left -= missing
+        # After lost entries, the placeholders may well take the positions that their events had.
+        if not self._shifted:
+            self._displacement.insert(missing, after=position)
+            self._losses.displace(stream_id)
+        self._lose(stream_id, missing)

@@ -64,6 +64,10 @@ class StoreReport(msgspec.Struct):
     """The number of events in that file."""
     lost_earlier: int = 0
     """The number of placeholders from earlier salvages that no backup could replace."""
+    moved: list[str] = []
+    """The streams whose events may have other versions than before. They may look whole, although they are not."""
+    open_ended: list[str] = []
+    """The streams that may have had later versions, for which there are no placeholders."""
 
     @property
     def lost_events(self) -> int:
@@ -74,7 +78,8 @@ class StoreReport(msgspec.Struct):
     def complete(self) -> bool:
         """Whether the store is certain to have lost nothing."""
         has_placeholders = self.lost_events or self.lost_earlier
-        return not (has_placeholders or self.unverified or self.unknown or self.dropped or self.export)
+        has_doubts = self.unverified or self.moved or self.open_ended or self.unknown
+        return not (has_placeholders or has_doubts or self.dropped or self.export)
 
 
 class Report(msgspec.Struct):
@@ -96,6 +101,8 @@ class Report(msgspec.Struct):
     """Sentences that say what may be lost outside any one store, such as the end of the log."""
     notes: list[str] = []
     """Sentences about damage that cost nothing, and about what the user should do next."""
+    saved_as: str | None = None
+    """The name of the file in the new directory that has this report. A complete salvage writes none."""
 
     @property
     def complete(self) -> bool:

@@ -7,7 +7,7 @@
    be read, a backup takes the place of the directory.
 3. `_fill` writes a new file for each store, and carries over the tokens and the small files. It then marks each store's
    file with the node's identity and verifies it, and writes the catalogue and a new journal.
-4. It removes the target's mark, and returns the report.
+4. It saves the report if something may be lost, removes the target's mark, and returns the report.
 
 The result is always a single node. It keeps its identity only if it was a single node before. It keeps its history id
 only if, in addition, every position is known to mean the same event as before.
@@ -71,7 +71,8 @@ from shoal.storage.tables.schema import (
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.storage.transfer.chunk_format import TransferState
 from shoal.storage.verify import Verification, verify_file
-from shoal.system.node_files import LOCK_FILE
+from shoal.system.durable import write_durably
+from shoal.system.node_files import LOCK_FILE, SALVAGE_REPORT
 from shoal.system.ownership import make_directory_like
 from shoal.types import MAX_VERSION
 
@@ -150,16 +151,19 @@ def salvage(
         _clear(layout, dependencies.files)
         try:
             report = _fill(directory, stores, given, history, target, dependencies, progress)
+            report.notes += given.notes
+            if directory.role == "member":
+                report.notes.append(f"{advise(ClusterLeft(), setup)}.")
+            if report.unknown or not all(each.complete for each in report.stores):
+                report.notes.append(f"{advise(DataLost(), setup)}.")
+            if not report.complete:  # Nothing else in the new directory says which streams are in doubt.
+                report.saved_as = SALVAGE_REPORT
+                write_durably(target.data_dir / SALVAGE_REPORT, msgspec.json.encode(report))
         except BaseException:
             _clear(layout, dependencies.files)  # the target may be on the same disk, which must not stay full
             raise
         # This replaces the mark by the name of the new databases' directory, and so lets a node start.
         write_current(dependencies.files, layout.root, FIRST_GENERATION)
-        report.notes += given.notes
-        if directory.role == "member":
-            report.notes.append(f"{advise(ClusterLeft(), setup)}.")
-        if report.unknown or not all(each.complete for each in report.stores):
-            report.notes.append(f"{advise(DataLost(), setup)}.")
         return report
 
 

@@ -52,6 +52,8 @@ CLOCK_FILE: Final = _declare("steady-clock.json", "machine", "copy")
 """For how long the clock has been synchronised."""
 TIME_FILE: Final = _declare("time.json", "membership", "copy")
 """The time that an operator or another node has supplied."""
+SALVAGE_REPORT: Final = _declare("salvage-report.json", "history", None)
+"""What the salvage that made this directory has lost, for the owner to read."""
 
 TOKENS_FILE: Final = _declare("tokens.json", "membership", "rebuild")
 """The access tokens."""
