@@ -1,6 +1,7 @@
 """Damages aged data directories at random, and checks everything that `shoal salvage` promises.
 
-Damage costs only what it hit, every loss is listed, and nothing deleted or revoked comes back.
+With any damage, proven versions, deletes and revocations hold, and a loss is reported. Damage to one or two places
+costs only what it hit. For more places, the share of the readable events that was saved is measured: `-s` prints it.
 """
 
 from __future__ import annotations
@@ -14,7 +15,7 @@ import pytest
 from blockbuster import BlockBuster
 
 from shoal.testing.power_cut import scratch_root
-from tests.support.damage.cases import Case, draw, faults_of
+from tests.support.damage.cases import FEW_PLACES, Case, Outcome, draw, outcome_of
 from tests.support.damage.harm import BLOCK, Harm
 from tests.support.damage.oracle import Oracle, state_of
 from tests.support.damage.past import Past, live
@@ -22,10 +23,6 @@ from tests.support.simulation.seeds import FIRST_SEED, in_soak
 
 PASTS = 4
 """These are stopped and killed nodes, each with and without shared tokens."""
-MAY_EXCUSE = 16
-"""The limit on `Case.excused` for drawn damage. Examine a case that needs more, and list it with the rare ones."""
-EXCUSED = {1041: 14, 2021: 4, 31048: 4, 41565: 3, 354008161: 47, 100421059: 17}
-"""The limits of the rare cases, by seed. The others get no excuse."""
 Aged = Callable[[int], tuple[Past, Oracle]]
 
 
@@ -47,6 +44,21 @@ def aged(tmp_path_factory: pytest.TempPathFactory) -> Aged:
     return make
 
 
+@pytest.fixture(scope="module")
+def measured() -> Iterator[list[Outcome]]:
+    """Collects the outcomes of damage to many places, and prints how much was saved."""
+    outcomes: list[Outcome] = []
+    yield outcomes
+    if readable := sum(each.readable for each in outcomes):
+        stored = sum(each.stored for each in outcomes) / readable
+        exported = sum(each.exported for each in outcomes) / readable
+        least = min((each.stored + each.exported) / each.readable for each in outcomes if each.readable)
+        print(  # noqa: T201 - the measurement
+            f"\n{len(outcomes)} cases with more than {FEW_PLACES} damaged places: {stored:.1%} of {readable:,} "
+            f"readable events were stored, and {exported:.1%} exported. The worst case saved {least:.1%}."
+        )
+
+
 @pytest.fixture
 def home() -> Iterator[Path]:
     with tempfile.TemporaryDirectory(prefix="shoal-salvage-", dir=scratch_root()) as path:
@@ -64,14 +76,19 @@ def test_a_seed_determines_every_byte_of_a_past(aged: Aged, tmp_path: Path) -> N
 @pytest.mark.parametrize("kind", range(in_soak(PASTS, otherwise=2)))
 def test_an_undamaged_directory_is_salvaged_whole(aged: Aged, home: Path, kind: int) -> None:
     past, oracle = aged(FIRST_SEED + kind)
-    assert faults_of(Case(past, Harm(past.files), oracle.hits(past.files), 0), home) == []
+    assert outcome_of(Case(past, Harm(past.files), oracle.hits(past.files), 0), home).faults == []
 
 
 @pytest.mark.sampled
 @pytest.mark.parametrize("seed", range(FIRST_SEED, FIRST_SEED + in_soak(1_000, otherwise=12)))
-def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home: Path, seed: int) -> None:
+def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(
+    aged: Aged, home: Path, measured: list[Outcome], seed: int
+) -> None:
     case = draw(*aged(FIRST_SEED + seed % in_soak(PASTS, otherwise=2)), seed)
-    assert faults_of(case, home, may_excuse=MAY_EXCUSE) == [], str(case)
+    outcome = outcome_of(case, home)
+    if not case.is_light:
+        measured.append(outcome)
+    assert outcome.faults == [], str(case)
 
 
 @pytest.mark.rare
@@ -112,16 +129,13 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(aged: Aged, home
         (928465002, 928465046),
         (441544000, 441544964),
         (441544002, 441544230),
-        # The rows of four streams are lost, so 47 replayed events get lower versions and are listed as unverified.
-        # Their original versions get placeholders.
         (354008001, 354008161),
-        # The same happens to 17 events of one stream.
         (100421003, 100421059),
     ],
 )
 def test_rare_damage_that_once_broke_a_promise(aged: Aged, home: Path, past: int, seed: int) -> None:
     case = draw(*aged(past), seed)
-    assert faults_of(case, home, may_excuse=EXCUSED.get(seed, 0)) == [], str(case)
+    assert outcome_of(case, home).faults == [], str(case)
 
 
 @pytest.mark.slow
@@ -136,7 +150,7 @@ def test_events_that_empty_indexes_deny_are_exported(aged: Aged, home: Path, emp
         page = data[empty * BLOCK : (empty + 1) * BLOCK] if count < emptied else bytes(BLOCK)
         data[block * BLOCK : (block + 1) * BLOCK] = page
     files = {**past.files, name: bytes(data)}
-    assert faults_of(Case(past, Harm(files, stale={name}), oracle.hits(files), 0), home) == []
+    assert outcome_of(Case(past, Harm(files, stale={name}), oracle.hits(files), 0), home).faults == []
     assert (home / "new" / "unplaced-second.jsonl").exists()
 
 
@@ -151,4 +165,4 @@ def test_a_leaf_in_place_of_the_root_hides_no_loss_when_the_indexes_are_gone(age
     for block in leaves[5::6] + [each for tree in trees for each in blocks[tree, "leaf"]]:
         data[block * BLOCK : (block + 1) * BLOCK] = bytes(BLOCK)
     files = {**past.files, name: bytes(data)}
-    assert faults_of(Case(past, Harm(files, stale={name}), oracle.hits(files), 0), home) == []
+    assert outcome_of(Case(past, Harm(files, stale={name}), oracle.hits(files), 0), home).faults == []

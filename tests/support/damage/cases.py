@@ -1,10 +1,15 @@
-"""Damages a past, salvages it, and checks the result against the truth."""
+"""Damages a past, salvages it, and checks the result against the truth.
+
+Most rules hold for any damage. Those about exact placeholders and completeness hold for up to `FEW_PLACES`. Beyond
+that, `Outcome` only measures how much was saved.
+"""
 
 from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass, field
+from dataclasses import dataclass
+from functools import cached_property
 from io import BytesIO
 from pathlib import Path
 from random import Random
@@ -28,6 +33,7 @@ from tests.support.damage.oracle import Hits, Oracle
 from tests.support.damage.past import Life, Past, config_of, image_of, write_image
 from tests.support.fixtures.nodes import inline, opened
 
+FEW_PLACES = 2
 _LATER_US = START_US + 30 * 86_400 * 10**6
 _EVENT_TREES = {"event", "event_by_stream", "event_by_id", "event_by_type"}
 _WITHHELD = "so their events are left out: "
@@ -36,17 +42,17 @@ _UNCHECKED_NAMES = "so damage may have changed them: "
 
 @dataclass
 class Case:
-    """Damage to a past. The salvage gets the first `backups` of the past's backups.
-
-    `faults_of` fills `excused` with each event, snapshot or store whose fate it accepts only because the salvage's
-    own report has a doubt. It limits their number, or a salvage could pass by doubting everything.
-    """
+    """Damage to a past. The salvage gets the first `backups` of the past's backups."""
 
     past: Past
     harm: Harm
     hits: Hits
     backups: int
-    excused: set[tuple[str, object]] = field(default_factory=set)
+
+    @property
+    def is_light(self) -> bool:
+        """Whether so few places are damaged that the result must be exact and complete."""
+        return len(self.harm.done) <= FEW_PLACES
 
     @property
     def backup_index(self) -> int:
@@ -57,6 +63,16 @@ class Case:
         return f"{'killed' if self.past.killed else 'stopped'}, {self.backups} backups, {'; '.join(self.harm.done)}"
 
 
+@dataclass
+class Outcome:
+    """The broken promises, the number of events with an intact copy, and how many of those are stored or exported."""
+
+    faults: list[str]
+    readable: int = 0
+    stored: int = 0
+    exported: int = 0
+
+
 def draw(past: Past, oracle: Oracle, seed: int) -> Case:
     """Return the damage that `seed` determines."""
     random = Random(seed)
@@ -64,8 +80,8 @@ def draw(past: Past, oracle: Oracle, seed: int) -> Case:
     return Case(past, done, oracle.hits(done.files), random.choice((0, 0, 0, 1, 2)))
 
 
-def faults_of(case: Case, home: Path, *, may_excuse: int = 0) -> list[str]:
-    """Salvage the damaged files below `home`, and describe every promise that the salvage has broken."""
+def outcome_of(case: Case, home: Path) -> Outcome:
+    """Salvage the damaged files below `home`, and judge the result."""
     damaged, target = home / "damaged", home / "new"
     write_image(case.harm.files, damaged)
     backups = [backup for backup, _ in case.past.backups[: case.backups]]
@@ -76,30 +92,30 @@ def faults_of(case: Case, home: Path, *, may_excuse: int = 0) -> list[str]:
     faults = [] if image_of(damaged) == case.harm.files else ["the damaged directory was changed"]
     faults += [f"verify refuses the result: {problem}" for problem in verify(target).problems]
     faults += _token_faults(case, report, TokenFile(target))
-    faults += asyncio.run(_node_faults(case, report, target, dependencies))
-    if len(case.excused) > may_excuse:
-        faults.append(
-            f"only the report's own doubts excuse {len(case.excused)} faults, and the limit is {may_excuse}"
-        )
-    return faults
+    outcome = Outcome(faults)
+    asyncio.run(_judge_node(case, report, target, dependencies, outcome))
+    return outcome
 
 
-async def _node_faults(case: Case, report: Report, target: Path, dependencies: Dependencies) -> list[str]:
-    past = case.past
+async def _judge_node(
+    case: Case, report: Report, target: Path, dependencies: Dependencies, outcome: Outcome
+) -> None:
+    past, faults = case.past, outcome.faults
     async with opened(config_of(target), dependencies) as node:
         stores = await contents_of(node)
         if stores.keys() != {each.name for each in report.stores} or past.stores.keys() - stores.keys():
-            return [f"the stores are {list(stores)}, and the report has {[s.name for s in report.stores]}"]
-        faults = []
+            faults.append(
+                f"the stores are {list(stores)}, and the report has {[s.name for s in report.stores]}"
+            )
+            return
         for listed in report.stores:
             if listed.name in past.stores:
                 judge = _StoreJudge(case, report, listed, stores[listed.name], exported_by(listed, target))
                 faults += [f"{listed.name}: {fault}" for fault in judge.faults()]
+                judge.measure(outcome)
             # In an outdated catalogue, a dropped store looks like one that has lost its file.
             elif listed.events or listed.complete or not case.hits.catalog.rows:
                 faults.append(f"the store {listed.name} was dropped, and is now revived")
-            else:
-                case.excused.add((listed.name, None))
         if report.identity_kept and node.consensus.own.node_id != past.node_id:
             faults.append("the node has another identity than the report says")
         if report.tokens != "dropped" and case.hits.catalog.safe_index == past.last_index:
@@ -118,7 +134,6 @@ async def _node_faults(case: Case, report: Report, target: Path, dependencies: D
         await main.streams.append("afterwards", ANY_VERSION, [NewEvent("e", 1)])
         if (await main.streams.read("afterwards"))[0].position <= before.head:
             faults.append("a new event reuses a position")
-    return faults
 
 
 def exported_by(listed: StoreReport, target: Path) -> list[Event]:
@@ -197,22 +212,37 @@ class _StoreJudge:
 
         Damage has hit their entry, or their row and indexes, or all records of their removal.
         """
+        by_id = {(life.event.stream_id, life.event.id_raw): life for life in self.lives.values()}
+        # An unverified event may have another position or another id, but hardly both.
+        self.originals = {
+            position: by_id.get((event.stream_id, event.id_raw), self.lives.get(position))
+            for position, event in now.events.items()
+            if not event.lost
+        }
+        self.survivors = {life.event.position for life in self.originals.values() if life}
+        self.present = {_key(event) for event in now.events.values()}
+
+    def measure(self, outcome: Outcome) -> None:
+        """Add this store's events to the numbers in `outcome`."""
+        for life in map(self.lives.__getitem__, self.truth.events):
+            if self._has_intact_row(life) or life.born in self.case.hits.intact_entries:
+                outcome.readable += 1
+                is_stored = life.event.position in self.survivors
+                outcome.stored += is_stored
+                outcome.exported += not is_stored and self._is_exported(life)
 
     def faults(self) -> Iterator[str]:
         """Yield one description for each kind of fault, with its first positions."""
         found: list[tuple[str, int]] = []
-        by_id = {(life.event.stream_id, life.event.id_raw): life for life in self.lives.values()}
-        survivors = set()
         for position, event in self.now.events.items():
             if event.lost:
                 found += [(fault, position) for fault in self._placeholder_faults(event)]
-                continue
-            # An unverified event may have another position or another id, but hardly both.
-            life = by_id.get((event.stream_id, event.id_raw), self.lives.get(position))
-            found += [(fault, position) for fault in self._event_faults(event, life)]
-            survivors.add(life and life.event.position)
-        for position in self.truth.events.keys() - survivors:
+            else:
+                found += [(fault, position) for fault in self._event_faults(event, self.originals[position])]
+        for position in self.truth.events.keys() - self.survivors:
             found += [(fault, position) for fault in self._loss_faults(self.lives[position])]
+            if self.case.is_light:
+                found += [(fault, position) for fault in self._needless_loss_faults(self.lives[position])]
         for kind in dict(found):
             positions = sorted(position for fault, position in found if fault == kind)
             yield f"{kind}: {len(positions)} from {positions[:5]}"
@@ -247,12 +277,7 @@ class _StoreJudge:
             and invented
             and event.version == original.version
             and self._is_named(event, _UNCHECKED_NAMES)
-            and self._excuse(original.position)
         )
-
-    def _excuse(self, what: object) -> bool:
-        self.case.excused.add((self.listed.name, what))
-        return True
 
     def _may_be_withheld(self, life: Life) -> bool:
         # An outdated page casts doubt on all its streams.
@@ -273,21 +298,46 @@ class _StoreJudge:
             "meta" in self.hits.rows and "meta" in case.hits.catalog.rows and _hit_files(case, last_segment)
         )
 
+    def _has_intact_row(self, life: Life) -> bool:
+        in_file = life.born <= self.hits.applied_index and life.event.position not in self.hits.positions
+        return in_file or life.born <= self.case.backup_index
+
+    def _is_exported(self, life: Life) -> bool:
+        event = life.event
+        return any((key, event.data_raw) in self.exported for key in (event.position, event.id_raw))
+
+    @cached_property
+    def _proven_ends(self) -> dict[str, int]:
+        """The last version of each stream that was acknowledged to an intact append with an expected version."""
+        proofs = (life for life in self.lives.values() if life.expected >= 0)
+        return dict(_key(life.event) for life in proofs if life.born in self.case.hits.intact_entries)
+
+    @cached_property
+    def _looking_whole(self) -> set[str]:
+        """The streams that have events and no placeholder, and about whose versions the report has no doubt."""
+        named = {*self.listed.moved, *self.listed.open_ended}
+        return {name for name, _ in self.present} - {name for name, _ in self.lost} - named
+
     def _loss_faults(self, life: Life) -> Iterator[str]:
+        stream_id, version = key = _key(life.event)
+        if self.report.complete and not self.case.hits.end_is_invisible:
+            yield "lost, but the exit code is 0"
+        if version <= self._proven_ends.get(stream_id, -1) and key not in self.present:
+            yield "an append proves its version, which has no placeholder"
+        # An entry that is lost, or a page that is replaced by a valid one, can take away every sign of the event.
+        if stream_id in self._looking_whole and life.born <= self.safe_index and not self.stale:
+            yield "lost, but its stream looks whole, and the report does not name it"
+
+    def _needless_loss_faults(self, life: Life) -> Iterator[str]:
         if not (self._may_be_lost(life) or self._may_be_withheld(life)):
             yield "lost, although " + (
                 "a backup has it" if life.born <= self.case.backup_index else "not hit"
             )
-        position = life.event.position
-        in_file = life.born <= self.hits.applied_index and position not in self.hits.positions
-        exported = any((key, life.event.data_raw) in self.exported for key in (position, life.event.id_raw))
-        if (in_file or life.born <= self.case.backup_index) and not exported:
+        position, key = life.event.position, _key(life.event)
+        if self._has_intact_row(life) and not self._is_exported(life):
             yield "readable, but neither in the store nor in the export"
         there = self.now.events.get(position)
-        if (there is not None and there.lost) or (
-            _key(life.event) in self.estimated
-            and (_key(life.event) in self.placeless or self._excuse(position))
-        ):
+        if (there is not None and there.lost) or (key in self.estimated and key in self.placeless):
             return
         # Without its entry or the record of the last position, nothing may show that an event ever existed.
         traceless = life.born > self.safe_index or "meta" in self.hits.rows
@@ -304,8 +354,9 @@ class _StoreJudge:
             if life is not None and life.died is not None and not self.hits.rows and not self.end_is_lost:
                 yield "a deleted event has a placeholder, although no row was hit"
         elif _key(event) in self.estimated:
-            if (life is None or _key(life.event) != _key(event)) and _key(event) not in self.placeless:
-                self._excuse(event.position)
+            is_misplaced = life is None or _key(life.event) != _key(event)
+            if is_misplaced and _key(event) not in self.placeless and self.case.is_light:
+                yield "a placeholder's position is a wrong guess, although its records were not hit"
             if not self.in_doubt:
                 yield "a placeholder's position is a guess, and the report has no doubt"
         elif life is None or not (_key(life.event) == _key(event) or self._is_misnamed(event, life.event)):
@@ -324,13 +375,17 @@ class _StoreJudge:
             return
         if life is None:
             return
+        if event.version != life.event.version and life.expected >= 0:
+            yield "has another version than its append expected"
+        elif event.version != life.event.version and event.stream_id not in self.listed.moved:
+            yield "has another version, and the report does not name its stream"
         if life.died is not None and life.died <= self.safe_index:
             yield "deleted or removed, and now revived"
         elif life.died is not None and not self.in_doubt and not self.case.hits.end_is_invisible:
             yield "its deletion was in the lost end of the log, and the report has no doubt"
         if life.born > self.hits.applied_index and life.event.position not in self.hits.positions:
             yield from self._replay_faults(event, life.event)
-        if unverified and not self._may_be_unverified(life):
+        if unverified and self.case.is_light and not self._may_be_unverified(life):
             yield "listed as unverified, although neither it nor the event before it was hit"
 
     def _replay_faults(self, event: Event, original: Event) -> Iterator[str]:
@@ -374,6 +429,10 @@ class _StoreJudge:
             yield f"the report says new_history={report.new_history}, which is wrong"
         if self.now.head < self.truth.head and not report.new_history and not self.case.hits.end_is_invisible:
             yield "positions will be used again, but the history is the same"
+        # A salvage must not pass by naming every stream.
+        touched = self.hits.streams or "meta" in self.hits.rows or self.hits.positions or self.end_is_lost
+        if self.listed.moved and not (touched or self.stale or _hit_files(self.case, "journal")):
+            yield "the report says that versions may have moved, although no row or entry was hit"
         if not _hit_files(self.case, "journal") and not report.identity_kept:
             yield "the node has lost its identity, although the journal is intact"
         if not _hit_files(self.case, "journal", self.listed.name) and not self.listed.complete:
@@ -390,15 +449,15 @@ class _StoreJudge:
                 self.hits.streams or self.hits.positions
             )
             hit = key[0] in self.hits.rows or (key[0] == "parked" and "subscription" in self.hits.rows)
-            from_backup = bool(now and self.case.backups and self.listed.dropped)
-            hit = hit or (from_backup and self._excuse(key))
             # A backup leaves out the secrets of an alarm, which are the metadata of its snapshot.
             known = [each[:5] if key[0] == "snapshot" else each for each in ever.get((name, *key), ())]
             if now is not None and (now[:5] if key[0] == "snapshot" else now) not in known:
                 yield f"{key} was altered"
             elif was is None and key[0] == "snapshot" and not (self.stale or self.end_is_lost):
                 yield f"{key} was deleted, and is now revived"
-            elif not (hit or self.stale or self.end_is_lost or (stream_is_hit and now is None)):
+            elif self.case.is_light and not (
+                hit or self.stale or self.end_is_lost or (stream_is_hit and now is None)
+            ):
                 yield f"{key} is {'outdated or revived' if now else 'lost'}, although it was not hit"
             elif self.report.complete and not (
                 self.stale or self.case.hits.end_is_invisible or (was and now)

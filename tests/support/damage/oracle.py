@@ -56,11 +56,16 @@ class StoreHits:
 
 @dataclass
 class Hits:
-    """`end_is_invisible` says that the journal lost its end in a way that leaves an intact, shorter journal."""
+    """What damage did to a directory.
+
+    - `end_is_invisible` says that the journal lost its end in a way that leaves an intact, shorter journal.
+    - `intact_entries` are those that the journal still has, and that were not hit.
+    """
 
     stores: dict[str, StoreHits]
     catalog: StoreHits
     end_is_invisible: bool
+    intact_entries: set[int]
 
 
 class Oracle:
@@ -89,7 +94,8 @@ class Oracle:
         ends = (record.offset for record in last.records if record.offset % PAGE)
         invisible = any(damaged[name] == original[:end].ljust(len(original), b"\0") for end in ends)
         catalog = found.pop("catalog")
-        return Hits(found, catalog, invisible)
+        logged = {record.index for segment in self._segments.values() for record in segment.records}
+        return Hits(found, catalog, invisible, logged - set(entries))
 
     def _hit_entries(self, damaged: Image) -> list[int]:
         hit = []

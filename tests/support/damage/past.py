@@ -52,11 +52,12 @@ _TYPES: Final = ("measured", "measured", "calibrated", "opened", "$lost")
 
 @dataclass
 class Life:
-    """An event, and the log entries that appended and deleted it."""
+    """An event, the log entries that appended and deleted it, and the version that its append expected."""
 
     event: Event
     born: int
     died: int | None = None
+    expected: int = ANY_VERSION
 
 
 @dataclass
@@ -213,7 +214,12 @@ class _Years:
             exact = stream_id in _SENSORS and self.random.random() < 0.3
             expected = await store.streams.get_version(stream_id) if exact else ANY_VERSION
             writes.append(StreamWrite(stream_id, expected, events))
+        head = store.head
         await self.do(store.streams.append_many(writes))
+        expected_by_stream = {write.stream_id: write.expected_version for write in writes}
+        for position in range(head + 1, head + 1 + sum(len(write.events) for write in writes)):
+            life = self.past.lives[store.name][position]
+            life.expected = expected_by_stream[life.event.stream_id]
 
     async def work(self, rounds: int, *more: str) -> None:
         """Append to interleaved streams. The many long names make the table of streams span several pages."""
