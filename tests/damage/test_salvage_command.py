@@ -168,3 +168,26 @@ def test_the_report_names_every_kind_of_loss() -> None:
         "Lost in all: 6 events",
     ):
         assert expected in text
+
+
+@pytest.mark.parametrize("saved_as", ["salvage-report.json", None])
+def test_long_lists_are_shortened_if_a_file_has_them_in_full(saved_as: str | None) -> None:
+    names = [f"\x1b[2J\n{number:05}" for number in range(5_000)]
+    store = StoreReport(
+        "main",
+        lost=[Versions(name, 0, 9) for name in names],
+        lost_positions=[Positions(3 * number, 3 * number + 1) for number in range(5_000)],
+        moved=names,
+        open_ended=names,
+    )
+    report = Report("farm", "n1", True, 4, 4, True, "none", [store], saved_as=saved_as)
+    lines = list(report_lines(report, without_tokens="", directory=Path("new")))
+    assert all(line.isprintable() for line in lines)
+    assert "  versions may have moved: stream \\x1b[2J\\n00000" in lines
+    if saved_as:
+        assert len(lines) < 320
+        assert "  may have had later versions: 4,900 more, which the full report lists" in lines
+        assert any(line.endswith("297 to 298 and 9,800 more") for line in lines)
+        assert "The full report is in new/salvage-report.json." in lines
+    else:
+        assert len(lines) > 15_000

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import shlex
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, NoReturn, TypeVar
@@ -24,6 +24,8 @@ if TYPE_CHECKING:
 Command = TypeVar("Command", bound=Callable[..., None])
 
 _HIDDEN: Final = " (a system stream, which a read of all events leaves out by default)"
+_ITEMS: Final = 100
+"""The most streams that one list of the report shows, and the most ranges in one line."""
 _LINE_PERCENT: Final = 10
 """The progress is shown in steps of this size, because each is a line of its own in a log file."""
 
@@ -86,8 +88,10 @@ def showing_progress(*, quiet: bool) -> Iterator[Progress]:
 
 def report_lines(report: Report, *, without_tokens: str, directory: Path = Path()) -> Iterator[str]:
     """Yield the report as lines for people. `without_tokens` says what to do if the tokens were dropped."""
+    # Older firmware saves no report, so nothing may be left out of this one.
+    most = _ITEMS if report.saved_as else None
     for store in report.stores:
-        yield from _store_lines(store)
+        yield from _store_lines(store, most)
         if store.export:
             path = visible(shlex.quote(str(directory / store.export)))
             yield f"  exported: {_events(store.exported)} that could be read but not placed, in {path}"
@@ -111,6 +115,8 @@ def report_lines(report: Report, *, without_tokens: str, directory: Path = Path(
         yield "Each lost event has a placeholder of the type $lost, which readers and consumers receive."
     if gaps or report.level > report.level_before:
         yield f"The data is at feature level {report.level}, which earlier releases cannot open."
+    if report.saved_as:
+        yield f"The full report is in {visible(shlex.quote(str(directory / report.saved_as)))}."
     yield _verdict(report)
 
 
@@ -123,15 +129,17 @@ def _verdict(report: Report) -> str:
     return "No event is known to be lost, but the result may be incomplete, as listed above."
 
 
-def _store_lines(store: StoreReport) -> Iterator[str]:
+def _store_lines(store: StoreReport, most: int | None) -> Iterator[str]:
     backups = f" ({store.from_backups:,} from backups)" if store.from_backups else ""
     yield f"Store {visible(store.name)}: {_events(store.events)} saved{backups}, {store.lost_events:,} lost."
-    yield from _stream_lines("lost", store.lost)
+    yield from _stream_lines("lost", _by_stream(store.lost), most)
     if store.lost_earlier:
         yield f"  lost in an earlier salvage, and still placeholders: {_events(store.lost_earlier)}"
     if store.lost_positions:
-        yield f"  lost, stream unknown (see the stream $lost): {_ranges('position', store.lost_positions)}"
-    yield from _stream_lines("kept, but no hash could verify it", store.unverified)
+        yield f"  lost, stream unknown (see the stream $lost): {_ranges('position', store.lost_positions, most)}"
+    yield from _stream_lines("kept, but no hash could verify it", _by_stream(store.unverified), most)
+    yield from _stream_lines("versions may have moved", dict.fromkeys(store.moved, ()), most)
+    yield from _stream_lines("may have had later versions", dict.fromkeys(store.open_ended, ()), most)
     for sentence in store.dropped:
         yield f"  dropped: {sentence}"
     for sentence in store.unknown:
@@ -140,18 +148,28 @@ def _store_lines(store: StoreReport) -> Iterator[str]:
         yield f"  also kept: {', '.join(kept)}"
 
 
-def _stream_lines(what: str, ranges: Sequence[Versions]) -> Iterator[str]:
+def _by_stream(ranges: Sequence[Versions]) -> dict[str, list[Versions]]:
     streams: dict[str, list[Versions]] = {}
     for each in ranges:
         streams.setdefault(each.stream, []).append(each)
-    for stream, versions in sorted(streams.items()):
+    return streams
+
+
+def _stream_lines(what: str, streams: Mapping[str, Sequence[Versions]], most: int | None) -> Iterator[str]:
+    shown = sorted(streams)[:most]
+    for stream in shown:
+        versions = f", {_ranges('version', streams[stream], most)}" if streams[stream] else ""
         hidden = _HIDDEN if stream.startswith(SYSTEM_PREFIX) else ""
-        yield f"  {what}: stream {visible(stream)}, {_ranges('version', versions)}{hidden}"
+        yield f"  {what}: stream {visible(stream)}{versions}{hidden}"
+    if more := len(streams) - len(shown):
+        yield f"  {what}: {more:,} more, which the full report lists"
 
 
-def _ranges(noun: str, ranges: Sequence[Versions] | Sequence[Positions]) -> str:
-    parts = [str(each.first) if each.count == 1 else f"{each.first} to {each.last}" for each in ranges]
-    return f"{noun}{'' if sum(each.count for each in ranges) == 1 else 's'} {', '.join(parts)}"
+def _ranges(noun: str, ranges: Sequence[Versions] | Sequence[Positions], most: int | None) -> str:
+    parts = [str(each.first) if each.count == 1 else f"{each.first} to {each.last}" for each in ranges[:most]]
+    more = sum(each.count for each in ranges[len(parts) :])
+    plural = "" if sum(each.count for each in ranges) == 1 else "s"
+    return f"{noun}{plural} {', '.join(parts)}" + (f" and {more:,} more" if more else "")
 
 
 def _events(count: int) -> str:

@@ -67,8 +67,11 @@ def salvage(
     The node's own backups fill the gaps, if SHOAL_BACKUP_DIR, --config or the service's settings name them.
 
     The report lists what is lost, by stream and versions, and what cannot be known. Each lost event gets a
-    placeholder of the type $lost. A single node keeps its identity. A member of a cluster, or a cache of JetStream, is
-    better repaired from the others; its salvage makes a new single node.
+    placeholder of the type $lost. The report also names the streams whose versions may have moved: check their
+    aggregates. Long lists are shortened, and salvage-report.json in the new directory has them in full.
+
+    A single node keeps its identity. A member of a cluster, or a cache of JetStream, is better repaired from the
+    others; its salvage makes a new single node.
 
     Readable events that cannot be placed go into unplaced-STORE.jsonl in the new directory, for `shoal import`. To
     salvage backups alone, pass an empty --data-dir.
@@ -77,9 +80,9 @@ def salvage(
     the new directory is ready. After any other exit code it is not.
 
     With --json it prints one document: {"data_dir", "complete", "cluster_id", "node_id", "identity_kept",
-    "level_before", "level", "new_history", "tokens", "stores", "unknown", "notes"}. Each store has {"name", "events",
-    "from_backups", "lost", "lost_positions", "estimated", "unverified", "unknown", "kept", "dropped", "export",
-    "exported", "lost_earlier"}.
+    "level_before", "level", "new_history", "tokens", "stores", "unknown", "notes", "saved_as"}. Each store has
+    {"name", "events", "from_backups", "lost", "lost_positions", "estimated", "unverified", "unknown", "kept",
+    "dropped", "export", "exported", "lost_earlier", "moved", "open_ended"}.
     """
     require_posix("`shoal salvage`")
     from shoal.__main__ import read_config
