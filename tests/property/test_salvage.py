@@ -131,6 +131,7 @@ def test_damage_costs_only_what_it_hit_and_every_loss_is_listed(
         (441544002, 441544230),
         (354008001, 354008161),
         (100421003, 100421059),
+        (840202, 840698),
     ],
 )
 def test_rare_damage_that_once_broke_a_promise(aged: Aged, home: Path, past: int, seed: int) -> None:

@@ -117,8 +117,17 @@ class Oracle:
         if usable == max(_commits(log), default=0) or state.applied < self._state(name, len(log)).applied:
             state = self._state(name, usable)
         now = damaged[name]
+        # A table's root keeps its first rows as garbage. A copy of it has destroyed the leaf that it lands on, even
+        # where the bytes agree.
+        inner = {original[at * PAGE : (at + 1) * PAGE] for at in state.blocks.get(("event", "internal"), ())}
+        leaves = state.blocks.get(("event", "leaf"), ())
+        replaced = {at for at in leaves if now[at * PAGE : (at + 1) * PAGE] in inner}
+
+        def is_hit(start: int, end: int) -> bool:
+            return now[start:end] != original[start:end] or start // PAGE in replaced
+
         rows = {
-            table: [row for row, extents in rows if any(now[a:b] != original[a:b] for a, b in extents)]
+            table: [row for row, extents in rows if any(is_hit(*extent) for extent in extents)]
             for table, rows in state.rows.items()
         }
         rows = {table: hit for table, hit in rows.items() if hit}
