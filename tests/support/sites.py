@@ -15,6 +15,7 @@ from shoal.features.connectors.outputs import engine
 from shoal.model.machine import deleted_ids
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal_host.group import main
+from shoal_host.local.cluster_layout import free_port
 from tests.support.fakes.output_target import set_output, until_status
 from tests.support.fixtures.backups import restored
 from tests.support.fixtures.http_node import HttpNode, running_node
@@ -41,11 +42,12 @@ class Board(AsyncExitStack):
         self.data_dir = next(self._paths)
         if backup is not None:
             await restored([backup], self.data_dir)
-        self.http = await self.enter_async_context(running_node(self.data_dir, values))
-        return self
+        return await self.restart(values)
 
     async def restart(self, values=None) -> Board:
         await self.aclose()
+        # Port 0 may give the former port again. `send_to` would then change nothing, and wait for no new connection.
+        values = {"listen": f"127.0.0.1:{await asyncio.to_thread(free_port)}", **(values or {})}
         self.http = await self.enter_async_context(running_node(self.data_dir, values))
         return self
 
