@@ -37,7 +37,8 @@ def confirm_removal(
     if yes:
         return False
     # For these, the question is worth the risk that nobody sees it. It may well be shown, as through `tee`.
-    insists = (is_doubtful or refusal) and sys.stdin.isatty() and not is_in_background()
+    # A job in the background waits for `fg`.
+    insists = (is_doubtful or refusal) and sys.stdin.isatty()
     if not (insists or can_ask()):
         if refusal:
             raise click.UsageError(refusal)

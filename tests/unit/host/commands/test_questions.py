@@ -131,6 +131,12 @@ def test_a_script_never_waits_for_an_answer_that_cannot_come(tmp_path: Path, bef
 
 
 @pytest.mark.slow
+def test_a_job_in_the_background_does_not_set_a_policy_of_which_it_has_warned() -> None:
+    code, screen = on_terminal(["retention", "set", "s", "--max-count", "5"], b"", IN_BACKGROUND)
+    assert (code, "Set this policy?" in screen, "events of" in screen) == (1, True, False)
+
+
+@pytest.mark.slow
 def test_a_person_is_told_that_a_pipe_is_not_compared() -> None:
     empty_pipe = "reading, writing = os.pipe(); os.close(writing); sys.stdin = open(reading)"
     code, screen = on_terminal(["append", "s", "t", "-", "--deduplicate"], b"", empty_pipe)
