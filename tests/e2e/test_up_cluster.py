@@ -21,6 +21,7 @@ import aiohttp
 import psutil
 import pytest
 
+import shoal
 from shoal.security.tokens import TokenFile
 from shoal_host.local.cluster_layout import free_ports
 from tests.support.processes.shoald import (
@@ -374,3 +375,25 @@ async def test_a_new_node_on_jetstream_is_announced_although_the_log_holds_token
                 assert response.status == 401
             running.process.send_signal(signal.SIGINT)
             assert await asyncio.wait_for(running.process.wait(), PATIENCE_S) == 0
+
+
+@pytest.mark.parametrize(("nodes", "log_format"), [("1", "text"), ("1", "json"), ("3", "text")])
+async def test_a_terminal_shows_when_a_stream_was_deleted(tmp_path, monkeypatch, nodes, log_format) -> None:
+    environ = clean_environ() | {"SHOAL_LOG_FORMAT": log_format}
+    monkeypatch.setattr("tests.support.processes.shoald.clean_environ", lambda: environ)
+    ours, terminal = pty.openpty()
+    listen = free_block()
+    with os.fdopen(ours, "rb", 0) as screen, os.fdopen(terminal, "wb", 0) as last:
+        async with up(tmp_path, "--nodes", nodes, "--json", listen=listen, stderr=terminal) as process:
+            assert listen.encode() in await process.stdout.readline()
+            async with shoal.connect(f"http://{listen}") as store:
+                await store.streams.append("order-17", shoal.ANY_VERSION, [shoal.NewEvent("placed", {})])
+                await store.streams.delete("order-17")
+            os.killpg(process.pid, signal.SIGINT)
+            assert await asyncio.wait_for(process.wait(), PATIENCE_S) == 0
+        last.write(b"the end")
+        shown = b""
+        while not shown.endswith(b"the end"):
+            shown += screen.read(4096)
+    assert shown.count(b"deleted stream 'order-17', with versions 0 to 0") == 1
+    assert b"shutting down" not in shown

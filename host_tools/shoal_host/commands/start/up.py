@@ -16,6 +16,7 @@ from shoal.base.portable.machine import require_posix
 from shoal.config import load
 from shoal.errors import ConfigError
 from shoal.raft.membership import MEMBERS_MAX
+from shoal.system.log_rate_limit import AUDIT_LOGGER
 from shoal_host.arguments.options import DEFAULT_URL, data_dir_option, examples, json_option
 from shoal_host.commands.start.up_cluster import UpOptions, up_cluster
 from shoal_host.local.agent import show_readings
@@ -30,6 +31,9 @@ from shoal_host.terminal.output import note, own_name, print_status
 
 _WARNING: Final = re.compile(r'(\S+ \S+ |\{"time":[\d.]+,"level":")(warning|error|critical)\b', re.IGNORECASE)
 """Matches the start of a log line that needs attention, in the text format and in the JSON format."""
+_AUDIT: Final = re.compile(
+    r'(\S+ \S+ INFO +|\{"time":[\d.]+,"level":"info","logger":")' + re.escape(AUDIT_LOGGER)
+)
 
 
 @click.command(
@@ -75,7 +79,7 @@ _WARNING: Final = re.compile(r'(\S+ \S+ |\{"time":[\d.]+,"level":")(warning|erro
 @click.option(
     "--logs",
     is_flag=True,
-    help="Show what shoald logs. A single node shows its warnings on a terminal anyway.",
+    help="Show all that shoald logs. A terminal shows the audit log anyway, and the warnings of a single node.",
 )
 @click.option("--from-make", is_flag=True, hidden=True, help="Print hints that refer to `make run`.")
 @json_option
@@ -110,7 +114,7 @@ def up(
         os.environ["SHOAL_ARCHIVES"] = ",".join(archives)
     is_cluster = nodes > 1 or jetstream
     # A cluster reports its failures in its own words, and a script might never read stderr.
-    without_logs = _log_warning if sys.stderr.isatty() and not is_cluster else discard
+    without_logs = partial(_log_important, warnings=not is_cluster) if sys.stderr.isatty() else discard
     options = UpOptions(interval if agent else None, _log if logs else without_logs, open_page, as_json)
     if is_cluster:
         up_cluster(data_dir.absolute(), listen, nodes, options, jetstream=jetstream)
@@ -177,6 +181,6 @@ def _log(line: str) -> None:
     note(one_line(line))
 
 
-def _log_warning(line: str) -> None:
-    if _WARNING.match(line):
+def _log_important(line: str, *, warnings: bool) -> None:
+    if _AUDIT.match(line) or (warnings and _WARNING.match(line)):
         _log(line)
