@@ -24,7 +24,7 @@ from shoal.storage.engine.damaged_reads import read_checked
 from shoal.storage.queries import queries
 from shoal.storage.queries.growth import large_streams, sample_events
 from shoal.storage.series import series_chunks
-from shoal.store.common.ports import Bounds, Queries, Relation, ScanView, Scope
+from shoal.store.common.ports import Bounds, NearLimit, Queries, Relation, ScanView, Scope
 from shoal.types import ANY_VERSION, EventFilter, NewEvent, Query, QueryItem, RetentionPolicy
 from tests.support.fixtures.http_node import running_node
 from tests.support.fixtures.nodes import commit, inline_dependencies, opened, run, small
@@ -108,7 +108,7 @@ ARGUMENTS = {
     "prefix": "", "patterns": (), "without": [], "hidden": {}, "pending": {}, "indexes": {}, "needed": {},
     "policy": RetentionPolicy("all", "*", max_count=1), "pattern": "*", "before_us": START_US + 100,
     "stream_pattern": "*", "removed": NOTHING_REMOVED, "definition": Definition("stream", b'"tank"', "beginning"),
-    "ignored": [],
+    "ignored": [], "numbers": [1], "most": 10, "near": NearLimit(1, "tank", 0, EVENTS - 1, True, True),
 }  # fmt: skip
 """By the name of a parameter, the argument that leads a query to the altered event. Other parameters get None."""
 REFUSING = {
@@ -123,8 +123,7 @@ def test_every_query_refuses_an_altered_event_or_works_without_it(connection, na
     parameters = [*inspect.signature(getattr(Queries, name)).parameters][2:]
 
     def ask(connection):
-        arguments = ARGUMENTS | ({"after": ""} if name == "near_limits" else {})
-        found = getattr(queries, name)(connection, *map(arguments.get, parameters))
+        found = getattr(queries, name)(connection, *map(ARGUMENTS.get, parameters))
         if name == "causation_lookups":
             return found.placeholders(1, EVENTS, 1), [*found.related("correlation_id", "c", 1, EVENTS)]
         return [*found] if isinstance(found, Iterator) else found

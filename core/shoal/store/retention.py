@@ -1,10 +1,8 @@
 """Removes old events automatically. Every few seconds, the leader evaluates the policies and proposes removals.
 
-A stream's *surplus* is the range of its oldest events, from version `first` to `end - 1`, that exceed a policy's
-limits. It is used in two ways:
+The *surplus* of a stream (shoal.store.streams.surplus) is used in two ways:
 
-- `enforce` removes it, once the stream is *due*, which means that the surplus is worth a write (`_least_of`). A stream
-  is *held* if a subscription still needs those events, and is then skipped for a while.
+- `enforce` removes it (shoal.store.streams.retention_rounds).
 - `_plan` changes nothing. A *plan* adds up the surplus of a policy's streams, and has *notes* on what keeps old events
   and on what roll-ups would leave out. The latter come from *trials*, which roll up a few events without storing the
   result. An `Effort` limits the work.
@@ -13,9 +11,6 @@ The timer calls `_poll`, which on the leader starts `enforce`. From time to time
 policy, so that `findings` has recent notes to return. The timer is set again only when both have ended.
 """
 
-# For example, a policy keeps 100,000 events, and a stream has 100,400. A plan shows a surplus of 400, but `enforce`
-# waits until it is 1,000. From 500 on the stream is *nearly due*, and is shortened if enough other events go anyway.
-#
 # Throughout, `before_us` is the time before which events have expired. It is None if the policy has no age limit, or if
 # the clock is not trusted (`steady_us`). `NearLimits` preselects the streams, so that a round need not read them all.
 
@@ -25,24 +20,22 @@ import asyncio
 import builtins
 import logging
 from collections import Counter
-from collections.abc import AsyncIterator, Iterable, Sequence
-from contextlib import suppress
-from operator import attrgetter
+from collections.abc import AsyncGenerator, AsyncIterator, Sequence
+from contextlib import aclosing, suppress
+from operator import itemgetter
 from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
 from shoal.base.findings import Finding, command
 from shoal.base.text import counted
-from shoal.errors import DatabaseCorrupt, DiskFull, StreamNotFound, StreamTombstoned
+from shoal.errors import DatabaseCorrupt, StreamNotFound, StreamTombstoned
 from shoal.model.encoding.names import SYSTEM_PREFIX, check_subscription_name
 from shoal.model.machine.commands import RemoveRetention, retention_command
 from shoal.model.machine.feature_levels import CUTS, ROLL_UPS, require_level
 from shoal.model.machine.retention_policies import (
-    archives_of,
     check_policy,
     check_roll_up,
-    end_limited_by_snapshot,
     governs,
     policy_named,
     share_streams,
@@ -50,23 +43,23 @@ from shoal.model.machine.retention_policies import (
     with_conflicts,
     with_roll_up,
 )
-from shoal.model.machine.roll_ups import RollUpsOutdated, roll_up_ms_of
+from shoal.model.machine.roll_ups import roll_up_ms_of
 from shoal.model.machine.subscriptions import cause_of_delay
 from shoal.model.time.steady_time import waiting_reason
-from shoal.model.time.timestamps import EARLIEST_US, Exact, duration
+from shoal.model.time.timestamps import Exact, duration
 from shoal.store.api import Retention
-from shoal.store.common.archives import ArchiveUnavailable
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.pages import first_survivor
-from shoal.store.common.ports import Surplus
 from shoal.store.pipeline.context import StoreContext
 from shoal.store.reads.retention_holds import backlogs, may_hold
 from shoal.store.reads.stream_reads import live_head
 from shoal.store.series.roll_up_reports import RollUpReports, blocked_note, left_out_note
 from shoal.store.series.rolling_up import try_out
 from shoal.store.streams.near_limits import MOST_STREAMS, NearLimits
-from shoal.store.streams.scavenging import Options, first_retained, remove_before, require_archive
+from shoal.store.streams.retention_rounds import Round
+from shoal.store.streams.scavenging import require_archive
 from shoal.store.streams.streams import LocalStreams
+from shoal.store.streams.surplus import Found, expired_before_us, find_surplus
 from shoal.types import RetentionPlan, RetentionPolicy, StreamInfo
 
 INTERVAL_S: Final = 10.0
@@ -74,12 +67,6 @@ PAUSE_FACTOR: Final = 20
 """The pause after an evaluation of the policies is at least this many times as long as the evaluation took."""
 PAUSE_MAX_S: Final = 600.0
 """The longest pause between retention runs. Without this cap, one slow run could cause a pause of hours."""
-MIN_EVENTS: Final = 1_000
-MIN_FRACTION: Final = 16
-"""To save disk writes, events are removed only once MIN_EVENTS, or 1/MIN_FRACTION of the stream, can go."""
-
-HELD_S: Final = 600.0
-"""If a subscription still needs a stream's old events, retention skips that stream for this many seconds."""
 
 REVIEW_FACTOR: Final = 500
 """Like PAUSE_FACTOR, for finding out what keeps old events."""
@@ -90,8 +77,6 @@ NOTES_MAX: Final = 10
 """The most streams that get their own note about roll-ups in a `RetentionPlan`."""
 SAMPLED_MAX: Final = 100
 """A plan tries out the roll-ups of at most this many streams."""
-NEARLY_DUE_MAX: Final = 4_096
-"""The most streams that are shortened early, together with those that are due."""
 
 _HELD: Final = "retention-held"
 _NAMED_FIRST: Final = "Attend to the streams that are named, and look again"
@@ -100,7 +85,7 @@ _log = logging.getLogger("shoal.store")
 
 
 class Effort(NamedTuple):
-    """How far a plan goes. It examines at most `streams`, and begins none after `seconds`.
+    """How far a plan goes. It examines at most `streams`, and ends after about `seconds`.
 
     Without `amounts`, only its notes are complete. Only a `thorough` plan checks the archives, and fails at a damaged
     stream.
@@ -118,15 +103,8 @@ REVIEW: Final = Effort(MOST_STREAMS, PAUSE_MAX_S, amounts=False, thorough=False)
 """Nobody waits for the review in the background, so it finds what the others do not reach."""
 
 
-def _least_of(events: int) -> int:
-    """Return how many events must be due in a stream of this size, to be worth a removal."""
-    return max(1, min(MIN_EVENTS, -(-events // MIN_FRACTION)))
-
-
-def _expired_before_us(policy: RetentionPolicy, now_us: int | None) -> int | None:
-    if policy.max_age_ms is None or now_us is None:
-        return None
-    return max(EARLIEST_US + 1, now_us - policy.max_age_ms * 1_000)
+def _pause_after(took_s: float) -> float:
+    return max(INTERVAL_S, min(PAUSE_MAX_S, PAUSE_FACTOR * took_s))
 
 
 class _Planned(NamedTuple):
@@ -135,17 +113,6 @@ class _Planned(NamedTuple):
     plan: RetentionPlan
     findings: list[Finding]
     tried: dict[str, Finding]
-
-
-class _Found(NamedTuple):
-    """The events that a retention policy would remove from one stream.
-
-    `recent` is the version of the first event that is not too old to keep.
-    """
-
-    stream_id: str
-    surplus: Surplus
-    recent: int
 
 
 async def _shared(
@@ -360,9 +327,10 @@ class LocalRetention(Retention):
     ) -> _Planned:
         """Find out what the policy would remove now. Roll-ups are tried out unless `tried` is given."""
         clock = self._context.clock_state()
-        before_us = _expired_before_us(policy, now_us)
+        before_us = expired_before_us(policy, now_us)
         streams = events = size = 0
-        first_by_reason: dict[str, Finding] = {}
+        # For each reason, the note names the stream with the lowest id, in whatever order the streams were found.
+        first_by_reason: dict[str, tuple[str, Finding]] = {}
         counts = Counter[str]()
         clock_problem = None if policy.max_age_ms is None else waiting_reason(clock)
         notes = [] if clock_problem is None else [clock_problem]
@@ -370,22 +338,21 @@ class LocalRetention(Retention):
             policy,
             *(each for each in self._context.memory.state.policies if each.name != policy.name),
         ]
-        chosen, at_least = await self._worth_planning(
-            policy, before_us, effort.streams, amounts=effort.amounts
-        )
-        deadline_s = self._loop.time() + effort.seconds
-        async for found in self._surpluses(policy, before_us, chosen, skip_damaged=not effort.thorough):
+        at_least = False
+        async for found in self._surpluses(policy, before_us, effort):
+            if found is None:
+                at_least = True
+                continue
             streams += found.surplus.end > found.surplus.first
             events += found.surplus.end - found.surplus.first
             size += found.surplus.bytes
             with suppress(StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
                 for finding in await self._why_kept(found, before_us):
-                    first_by_reason.setdefault(finding.subject, finding)
+                    named = found.stream_id, finding
+                    known = first_by_reason.get(finding.subject, named)
+                    first_by_reason[finding.subject] = min(known, named, key=itemgetter(0))
                     counts[finding.subject] += 1
-            if self._loop.time() > deadline_s and found.stream_id != chosen[-1].stream_id:
-                at_least = True
-                break
-        for subject, finding in first_by_reason.items():
+        for subject, (_, finding) in sorted(first_by_reason.items(), key=lambda each: (each[1][0], each[0])):
             more = f" (likewise in {'at least ' if at_least else ''}{counted(counts[subject] - 1, 'more stream')})"
             notes.append(replace(finding, what=finding.what + more) if counts[subject] > 1 else finding)
         if effort.thorough:
@@ -406,30 +373,52 @@ class LocalRetention(Retention):
         findings = [each.in_store(self._context.name) for each in notes]
         return _Planned(with_conflicts(plan, policies), findings, roll_ups.tried)
 
-    async def _worth_planning(
-        self, policy: RetentionPolicy, before_us: int | None, most: int, *, amounts: bool
-    ) -> tuple[builtins.list[StreamInfo], bool]:
-        """Return up to `most` streams that may get a note or add to the `amounts`, and whether there may be more."""
-        # The first lambda says that one event beyond a limit is enough for a plan. The second accepts every such
-        # stream, even if its snapshot keeps that event, because the plan has to say so.
-        beyond = await self._near.beyond(policy, before_us, lambda _: 1, lambda _: True, most)
+    async def _surpluses(
+        self, policy: RetentionPolicy, before_us: int | None, effort: Effort
+    ) -> AsyncIterator[Found | None]:
+        """Yield the surplus of each stream that is worth planning. A final None says that the effort has run out."""
+        deadline_s = self._loop.time() + effort.seconds
+        steps = streams = 0
+        async with aclosing(self._candidates(policy, before_us, effort)) as candidates:
+            async for stream, matters in candidates:
+                streams += stream is not None
+                if streams > effort.streams or (steps and self._loop.time() > deadline_s):
+                    yield None
+                    return
+                steps += 1
+                if stream is None or not matters:
+                    continue
+                try:
+                    yield await find_surplus(self._context, policy, stream, before_us)
+                except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
+                    continue
+                except DatabaseCorrupt:
+                    if effort.thorough:
+                        raise
+
+    async def _candidates(
+        self, policy: RetentionPolicy, before_us: int | None, effort: Effort
+    ) -> AsyncGenerator[tuple[StreamInfo | None, bool], None]:
+        """Yield each stream that may have old events, and whether it matters. None stands between two pages."""
         # In a *misdated* stream, an expired event follows one that has not expired.
-        misdated = [] if before_us is None else await self._near.misdated(policy.pattern, before_us, most)
-        # None means that the candidates could not be narrowed down, so every matching stream is one.
-        if beyond is None or misdated is None:
-            matching: builtins.list[StreamInfo] = []
-            async for stream in self._among(policy, None):
-                if len(matching) == most:
-                    return matching, True
-                matching.append(stream)
-            return matching, False
-        chosen = {each.stream_id: each for each in misdated}
+        found = (
+            [] if before_us is None else await self._near.misdated(policy.pattern, before_us, effort.streams)
+        )
+        misdated = {each.stream_id: each for each in found or ()}
         may_be_held = may_hold(self._context)
-        for stream, _, has_snapshot in beyond:
-            # If only notes are wanted, a stream matters only if a snapshot or a subscription may keep its events.
-            if amounts or has_snapshot or may_be_held(stream.stream_id):
-                chosen[stream.stream_id] = stream
-        return [chosen[name] for name in sorted(chosen)[:most]], max(len(beyond), len(chosen)) > most
+        async with aclosing(self._near.pages(policy, before_us, every_stream=found is None)) as pages:
+            async for page, is_last in pages:
+                for stream, _, _, may_have_snapshot in page:
+                    is_misdated = misdated.pop(stream.stream_id, None) is not None
+                    # If only notes are wanted, a stream matters only if something may keep its events.
+                    yield (
+                        stream,
+                        effort.amounts or is_misdated or may_have_snapshot or may_be_held(stream.stream_id),
+                    )
+                if not is_last:
+                    yield None, False
+        for stream_id in sorted(misdated):
+            yield misdated[stream_id], True
 
     async def _archive_problems(self, policies: Sequence[RetentionPolicy]) -> builtins.list[Finding]:
         """Check the archives that get the events which the first of `policies` removes."""
@@ -442,9 +431,9 @@ class LocalRetention(Retention):
         }
         return [*filter(None, [await context.archives.problem(name) for name in sorted(names)])]
 
-    async def _why_kept(self, found: _Found, before_us: int | None) -> builtins.list[Finding]:
+    async def _why_kept(self, found: Found, before_us: int | None) -> builtins.list[Finding]:
         """Return why a stream's events beyond the policy's limits stay. Each subject names a reason, and no stream."""
-        stream_id, (first, end, last, _), recent = found
+        stream_id, _, (first, end, last, _), recent = found
         store = self._context.name
         states = self._context.memory.subscriptions
 
@@ -465,7 +454,7 @@ class LocalRetention(Retention):
                     )
                     for name in sorted(names)
                 ]
-        # Only a snapshot can have moved `end` below the first event that is young enough (see `_surplus`).
+        # Only a snapshot can have moved `end` below the first event that is young enough (see `find_surplus`).
         if end < recent:
             remedy = "Save a newer snapshot with `shoal snapshot save`, unless a program saves its own"
             return [kept("snapshot", "its latest snapshot does not cover them", remedy)]
@@ -481,64 +470,6 @@ class LocalRetention(Retention):
                 remedy = "To remove that event together with the expired events, use `shoal scavenge --before-version`"
                 return [kept("misdated", why, remedy)]
         return []
-
-    def _before_us(self, policy: RetentionPolicy) -> int | None:
-        """Return the time before which events have expired. None if there is no age limit or no reliable clock."""
-        return _expired_before_us(policy, self._context.steady_us())
-
-    async def _surpluses(
-        self,
-        policy: RetentionPolicy,
-        before_us: int | None,
-        chosen: Iterable[StreamInfo] | None,
-        *,
-        skip_damaged: bool,
-    ) -> AsyncIterator[_Found]:
-        """Yield the events that the policy would remove from each `chosen` stream, or else from each matching one."""
-        async for stream in self._among(policy, chosen):
-            try:
-                found = await self._surplus(policy, stream, before_us)
-            except (StreamNotFound, StreamTombstoned):  # the stream was deleted meanwhile
-                continue
-            except DatabaseCorrupt:
-                if skip_damaged:
-                    continue
-                raise
-            yield found
-
-    async def _among(
-        self, policy: RetentionPolicy, chosen: Iterable[StreamInfo] | None
-    ) -> AsyncIterator[StreamInfo]:
-        if chosen is None:
-            async for stream in self._streams.matching(
-                policy.pattern, None, self._context.limits.page_events, "local"
-            ):
-                yield stream
-        for stream in chosen or ():
-            yield stream
-
-    async def _surplus(self, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None) -> _Found:
-        """Return the events that the policy would remove from a stream. Raises StreamNotFound, StreamTombstoned."""
-        context = self._context
-        stream_id = stream.stream_id
-        last = stream.version
-        # The limit that removes most decides `end`. The stream's last event always stays.
-        end = recent = 0
-        if before_us is not None:
-            head = await live_head(context, stream_id)
-            first_recent = await first_retained(context, stream_id, head, before_us)
-            end = recent = last if first_recent is None else min(last, first_recent)
-        if policy.max_count is not None:
-            end = max(end, last + 1 - policy.max_count)
-        # A stream's snapshot can hold back the removal by age and by count. The limit on bytes is applied afterwards,
-        # so no snapshot holds that back.
-        if end > 0 and end > (first := (await live_head(context, stream_id)).visible_from):
-            snapshot = await context.read_applied(context.queries.covering_snapshot, stream_id, last)
-            end = end_limited_by_snapshot(snapshot, first, end, last)
-        surplus = await context.read_applied(
-            context.queries.surplus, stream_id, None, None, policy.max_bytes, end
-        )
-        return _Found(stream_id, surplus, recent)
 
     # -- automatic removal -----------------------------------------------------------------------
 
@@ -602,8 +533,7 @@ class LocalRetention(Retention):
             self._context.failures.report(self._job, error)
         else:
             self._context.failures.clear(self._job)
-        pause_s = max(INTERVAL_S, min(PAUSE_MAX_S, PAUSE_FACTOR * self._took_s))
-        self._timer = self._loop.call_later(pause_s, self._poll)
+        self._timer = self._loop.call_later(_pause_after(self._took_s), self._poll)
 
     async def enforce(self) -> None:
         """Enforce the policies. Events that a subscription still needs are removed only if the disk is full."""
@@ -615,81 +545,11 @@ class LocalRetention(Retention):
 
     async def _remove_surplus(self, *, force: bool) -> int:
         """Remove the events that are beyond a policy's limits, and return how many were removed."""
-        removed = 0
         now_s = self._loop.time()
         self._held = {stream_id: until_s for stream_id, until_s in self._held.items() if until_s > now_s}
-        failed: set[str] = set()
-        nearly_due: builtins.list[tuple[RetentionPolicy, str, int]] = []
-        for policy in self._context.memory.state.policies:
-            before_us = self._before_us(policy)
-            if self._context.sequencer.disk_full is None:
-                # Skip the policy unless a stream that is not held is fully due. Otherwise the half-due ones are
-                # examined too.
-                due = await self._due(policy, before_us, 1)
-                if due is not None and all(each.stream_id in self._held for each in due):
-                    continue
-            chosen = await self._due(policy, before_us, 2)
-            async for stream_id, surplus, _ in self._surpluses(policy, before_us, chosen, skip_damaged=True):
-                # A round over many streams takes minutes.
-                if policy not in self._context.memory.state.policies:
-                    break
-                events = surplus.end - surplus.first
-                least = _least_of(surplus.version + 1 - surplus.first)
-                if events >= least:
-                    removed += await self._remove(policy, stream_id, surplus.end, failed, force=force)
-                elif 2 * events >= least and len(nearly_due) < NEARLY_DUE_MAX:
-                    nearly_due.append((policy, stream_id, surplus.end))
-        # Streams that are written in turn share the pages of the file, so it writes less to shorten them together.
-        if removed >= MIN_EVENTS:
-            for policy, stream_id, end in nearly_due:
-                removed += await self._remove(policy, stream_id, end, failed, force=force)
-        return removed
-
-    async def _due(
-        self, policy: RetentionPolicy, before_us: int | None, divisor: int
-    ) -> builtins.list[StreamInfo] | None:
-        """Return the streams that may have 1/`divisor` of the events for a removal, or None if any stream may."""
-        # A `divisor` of 1 finds the due streams, and 2 also the nearly due ones. The lambda takes a stream's number of
-        # events, and rounds up. `is_due` leaves out the streams whose snapshot keeps the surplus.
-        due = await self._near.beyond(
-            policy,
-            before_us,
-            lambda events: -(-_least_of(events) // divisor),
-            attrgetter("is_due"),
-            MOST_STREAMS,
+        return await Round(self._context, self._streams, self._near, self._held, force=force).run(
+            _pause_after
         )
-        return None if due is None or len(due) > MOST_STREAMS else [each.stream for each in due]
-
-    async def _remove(
-        self, policy: RetentionPolicy, stream_id: str, end: int, failed: builtins.set[str], *, force: bool
-    ) -> int:
-        """Remove a stream's events before version `end`, and return their number. `failed` lists broken archives."""
-        context = self._context
-        if stream_id in self._held and not force:
-            return 0
-        if failed & archives_of(context.memory.state.policies, stream_id):
-            return 0
-        try:
-            await context.read_barrier(None)
-            head = await live_head(context, stream_id)
-            end = max(end, head.visible_from)
-            reports = self._streams.roll_up_reports
-            # A policy never skips roll-ups, not even on a full disk.
-            how = Options(ignore_holds=force, policy=policy)
-            done = await remove_before(
-                context, reports, stream_id, head, end, how, losses=self._streams.losses
-            )
-        except (StreamNotFound, StreamTombstoned, RollUpsOutdated):  # another call has changed the stream
-            return 0
-        except (DatabaseCorrupt, DiskFull):  # the health report or the plan shows it; other streams may work
-            return 0
-        except ArchiveUnavailable as error:
-            # The health report shows the error. Carry on with the streams that do not use this archive.
-            failed.add(error.facts["archive"])
-            return 0
-        if done.held_by:
-            self._held[stream_id] = self._loop.time() + HELD_S
-        return done.events
 
     def stop_timer(self) -> None:
         """Cancel the next automatic call of `enforce`."""

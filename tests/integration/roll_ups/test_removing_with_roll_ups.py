@@ -14,6 +14,7 @@ from shoal.model.series.roll_ups import RollUp, column
 from shoal.model.series.series import Fields
 from shoal.node.node import Dependencies
 from shoal.store.series import roll_up_reports, rolling_up
+from shoal.store.streams import removal_batch
 from shoal.store.transfer.exporting import Export
 from shoal.testing.clock import FakeClock
 from shoal.testing.memory_store import MemoryStore
@@ -128,7 +129,9 @@ def after_first_step(store, monkeypatch, action):
             await action()
         return result
 
-    monkeypatch.setattr(store._context, "submit", submit_and_act)
+    monkeypatch.setattr(
+        store._context, "submit", lambda *given: asyncio.ensure_future(submit_and_act(*given))
+    )
 
 
 @pytest.mark.usefixtures("_small_steps")
@@ -146,7 +149,7 @@ async def test_a_removal_can_be_repeated_after_a_lost_response(store, monkeypatc
 
 
 @pytest.mark.usefixtures("_small_steps")
-@pytest.mark.parametrize("count", [100, 5], ids=["in a stream", "in the next stream"])
+@pytest.mark.parametrize("count", [100, 5], ids=["in a stream", "in the next batch"])
 async def test_a_refusal_after_the_first_step_does_not_say_that_nothing_was_removed(
     store, monkeypatch, count
 ):
@@ -156,6 +159,7 @@ async def test_a_refusal_after_the_first_step_does_not_say_that_nothing_was_remo
     async def lose_leader():
         monkeypatch.setattr(store._context, "submit", refuse)
 
+    monkeypatch.setattr(removal_batch, "BATCH_CUTS", 1)
     for stream_id in "st":
         await fill(store, stream_id, count)
     await store.retention.set("*", max_count=MANY, roll_up_ms=HOUR_MS)

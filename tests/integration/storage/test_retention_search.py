@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import partial
 from pathlib import Path
 from random import Random
 from typing import Any
@@ -12,6 +13,7 @@ from shoal.model.time.steady_time import STEADY_MS
 from shoal.node.node import Dependencies
 from shoal.storage.queries import queries, retention
 from shoal.store import retention as plans
+from shoal.store.streams import near_limits
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NewEvent, timestamp
 from tests.support.fixtures.nodes import events, opened, small
@@ -35,6 +37,10 @@ async def change(store: Any, clock: FakeClock, random: Random) -> None:
         clock.advance(random.choice([1, 5, 150]) * MINUTE_MS)
 
 
+def every_stream(pages, policy, before_us, **_):
+    return pages(policy, before_us, every_stream=True)
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(4))
 async def test_plans_and_rounds_equal_those_that_examine_every_stream(
@@ -45,16 +51,14 @@ async def test_plans_and_rounds_equal_those_that_examine_every_stream(
     age = {"max_age_ms": 160 * MINUTE_MS}
     limits: dict[str, Any] = [age, {"max_count": 6}, {"max_bytes": 1_500}, age | {"max_count": 9}][seed % 4]
 
-    async def every_stream(*_: object) -> None:
-        return None
-
     async def run(*, is_oracle: bool) -> list[object]:
         clock, random, seen = FakeClock(), Random(seed), list[object]()
         async with opened(small(tmp_path / str(is_oracle)), Dependencies(clock=clock)) as node:
             store = node.store("main")
             store.retention.stop_timer()
             if is_oracle:
-                monkeypatch.setattr(store.retention._near, "beyond", every_stream)
+                near = store.retention._near
+                monkeypatch.setattr(near, "pages", partial(every_stream, near.pages))
             await store.retention.set("s-*", **limits)
             clock.advance(STEADY_MS)
             for step in range(40):
@@ -76,11 +80,11 @@ async def test_a_later_round_searches_only_the_streams_that_have_changed(
 ) -> None:
     searched: list[object] = []
 
-    def near_limits(*arguments: Any) -> Any:
+    def recording(*arguments: Any) -> Any:
         searched.append(arguments[3])
         return retention.near_limits(*arguments)
 
-    monkeypatch.setattr(queries, "near_limits", near_limits)
+    monkeypatch.setattr(queries, "near_limits", recording)
     async with opened(small(tmp_path)) as node:
         store = node.store("main")
         store.retention.stop_timer()
@@ -91,7 +95,7 @@ async def test_a_later_round_searches_only_the_streams_that_have_changed(
         await store.streams.append("t", ANY_VERSION, events(1))
         await store.streams.scavenge("a", keep_versions=2, require_snapshot=False)
         await store.retention.enforce()
-    assert searched == [None, ["a", "t"]]
+    assert [[NAMES[number - 1] for number in each] for each in searched] == [NAMES, ["a", "t"]]
 
 
 @pytest.mark.parametrize(
@@ -102,7 +106,7 @@ async def test_a_plan_counts_only_some_streams_and_the_policy_applies_to_all(
     tmp_path, monkeypatch, limit, value, planned
 ) -> None:
     monkeypatch.setattr(plans, "PREVIEW", plans.PREVIEW._replace(**{limit: value}))
-    monkeypatch.setattr(plans, "MOST_STREAMS", 4)
+    monkeypatch.setattr(near_limits, "MOST_STREAMS", 4)
     monkeypatch.setattr(retention, "PAGE_STREAMS", 2)
     async with opened(small(tmp_path)) as node:
         store = node.store("main")

@@ -61,7 +61,7 @@ def run(directory: Path, seed: int) -> History:
     # The window must have room for more than the acknowledgements that are tracked beyond the checkpoint.
     values["model.delivery.delivery", "AHEAD_ITEMS"] = 12
     # Retention looks at a held stream again at once, and runs only when an actor calls it.
-    values |= {("store.retention", "HELD_S"): 0, ("store.retention", "INTERVAL_S"): 3_600}
+    values |= {("store.streams.retention_rounds", "HELD_S"): 0, ("store.retention", "INTERVAL_S"): 3_600}
     loop = SimLoop(rng)
     try:
         with virtual_time(loop), patched(values):

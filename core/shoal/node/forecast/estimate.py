@@ -22,7 +22,7 @@ from typing import Final, NamedTuple
 from shoal.model.machine.retention_policies import governs
 from shoal.node.forecast.history import DAY_MS, growth_per_day
 from shoal.storage.queries.growth import LargeStream, SampledEvent
-from shoal.store.retention import MIN_EVENTS, MIN_FRACTION
+from shoal.store.streams.surplus import MIN_EVENTS, MIN_FRACTION
 from shoal.types import RetentionPolicy
 
 HORIZON_DAYS: Final = 1e8

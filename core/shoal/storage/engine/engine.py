@@ -418,9 +418,9 @@ class Engine:
         together.clear()
 
     def _apply_changes(self, store: StoreDb, changes: list[Change], state: StoreState, index: int) -> None:
-        before = store.rows_inserted
+        before = store.rows_written
         store.apply(changes, state, index)
-        self.rows_pending += max(1, store.rows_inserted - before)
+        self.rows_pending += max(1, store.rows_written - before)
         if store.reclaimer.waiting is not None and self._free_bytes(store.db) < SCARCE_BYTES:
             store.reclaimer.stop_waiting()
         if store.commit_soon:

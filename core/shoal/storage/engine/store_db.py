@@ -114,7 +114,8 @@ class StoreDb:
         """Like `_type_counts`, it has by how much the number of events of each id has changed since `flush`."""
         self._sizes: dict[tuple[int, int], int] = {}
         """The bytes appended since `flush`, by the stream's row id and the block of versions."""
-        self.rows_inserted = 0
+        self.rows_written = 0
+        """Counts the appended events, and the deletes and cuts."""
         self.damaged = False
         """Whether the file is known to be damaged. It then gets only the writes that commands need.
 
@@ -305,7 +306,7 @@ class StoreDb:
         if "metadata" in columns:
             # This indexes the causation and correlation ids, which stand in the metadata.
             index_rows(self.db.connection, rows)
-        self.rows_inserted += len(rows)
+        self.rows_written += len(rows)
 
     def _columns(self, changes: list[RowsAppended], rows: list[Row]) -> dict[str, Sequence[Any]]:
         """Transpose `rows` into the columns of the event table, and update the event count of each type.
@@ -396,6 +397,7 @@ class StoreDb:
     def _put_head(self, stream_id: str, head: Head) -> tuple[int, bytes]:
         """Write a stream's head after a delete or truncation. Returns the stream's row id and hash chain value."""
         self.flush()
+        self.rows_written += 1
         number, chain = self._stream(stream_id, head)
         digest = stream_digest(stream_id, head.version, head.visible_from, head.tombstoned, chain)
         self.db.connection.execute(

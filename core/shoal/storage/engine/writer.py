@@ -411,7 +411,8 @@ def _deletes(entry: ApplyEntry) -> bool:
 
 def _rows_of(entry: ApplyEntry) -> int:
     """Return how many rows `entry` adds to the write backlog, counting at least one per `ROW_BYTES`."""
-    rows = sum(len(getattr(change, "rows", ())) for part in entry.stores for change in part.changes)
+    changes = (change for part in entry.stores for change in part.changes)
+    rows = sum(len(getattr(each, "rows", ())) + isinstance(each, StreamCut) for each in changes)
     return max(rows, entry.size // ROW_BYTES)
 
 

@@ -29,7 +29,15 @@ from shoal.storage.queries.placeholders import count_placeholders, is_placeholde
 from shoal.storage.queries.places import first_possible
 from shoal.storage.queries.related import related_rows
 from shoal.storage.queries.removals import cut_streams, has_cut, removable
-from shoal.storage.queries.retention import has_expired, misdated_streams, near_limits, written_after
+from shoal.storage.queries.retention import (
+    changed_streams,
+    few_streams,
+    first_within,
+    has_expired,
+    may_have_snapshot,
+    misdated_streams,
+    near_limits,
+)
 from shoal.storage.queries.snapshots import covering_snapshot, snapshot_sizes, snapshots
 from shoal.storage.queries.streams import (
     head,
@@ -46,6 +54,7 @@ from shoal.storage.tables.sizes_db import surplus
 
 __all__ = [
     "causation_lookups",
+    "changed_streams",
     "count_placeholders",
     "count_readable",
     "count_snapshots_and_tombstones",
@@ -54,10 +63,12 @@ __all__ = [
     "event_rows",
     "events_at",
     "events_of_id",
+    "few_streams",
     "first_match",
     "first_parked",
     "first_parked_of_streams",
     "first_possible",
+    "first_within",
     "greatest_uuid",
     "has_cut",
     "has_expired",
@@ -70,6 +81,7 @@ __all__ = [
     "last_ids",
     "latest",
     "matching_positions",
+    "may_have_snapshot",
     "misdated_streams",
     "near_limits",
     "parked_among",
@@ -95,5 +107,4 @@ __all__ = [
     "surplus",
     "version_after",
     "with_roll_ups",
-    "written_after",
 ]

@@ -2,6 +2,9 @@
 
 The searches may name a stream that turns out to be within its limits, but never miss one that is not.
 
+They go by the streams' row ids, called *numbers* here. Streams are numbered as they are created, so that neighbours
+share the pages of every table. In the order of random names, each stream would cost several pages of its own.
+
 In the SQL, `s` is a stream and `e` is an event. A stream's readable versions are `s.visible_from` to `s.version`.
 Retention always keeps the last event, so a stream with only one is never found.
 """
@@ -9,8 +12,9 @@ Retention always keeps the last event, so a stream with only one is never found.
 from __future__ import annotations
 
 import json
+from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from typing import Final, NamedTuple
+from typing import Final
 
 import apsw
 
@@ -18,13 +22,15 @@ from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.time.timestamps import Span
 from shoal.storage.extents import no_payloads, reads
 from shoal.storage.filters import glob, happened_at, literal_start
-from shoal.storage.tables.sizes_db import BLOCK
+from shoal.storage.tables.sizes_db import BLOCK, Sizes
 from shoal.storage.tables.time_index import CLOCK_US, SCAN_POSITIONS, candidate_ranges
 from shoal.store.common.ports import NearLimit
 from shoal.types import LOST_MARK, RetentionPolicy, StreamInfo
 
 PAGE_STREAMS: Final = 2_000
 """How many streams one query looks at. It runs on the writer's thread, so appends wait meanwhile."""
+PAGE_NEAR: Final = 250
+"""A page ends early at this many results, because each of them costs further queries."""
 
 MATCHES_PATTERN: Final = (
     f"s.name GLOB :glob AND (substr(s.name, 1, 1) = '{SYSTEM_PREFIX}') = :system AND NOT s.tombstoned"
@@ -40,18 +46,29 @@ _MAY_BE_LARGE: Final = (
 """Holds if the sizes of the stream's blocks reach `:bytes`, or one is missing. They still include removed events."""
 
 
-class _Page(NamedTuple):
-    """Up to about `PAGE_STREAMS` streams, as a condition on `s` with its bindings."""
-
-    condition: str
-    bindings: dict[str, object]
-    last: str | None
-    """The id of the page's last stream, or None if no page follows."""
-
-
 def pattern_bindings(pattern: str) -> dict[str, object]:
     """Return the parameters of `MATCHES_PATTERN`."""
     return {"glob": glob(pattern), "system": pattern.startswith(SYSTEM_PREFIX)}
+
+
+@reads(no_payloads)
+def few_streams(connection: apsw.Connection, pattern: str, most: int) -> list[int] | None:
+    """Return the sorted numbers of the streams that begin as the pattern does, or None if they exceed `most`."""
+    # The byte FF never occurs in UTF-8, so it ends the range of ids. Only the index of ids is read.
+    sql = "SELECT json_group_array(id) FROM (SELECT id FROM stream WHERE name >= ?1 AND name < ?1 || x'ff' LIMIT ?2)"
+    numbers = json.loads(connection.execute(sql, (literal_start(pattern), most + 1)).get)
+    return sorted(numbers) if len(numbers) <= most else None
+
+
+@reads(no_payloads)
+def changed_streams(connection: apsw.Connection, position: int, stream_ids: Sequence[str]) -> list[int]:
+    """Return the numbers of the streams that have an event after `position`, and of those in `stream_ids`."""
+    # NOT INDEXED makes SQLite read just this range of positions, instead of scanning an index of all events.
+    sql = (
+        "SELECT stream FROM event NOT INDEXED WHERE position > ? "
+        "UNION SELECT id FROM stream WHERE name IN (SELECT value FROM json_each(?))"
+    )
+    return [number for (number,) in connection.execute(sql, (position, json.dumps(stream_ids)))]
 
 
 @reads(no_payloads)
@@ -59,45 +76,41 @@ def near_limits(
     connection: apsw.Connection,
     policy: RetentionPolicy,
     horizon_us: int | None,
-    names: Sequence[str] | None,
-    after: str,
-) -> tuple[list[NearLimit], str | None]:
+    numbers: Sequence[int] | None,
+    after: int,
+) -> tuple[list[NearLimit], int | None]:
     """Return the next streams that may have too many events or bytes, or a first event before `horizon_us`.
 
-    Only the sorted `names` are searched, if they are given. Also returns the id to continue after, or None.
+    Only the sorted `numbers` are searched, if they are given. Also returns the number to continue after, or None.
     """
-    page = _page_of_all(connection, policy.pattern, after) if names is None else _page_of_names(names, after)
+    if numbers is None:
+        last = connection.execute("SELECT max(id) FROM stream").get or 0
+        through = after + PAGE_STREAMS
+        page: Sequence[int] = ()
+        on_page = "s.id > :after AND s.id <= :through"
+    else:
+        last = max(numbers[-1:], default=0)
+        start = bisect_right(numbers, after)
+        page = numbers[start : start + PAGE_STREAMS]
+        through = max(page[-1:], default=last)
+        on_page = "s.id IN (SELECT value FROM json_each(:page))"
     is_large = "0" if policy.max_bytes is None else _MAY_BE_LARGE
     is_old = "0" if horizon_us is None else _may_be_old(connection)
+    # NOT INDEXED keeps SQLite from the index of ids, which would suit the pattern.
     sql = f"""
-        SELECT s.name, s.visible_from, s.version, {is_large} AS is_large, {is_old} AS is_old
-        FROM stream s
-        WHERE {page.condition} AND s.version > s.visible_from AND {MATCHES_PATTERN}
+        SELECT s.id, s.name, s.visible_from, s.version, {is_large} AS is_large, {is_old} AS is_old
+        FROM stream s NOT INDEXED
+        WHERE {on_page} AND s.version > s.visible_from AND {MATCHES_PATTERN}
             AND (s.version - s.visible_from >= :count OR is_large OR is_old)
-        ORDER BY s.name
+        ORDER BY s.id LIMIT {PAGE_NEAR}
     """  # noqa: S608 - constants
     limits = {"count": policy.max_count, "bytes": policy.max_bytes, "horizon": horizon_us}
-    rows = connection.execute(sql, pattern_bindings(policy.pattern) | page.bindings | limits)
-    return [NearLimit(*row) for row in rows], page.last
-
-
-def _page_of_all(connection: apsw.Connection, pattern: str, after: str) -> _Page:
-    """Return the next streams whose ids begin as the pattern does. They are one range of the index of ids."""
-    bindings: dict[str, object] = {"start": literal_start(pattern), "after": after}
-    later = "s.name >= max(:start, :after) AND s.name <> :after"
-    # The byte FF never occurs in UTF-8, so it ends the range of ids that begin with `start`.
-    remaining = f"{later} AND s.name < :start || x'ff'"
-    sql = f"SELECT name FROM stream s WHERE {remaining} ORDER BY name LIMIT 1 OFFSET {PAGE_STREAMS}"  # noqa: S608 - constants
-    last = connection.execute(sql, bindings).get
-    if last is None:
-        return _Page(remaining, bindings, None)
-    return _Page(f"{later} AND s.name <= :last", bindings | {"last": last}, last)
-
-
-def _page_of_names(names: Sequence[str], after: str) -> _Page:
-    page = [name for name in names if name > after][:PAGE_STREAMS]
-    last = page[-1] if len(page) == PAGE_STREAMS else None
-    return _Page("s.name IN (SELECT value FROM json_each(:names))", {"names": json.dumps(page)}, last)
+    place = {"after": after, "through": through, "page": json.dumps(page)}
+    rows = connection.execute(sql, pattern_bindings(policy.pattern) | place | limits)
+    near = [NearLimit(*row) for row in rows]
+    if len(near) == PAGE_NEAR:
+        through = near[-1].number
+    return near, through if through < last else None
 
 
 def _may_be_old(connection: apsw.Connection) -> str:
@@ -113,14 +126,13 @@ def _may_be_old(connection: apsw.Connection) -> str:
 
 @reads(no_payloads)
 def has_expired(
-    connection: apsw.Connection, stream_id: str, version: int, is_expired: Callable[[int, int], bool]
+    connection: apsw.Connection, near: NearLimit, version: int, is_expired: Callable[[int, int], bool]
 ) -> bool:
     """Return whether an event is lost, or `is_expired` holds for its time and the time of its arrival."""
     # A lost or missing event has no known time. It counts as expired, so that the search does not rule its stream out.
     row = connection.execute(
-        f"SELECT {_IS_LOST}, {happened_at(connection)}, {CLOCK_US} FROM event e "  # noqa: S608 - constants
-        "WHERE e.stream = (SELECT id FROM stream WHERE name = ?) AND e.version = ?",
-        (stream_id, version),
+        f"SELECT {_IS_LOST}, {happened_at(connection)}, {CLOCK_US} FROM event e WHERE e.stream = ? AND e.version = ?",  # noqa: S608 - constants
+        (near.number, version),
     ).fetchone()
     if row is None:
         return True
@@ -129,11 +141,15 @@ def has_expired(
 
 
 @reads(no_payloads)
-def written_after(connection: apsw.Connection, position: int) -> list[str]:
-    """Return the streams that have an event after `position`."""
-    # NOT INDEXED makes SQLite read just this range of positions, instead of scanning an index of all events.
-    sql = "SELECT name FROM stream WHERE id IN (SELECT stream FROM event NOT INDEXED WHERE position > ?)"
-    return [name for (name,) in connection.execute(sql, (position,))]
+def first_within(connection: apsw.Connection, near: NearLimit, max_bytes: int) -> int:
+    """Return the lowest version from which the stream's events take at most `max_bytes`."""
+    return Sizes(connection, near.number, near.first, near.last).first_within(max_bytes)
+
+
+@reads(no_payloads)
+def may_have_snapshot(connection: apsw.Connection, stream_id: str) -> bool:
+    """Return whether any snapshot has the stream's id. This does not look the stream up, and so reads less."""
+    return bool(connection.execute("SELECT 1 FROM snapshot WHERE stream = ? LIMIT 1", (stream_id,)).get)
 
 
 @reads(no_payloads)

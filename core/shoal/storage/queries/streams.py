@@ -148,16 +148,16 @@ def stream_rows_within(
     Placeholders are returned whatever their time.
     """
     backward = bounds.direction == "backward"
-    # Find the position of the first requested event, and start scanning there. Each page may scan only a limited number
-    # of positions.
-    start = connection.execute(
-        "SELECT position FROM event WHERE stream = (SELECT id FROM stream WHERE name = ?) "  # noqa: S608 - constants
-        f"AND version BETWEEN ? AND ? ORDER BY version {in_order(bounds)} LIMIT 1",
+    # Scan only the positions from the first to the last requested event. Otherwise each finished stream would cost a
+    # scan of the rest of the store. Each page may scan only a limited number of positions.
+    edge = "SELECT position FROM event WHERE stream = s.id AND version BETWEEN ?2 AND ?3 ORDER BY version"
+    start, end = connection.execute(
+        f"SELECT ({edge} LIMIT 1), ({edge} DESC LIMIT 1) FROM stream s WHERE name = ?1",  # noqa: S608 - constants
         (stream_id, low, high),
-    ).get
-    if start is None:
+    ).fetchone() or (None, None)
+    if start is None or end is None:
         return [], None
-    bounds = bounds._replace(high=min(bounds.high, start)) if backward else bounds._replace(low=start)
+    bounds = bounds._replace(low=start, high=min(bounds.high, end))
 
     # The time index works with positions, and the stream's index with versions, so each part is translated.
     def next_version(position: int) -> int:

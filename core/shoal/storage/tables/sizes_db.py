@@ -74,7 +74,7 @@ def surplus(
         end = max(end, version + 1 - max_count)
     if before_us is not None:
         end = max(end, _first_since(connection, number, end, version, before_us))
-    sizes = _Sizes(connection, number, first, version)
+    sizes = Sizes(connection, number, first, version)
     if max_bytes is not None:
         end = max(end, sizes.first_within(max_bytes))
     end = min(end, version)
@@ -94,7 +94,7 @@ def _first_since(connection: apsw.Connection, stream: int, low: int, high: int, 
     return low
 
 
-class _Sizes:
+class Sizes:
     """Estimates the sizes of a stream's events from version `first` to `last`.
 
     Sizes are stored only as totals for blocks of `BLOCK` events, so each event counts as the average of its block.

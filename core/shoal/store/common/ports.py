@@ -339,6 +339,8 @@ class Surplus(NamedTuple):
 class NearLimit(NamedTuple):
     """A stream with the versions `first` to `last` that may exceed a limit of a retention policy."""
 
+    number: int
+    """The stream's place in the file. Streams are numbered as they are created."""
     stream_id: str
     first: int
     last: int
@@ -406,26 +408,35 @@ class Queries(Protocol):
         limit how much of the stream is kept.
         """
 
+    def few_streams(self, connection: Any, pattern: str, most: int) -> list[int] | None:
+        """Return the sorted numbers of the streams that begin as the pattern does, or None if they exceed `most`."""
+
+    def changed_streams(self, connection: Any, position: int, stream_ids: Sequence[str]) -> list[int]:
+        """Return the numbers of the streams that have an event after `position`, and of those in `stream_ids`."""
+
     def near_limits(
         self,
         connection: Any,
         policy: RetentionPolicy,
         horizon_us: int | None,
-        names: Sequence[str] | None,
-        after: str,
-    ) -> tuple[list[NearLimit], str | None]:
+        numbers: Sequence[int] | None,
+        after: int,
+    ) -> tuple[list[NearLimit], int | None]:
         """Return the next streams that may have too many events or bytes, or a first event before `horizon_us`.
 
-        Only the sorted `names` are searched, if they are given. Also returns the id to continue after, or None.
+        Only the sorted `numbers` are searched, if they are given. Also returns the number to continue after, or None.
         """
 
     def has_expired(
-        self, connection: Any, stream_id: str, version: int, is_expired: Callable[[int, int], bool]
+        self, connection: Any, near: NearLimit, version: int, is_expired: Callable[[int, int], bool]
     ) -> bool:
         """Return whether an event is lost, or `is_expired` holds for its time and the time of its arrival."""
 
-    def written_after(self, connection: Any, position: int) -> list[str]:
-        """Return the streams that have an event after `position`."""
+    def first_within(self, connection: Any, near: NearLimit, max_bytes: int) -> int:
+        """Return the lowest version from which the stream's events take at most `max_bytes`."""
+
+    def may_have_snapshot(self, connection: Any, stream_id: str) -> bool:
+        """Return whether any snapshot has the stream's id."""
 
     def misdated_streams(
         self, connection: Any, pattern: str, before_us: int, after: int

@@ -129,7 +129,8 @@ class StoreContext:
         """
         self.timeout_ms = timeout_ms
         self._partitions = writer_partitions
-        self._queue_limit = queue_limit
+        self.queue_limit = queue_limit
+        """The most commands that may wait in one partition."""
         self._closed = self._dropped = False
         self.is_inherited = False
         """Whether this process was forked from the one that opened the store."""
@@ -195,7 +196,7 @@ class StoreContext:
             check_decodable(command)
         lane = xxh3_64(stream_id.encode()) % self._partitions
         return self.sequencer.submit(
-            command, size, lane=lane, lane_limit=self._queue_limit, timeout_ms=self.timeout_ms
+            command, size, lane=lane, lane_limit=self.queue_limit, timeout_ms=self.timeout_ms
         )
 
     def log_scavenge(self, stream_id: str, removed: str) -> None:

@@ -1,8 +1,7 @@
 """Scavenging removes a stream's oldest events. This module finds them, measures them and submits the commands.
 
-`remove_before` narrows the range first. `wanted` is the version before which the caller wants events gone, `end` is
-what the subscriptions allow, and `stop` is what the call's limit allows. `_Removal` then takes these steps for each
-batch:
+A `Removal` narrows the range first. `wanted` is the version before which the caller wants events gone, `end` is what
+the subscriptions allow, and `stop` is what the call's limit allows. It then takes these steps for each batch of events:
 
 1. It computes the roll-ups, if a policy asks for them.
 2. It writes the events to the stream's archives.
@@ -11,17 +10,21 @@ batch:
 
 So no event goes before it is archived. The removal as a whole is not atomic: after an error, earlier batches stay
 removed.
+
+If a single cut does it all, that cut may *wait* for those of other streams (shoal.store.streams.removal_batch).
 """
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Iterator, Sequence
-from contextlib import contextmanager
-from functools import partial
+import asyncio
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from itertools import filterfalse
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
+from shoal.base.futures import fail
 from shoal.errors import DatabaseCorrupt, DiskFull, ShoalError, StreamNotFound, Unavailable
+from shoal.model.delivery.selectors import compile_selector, selects_stream
 from shoal.model.lost import is_lost
 from shoal.model.machine.commands import CutSkippingRollUps, CutStream
 from shoal.model.machine.feature_levels import ARCHIVES, require_level
@@ -127,148 +130,207 @@ class Options(NamedTuple):
     """The policy that asks for the removal. Once it is changed or removed, no further batch goes."""
 
 
-async def remove_before(
-    context: StoreContext,
-    reports: RollUpReports,
-    stream_id: str,
-    head: Head,
-    wanted: int,
-    how: Options,
-    *,
-    losses: Losses,
-) -> Scavenged:
-    """Remove a stream's events before version `wanted`, as far as its subscriptions and the limit allow."""
-    first = head.visible_from
-    # Each backlog is of a subscription that has not processed all of these events. `held` is the first version that the
-    # subscription still holds.
-    unsettled = [] if wanted == first else await backlogs(context, stream_id, first, wanted)
-    holding = [] if how.ignore_holds else [each for each in unsettled if each.held < wanted]
-    end = min([wanted, *(each.held for each in holding)])
-    if how.require_snapshot and end > first:
-        snapshot = await context.read_applied(context.queries.covering_snapshot, stream_id, head.version)
-        require_cover(stream_id, snapshot, end)
-    stop = end if how.limit is None else min(end, first + how.limit)
-    archives = sorted(
-        archives_of(context.memory.state.policies, stream_id).union(filter(None, [how.archive]))
-    )
-    announce = partial(losses.announce, stream_id, behind={each.subscription for each in unsettled})
-    removal = _Removal(
-        context, reports, stream_id, head, archives=archives, announce=announce, may_skip=how.may_skip
-    )
-    if how.dry_run:
-        await removal.preview(stop)
-    else:
-        try:
-            with unknown_outcome_if(lambda: removal.first > first):
-                await removal.run(stop, how.policy, limited=how.limit is not None)
-        finally:
-            if how.policy is None and removal.first > first:
-                context.log_scavenge(stream_id, f"versions {first} to {removal.first - 1}")
-    stop = removal.first
-    held_by = sorted(each.subscription for each in holding)
-    return Scavenged(
-        stream_id,
-        stop,
-        stop - first,
-        removal.bytes,
-        end - stop,
-        how.dry_run,
-        held_by,
-        notes=[*removal.notes.values()],
-    )
+class _Cut(NamedTuple):
+    """A command that removes events, with its own size and that of the events."""
+
+    command: CutStream
+    command_bytes: int
+    events_bytes: int
 
 
-class _Removal:
-    """One removal of a stream's oldest events, which first stores them in `archives` and in the stream's roll-ups.
-
-    `announce` records what subscriptions lose with a range of versions. With `may_skip`, events go even if their
-    roll-ups cannot be written.
-    """
+class Removal:
+    """Removes a stream's events before version `wanted`, as far as its subscriptions and the limit allow."""
 
     def __init__(
         self,
         context: StoreContext,
         reports: RollUpReports,
+        losses: Losses,
         stream_id: str,
         head: Head,
-        *,
-        archives: Sequence[str],
-        announce: Callable[[int, int], Awaitable[None]],
-        may_skip: bool,
+        wanted: int,
+        how: Options,
     ) -> None:
         self._context = context
         self._reports = reports
-        self._stream_id = stream_id
+        self._losses = losses
+        self.stream_id = stream_id
         self._head = head
-        self._archives = archives
-        self._announce_range = announce
-        self._may_skip = may_skip
-        self.first = head.visible_from
-        """The first version that remains."""
-        self.bytes = 0
+        self._wanted = wanted
+        self._how = how
+        self._first = self._end = self._stop = head.visible_from
+        """`_first` is the first version that remains."""
+        self._bytes = 0
         """The size of the removed events."""
-        self.notes: dict[str, str] = {}
+        self._notes: dict[str, str] = {}
         """What the roll-ups leave out: one sentence for each kind."""
-        self._archived = self._announced = self.first
+        self._held_by: list[str] = []
+        self._behind: set[str] = set()
+        """The subscriptions that have not processed all of the wanted events."""
+        self._archives: list[str] = []
+        self._archived = self._announced = self._first
         """The versions below these are in the archives, and recorded as lost to subscriptions."""
         self._step_events = rolling_up.STEP_EVENTS
         """The most events that the next step reads. A step is one command that replaces events by their roll-ups."""
         self._gain_bytes = 0
         """How much more the steps so far have freed than written. On a full disk, a step must leave this positive."""
+        self._policies: tuple[RetentionPolicy, ...] = ()
+        self._narrowed_us = 0
+        """The store's policies and its latest timestamp when the range was narrowed."""
+        self._may_wait = False
+        self.waiting: _Cut | None = None
 
-    async def run(self, end: int, policy: RetentionPolicy | None, *, limited: bool) -> None:
-        """Remove the events before version `end`. If `limited` is true, stop early when `BATCHES_MS` has passed.
+    async def run(self, *, may_wait: bool = False) -> Scavenged:
+        """Remove the events. With `may_wait`, the cut may be left in `waiting`, and the result is the expected one.
 
-        Raises ArchiveUnavailable, DatabaseCorrupt and DiskFull.
+        Raises ArchiveUnavailable, DatabaseCorrupt, DiskFull, and InvalidRequest if the required snapshot is missing.
         """
+        self._may_wait = may_wait
+        await self._narrow()
+        if self._how.dry_run:
+            await self._preview(self._stop)
+            return self._result()
+        try:
+            with unknown_outcome_if(lambda: self._first > self._head.visible_from):
+                await self._remove(self._stop)
+        finally:
+            self._log(self._first)
+        return self._result()
+
+    def submit(self) -> asyncio.Future[Any] | None:
+        """Submit the waiting cut, if there is one and it is still right. Pass the result on to `finish`."""
+        if (cut := self.waiting) is None:
+            return None
+
+        def log(submitted: asyncio.Future[Any]) -> None:
+            if not submitted.cancelled() and submitted.exception() is None:
+                self._log(cut.command.before_version)
+
+        try:
+            if self._is_outdated():
+                self._archived = self._announced = self._first
+                return None
+            submitted = self._context.submit(cut.command, self.stream_id, cut.command_bytes)
+        except ShoalError as error:
+            submitted = self._context.loop.create_future()
+            fail(submitted, error)
+        submitted.add_done_callback(log)  # also if the caller stops waiting
+        return submitted
+
+    async def finish(self, submitted: asyncio.Future[Any] | None) -> Scavenged:
+        """Return the result. If the cut was outdated or refused, the removal begins again by itself."""
+        cut, self.waiting = self.waiting, None
+        if cut is None:
+            return self._result()
+        if submitted is not None:
+            with suppress(RollUpsOutdated, DatabaseCorrupt, DiskFull):
+                await submitted
+                self._removed(cut)
+                return self._result()
+        return await self.run()
+
+    def _is_outdated(self) -> bool:
+        """Whether a policy or a subscription may protect events that it did not protect when the range was narrowed."""
+        memory = self._context.memory
+        # A subscription's generation is the time of its creation or latest reset.
+        newer = (each for each in memory.subscriptions.values() if each.generation > self._narrowed_us)
+        return memory.state.policies != self._policies or any(
+            selects_stream(compile_selector(each.definition), self.stream_id) for each in newer
+        )
+
+    async def _narrow(self) -> None:
         context = self._context
+        stream_id = self.stream_id
+        first = self._first
+        wanted = self._wanted
+        how = self._how
+        self._policies = context.memory.state.policies
+        self._narrowed_us = context.memory.state.epoch_us
+        # Each backlog is of a subscription that has not processed all of these events. `held` is the first version that
+        # the subscription still holds.
+        unsettled = [] if wanted == first else await backlogs(context, stream_id, first, wanted)
+        holding = [] if how.ignore_holds else [each for each in unsettled if each.held < wanted]
+        self._behind = {each.subscription for each in unsettled}
+        self._held_by = sorted(each.subscription for each in holding)
+        self._end = end = min([wanted, *(each.held for each in holding)])
+        if how.require_snapshot and end > first:
+            covering = context.queries.covering_snapshot
+            require_cover(stream_id, await context.read_applied(covering, stream_id, self._head.version), end)
+        self._stop = end if how.limit is None else min(end, first + how.limit)
+        archives = archives_of(context.memory.state.policies, stream_id)
+        self._archives = sorted(archives.union(filter(None, [how.archive])))
+
+    def _result(self) -> Scavenged:
+        cut = self.waiting
+        first = self._first if cut is None else cut.command.before_version
+        return Scavenged(
+            self.stream_id,
+            first,
+            first - self._head.visible_from,
+            self._bytes if cut is None else cut.events_bytes,
+            self._end - first,
+            self._how.dry_run,
+            self._held_by,
+            notes=[*self._notes.values()],
+        )
+
+    def _log(self, end: int) -> None:
+        if self._how.policy is None and end > (start := self._head.visible_from):
+            self._context.log_scavenge(self.stream_id, f"versions {start} to {end - 1}")
+
+    async def _remove(self, end: int) -> None:
+        """Remove the events before version `end`. With a limit, stop early when `BATCHES_MS` has passed."""
+        context = self._context
+        policy = self._how.policy
         deadline_ms = context.now_ms() + BATCHES_MS
         refusals = 0
-        while self.first < end and (policy is None or policy in context.memory.state.policies):
-            batch_start = self.first
+        while self._first < end and (policy is None or policy in context.memory.state.policies):
+            batch_start = self._first
             try:
                 await self._remove_batch(end)
             # Another removal came in between, so continue from where the stream begins now.
             except RollUpsOutdated:
                 await context.read_barrier(None)
-                self.first = min(end, (await self._current_head()).visible_from)
-            refusals = refusals + 1 if self.first == batch_start else 0
+                self._first = min(end, (await self._current_head()).visible_from)
+            if self.waiting is not None:
+                break
+            refusals = refusals + 1 if self._first == batch_start else 0
             if refusals == rolling_up.ATTEMPTS:
-                raise RollUpsOutdated(self._stream_id)
-            if limited and not refusals and context.now_ms() > deadline_ms:
+                raise RollUpsOutdated(self.stream_id)
+            if self._how.limit is not None and not refusals and context.now_ms() > deadline_ms:
                 break
 
-    async def preview(self, end: int) -> None:
+    async def _preview(self, end: int) -> None:
         """Change nothing, but report as if the events before `end` had been removed. Raises ArchiveUnavailable."""
         context = self._context
-        stream_id = self._stream_id
-        if end > self.first:
+        stream_id = self.stream_id
+        if end > self._first:
             for name in self._archives:
                 await context.archives.check(name)
             if (roll_up_ms := self._roll_up_ms()) is not None:
                 try:
                     self._note_left_out(await rolling_up.try_out(context, stream_id, roll_up_ms))
                 except DatabaseCorrupt as error:
-                    if not self._may_skip:
+                    if not self._how.may_skip:
                         raise
-                    self.notes[SKIPPED] = (
+                    self._notes[SKIPPED] = (
                         f"events of {stream_id!r} would be removed without roll-ups ({error.code})"
                     )
-        self.first, self.bytes = end, await size_before(context, stream_id, self._head, end)
+        self._first, self._bytes = end, await size_before(context, stream_id, self._head, end)
 
     def _roll_up_ms(self) -> int | None:
         state = self._context.memory.state
-        return roll_up_ms_of(state.policies, state.roll_up_ms, self._stream_id)
+        return roll_up_ms_of(state.policies, state.roll_up_ms, self.stream_id)
 
     def _note_left_out(self, merged: Merged) -> None:
         if merged.left_out:
-            self.notes.setdefault(LEFT_OUT, str(left_out_note(self._stream_id, merged)))
+            self._notes.setdefault(LEFT_OUT, str(left_out_note(self.stream_id, merged)))
 
     async def _current_head(self) -> Head:
-        head = await live_head(self._context, self._stream_id)
+        head = await live_head(self._context, self.stream_id)
         # A stream that was deleted and created again is not the one that the caller meant.
         if head.recreated_from != self._head.recreated_from:
-            raise StreamNotFound(self._stream_id)
+            raise StreamNotFound(self.stream_id)
         return head
 
     async def _remove_batch(self, end: int) -> None:
@@ -276,29 +338,29 @@ class _Removal:
             stop = await self._archive_batch(end)
             await self._cut(stop, CutStream)
             return
-        stop = min(end, self.first + self._step_events)
+        stop = min(end, self._first + self._step_events)
         try:
             await self._roll_up(stop, roll_up_ms)
         except (DatabaseCorrupt, DiskFull) as error:
-            if not self._may_skip:
-                self._reports.blocked(self._stream_id, error)
+            if not self._how.may_skip:
+                self._reports.blocked(self.stream_id, error)
                 raise
             # `_roll_up` may have lowered `_step_events`. Only the events of the failed step go without roll-ups.
-            stop = min(stop, self.first + self._step_events)
+            stop = min(stop, self._first + self._step_events)
             await self._archive_all(stop)
-            self.notes[SKIPPED] = await self._reports.skipped(self._stream_id, self.first, stop, error)
+            self._notes[SKIPPED] = await self._reports.skipped(self.stream_id, self._first, stop, error)
             await self._cut(stop, CutSkippingRollUps)
 
     async def _roll_up(self, end: int, roll_up_ms: int) -> None:
         """Replace some of the events before version `end` by their roll-ups, in one command."""
         context = self._context
-        stream_id = self._stream_id
-        if (head := await self._current_head()).visible_from != self.first:
+        stream_id = self.stream_id
+        if (head := await self._current_head()).visible_from != self._first:
             raise RollUpsOutdated(stream_id)
         # The merge comes first, so that a stream which cannot be rolled up is not archived and reported in every round.
         step = await rolling_up.prepare(context, stream_id, head, end, roll_up_ms)
         stop = step.command.before_version
-        self._step_events = stop - self.first
+        self._step_events = stop - self._first
         if context.sequencer.disk_full is not None and self._gain_bytes + step.gain_bytes <= 0:
             raise DiskFull(
                 f"the disk is full, and the roll-ups of {stream_id!r} would take more space than its events free: "
@@ -309,19 +371,20 @@ class _Removal:
             await self._reports.left_out(stream_id, head, step.merged)
             self._note_left_out(step.merged)
         await self._announce(stop)
-        await context.submit(step.command, stream_id, step.found.names_bytes + rows_bytes(step.command.rows))
-        self._gain_bytes += step.gain_bytes
-        # A step may use only some of the events that it reads, so the next one reads at most twice as many as it used.
-        self._step_events = min(rolling_up.STEP_EVENTS, 2 * self._step_events)
-        self._removed(stop, step.found.bytes)
+        command_bytes = step.found.names_bytes + rows_bytes(step.command.rows)
+        await self._apply(_Cut(step.command, command_bytes, step.found.bytes))
+        if self.waiting is None:
+            self._gain_bytes += step.gain_bytes
+            # A step may use only some of the events that it reads, so the next one reads at most twice as many.
+            self._step_events = min(rolling_up.STEP_EVENTS, 2 * self._step_events)
 
     async def _archive_batch(self, end: int) -> int:
         """Archive the next events before version `end`, and return the version up to which events may go."""
         if not self._archives:
             return end
-        if (start := max(self.first, self._archived)) < end:
+        if (start := max(self._first, self._archived)) < end:
             self._archived = await _archive(
-                self._context, self._stream_id, self._head, start, end, self._archives
+                self._context, self.stream_id, self._head, start, end, self._archives
             )
         return min(end, self._archived)
 
@@ -331,18 +394,54 @@ class _Removal:
 
     async def _announce(self, end: int) -> None:
         """Record and log, once, what subscriptions lose when the events before version `end` go."""
-        if (start := max(self.first, self._announced)) < end:
-            await self._announce_range(start, end)
+        if (start := max(self._first, self._announced)) < end:
+            await self._losses.announce(self.stream_id, start, end, self._behind)
             self._announced = end
 
     async def _cut(self, end: int, command: type[CutStream]) -> None:
-        await self._announce(end)
-        self._removed(end, await _remove_range(self._context, self._stream_id, self.first, end, command))
+        """Remove the events before version `end` with as few commands as possible."""
+        context = self._context
+        stream_id = self.stream_id
 
-    def _removed(self, end: int, size: int) -> None:
-        self.first = end
-        self.bytes = self.bytes + size
-        self._reports.unblocked(self._stream_id)
+        async def cut(before_version: int, found: Removable) -> None:
+            removing = command(context.name, stream_id, before_version, found.removed)
+            await self._apply(_Cut(removing, found.names_bytes, found.bytes))
+
+        await self._announce(end)
+        at = self._first
+        width = SCAN_LIMIT
+        collected = Removable()
+        while at < end:
+            stop = min(end, at + width)
+            part: Removable = await context.read_applied(context.queries.removable, stream_id, at, stop - 1)
+            # A command lists the types and tags of the events that it removes, so that later append conditions can tell
+            # whether they might have matched one. If the names do not fit, try a shorter range.
+            if part.names_bytes > NAMES_BYTES and stop - at > 1:
+                width = max(1, width // 8)
+                continue
+            if collected.names_bytes + part.names_bytes > NAMES_BYTES:
+                await cut(at, collected)
+                collected = Removable()
+            collected = Removable(
+                collected.bytes + part.bytes, merge_removed((collected.removed, part.removed))
+            )
+            at = stop
+        if self._first < end:
+            await cut(end, collected)
+
+    async def _apply(self, cut: _Cut) -> None:
+        # Only a removal that has changed nothing waits, so that it can simply be dropped or begun again.
+        is_whole = (self._first, cut.command.before_version) == (self._head.visible_from, self._stop)
+        if self._may_wait and is_whole:
+            self.waiting = cut
+            return
+        await self._context.submit(cut.command, self.stream_id, cut.command_bytes)
+        self._removed(cut)
+
+    def _removed(self, cut: _Cut) -> None:
+        self._first = cut.command.before_version
+        self._bytes += cut.events_bytes
+        self._reports.unblocked(self.stream_id)
 
 
 async def _archive(
@@ -371,39 +470,3 @@ async def _archive(
             name, Archived(context.name, context.history(), head.recreated_from, events)
         )
     return events[-1].version + 1
-
-
-async def _remove_range(
-    context: StoreContext, stream_id: str, start: int, end: int, command: type[CutStream]
-) -> int:
-    """Remove the versions from `start` to `end - 1` with as few commands as possible. Returns their size in bytes."""
-    size = 0
-    at = start
-    width = SCAN_LIMIT
-    # This gathers the types and tags for the next command. Its `bytes` stays 0, because `size` counts those.
-    collected = Removable()
-    while at < end:
-        stop = min(end, at + width)
-        part: Removable = await context.read_applied(context.queries.removable, stream_id, at, stop - 1)
-        # A command lists the types and tags of the events that it removes, so that later append conditions can tell
-        # whether they might have matched one. If the names do not fit, try a shorter range.
-        if part.names_bytes > NAMES_BYTES and stop - at > 1:
-            width = max(1, width // 8)
-            continue
-        if collected.names_bytes + part.names_bytes > NAMES_BYTES:
-            await _cut(context, stream_id, at, collected, command)
-            collected = Removable()
-        collected = Removable(0, merge_removed((collected.removed, part.removed)))
-        size = size + part.bytes
-        at = stop
-    if start < end:
-        await _cut(context, stream_id, end, collected, command)
-    return size
-
-
-async def _cut(
-    context: StoreContext, stream_id: str, before_version: int, found: Removable, command: type[CutStream]
-) -> None:
-    await context.submit(
-        command(context.name, stream_id, before_version, found.removed), stream_id, found.names_bytes
-    )

@@ -29,11 +29,8 @@ from shoal.base.wildcard import compile_wildcard
 from shoal.errors import (
     BodyTooLarge,
     DatabaseCorrupt,
-    InvalidRequest,
     NotFound,
     ShoalError,
-    StreamNotFound,
-    StreamTombstoned,
 )
 from shoal.model.encoding.names import (
     SYSTEM_PREFIX,
@@ -52,6 +49,7 @@ from shoal.model.machine.feature_levels import (
     SKIP_KNOWN,
     require_level,
 )
+from shoal.model.machine.head import Head
 from shoal.model.machine.retention_policies import check_archive
 from shoal.model.machine.sizes import entry_bytes, proposed_bytes
 from shoal.model.reads.query import (
@@ -87,7 +85,9 @@ from shoal.store.series.roll_up_reports import RollUpReports
 from shoal.store.series.rolling_up import remove_roll_ups
 from shoal.store.streams import removals, scavenging
 from shoal.store.streams.losses import Losses
+from shoal.store.streams.removal_batch import RemovalBatch
 from shoal.store.streams.removals import check_removal, check_roll_up_removal, end_of_removal
+from shoal.store.streams.scavenging_each import scavenge_each
 from shoal.types import (
     ANY_VERSION,
     MAX_VERSION,
@@ -215,46 +215,22 @@ class LocalStreams(Streams):
         check_removal(before_version, before, keep_versions, limit)
         self._check_archive(archive)
         await check_bounds(self, {"before": before}, None)
-        done: list[Scavenged] = []
-        without_snapshot: list[str] = []
-        events = visited = 0
-        deadline_ms = self._context.now_ms() + scavenging.BATCHES_MS
-        async for stream_id in self._ids_from(pattern, start):
-            # A call with a `limit` also ends after enough archived streams or time, but never before its first stream.
-            slow = archive is not None and len(done) == removals.ARCHIVED_STREAMS_AT_ONCE
-            slow |= visited > 0 and self._context.now_ms() > deadline_ms
-            if limit is not None and (events >= limit or visited == removals.STREAMS_AT_ONCE or slow):
-                return ScavengedStreams(done, without_snapshot, stream_id)
-            visited += 1
-            try:
-                with scavenging.unknown_outcome_if(lambda: bool(done) and not dry_run):
-                    result = await self.scavenge(
-                        stream_id,
-                        before_version=before_version,
-                        before=before,
-                        keep_versions=keep_versions,
-                        require_snapshot=require_snapshot,
-                        force=force,
-                        # Roll-ups take no limit. A dry run removes nothing, so it could not resume within a stream.
-                        limit=None if limit is None or dry_run or roll_ups else limit - events,
-                        dry_run=dry_run,
-                        archive=archive,
-                        roll_ups=roll_ups,
-                    )
-            except (StreamNotFound, StreamTombstoned):  # the stream was deleted during the call
-                continue
-            except InvalidRequest as error:
-                if error.pointer != "require_snapshot":
-                    raise
-                without_snapshot.append(stream_id)
-                continue
-            if result.events or result.roll_ups or result.held_by:
-                done.append(result)
-            events += result.events + result.roll_ups
-            # The limit has stopped the removal within this stream, so the next call begins with the same one.
-            if result.left:
-                return ScavengedStreams(done, without_snapshot, stream_id)
-        return ScavengedStreams(done, without_snapshot, None)
+        context = self._context
+        before_us = None if before is None else parse_timestamp(before, "before")
+        how = scavenging.Options(require_snapshot, force, force, limit, dry_run, archive)
+
+        async def remove(batch: RemovalBatch, stream_id: str, left: int | None) -> Scavenged:
+            require_level(context.leadership.feature_level, CUTS, "removing the beginning of a stream")
+            if roll_ups and before_us is not None:
+                # Each of these commands outdates all others that were prepared before it, so they cannot wait.
+                return await self._remove_roll_ups(stream_id, before_us, dry_run=dry_run)
+            head, end = await self._wanted(stream_id, before_version, before_us, keep_versions)
+            # A dry run removes nothing, so it could not resume within a stream.
+            return await batch.add(
+                self.removal(stream_id, head, end, how._replace(limit=None if dry_run else left))
+            )
+
+        return await scavenge_each(context, self._ids_from(pattern, start), remove, how)
 
     async def _ids_from(self, pattern: str, start: str | None) -> AsyncIterator[str]:
         """Yield the ids of the streams that match `pattern` in ascending order, beginning with `start`."""
@@ -263,23 +239,12 @@ class LocalStreams(Streams):
         # The listing begins after `start`, so `start` itself must pass the same filters here.
         if start is not None and matches(start) and (system or not start.startswith(SYSTEM_PREFIX)):
             yield start
-        async for stream in self.matching(pattern, start, removals.STREAMS_AT_ONCE):
-            yield stream.stream_id
-
-    async def matching(
-        self, pattern: str, after: str | None, page_streams: int, consistency: Consistency | None = None
-    ) -> AsyncIterator[StreamInfo]:
-        """Yield the streams that match `pattern` and whose ids sort after `after`.
-
-        System streams are included only if the pattern starts with `$`.
-        """
         while True:
-            page = await self.list_page("", pattern, after, page_streams, consistency=consistency)
+            page = await self.list_page("", pattern, start, removals.STREAMS_AT_ONCE)
             for stream in page.streams:
-                yield stream
-            if page.next is None:
+                yield stream.stream_id
+            if (start := page.next) is None:
                 return
-            after = page.next
 
     def append_proposed(
         self,
@@ -408,7 +373,7 @@ class LocalStreams(Streams):
         check_stream_id(stream_id, context.limits)
         require_snapshot, force, dry_run = removal_flags(require_snapshot, force, dry_run)
         if flag("roll_ups", roll_ups):
-            before_us = check_roll_up_removal(
+            roll_ups_before_us = check_roll_up_removal(
                 before,
                 before_version=before_version,
                 keep_versions=keep_versions,
@@ -417,30 +382,44 @@ class LocalStreams(Streams):
             )
             require_level(context.leadership.feature_level, ROLL_UPS, "removing roll-ups", pointer="roll_ups")
         else:
-            before_us = None
+            roll_ups_before_us = None
             check_removal(before_version, before, keep_versions, limit)
         self._check_archive(archive)
         require_level(context.leadership.feature_level, CUTS, "removing the beginning of a stream")
         await context.read_barrier(None)
         await check_bounds(self, {"before": before}, "local")
-        head = await stream_reads.live_head(context, stream_id)
-        # `before_us` is set only if the call removes roll-ups instead of events.
-        if before_us is not None:
-            count, size = await remove_roll_ups(context, stream_id, head, before_us, dry_run=dry_run)
-            if count and not dry_run:
-                context.log_scavenge(stream_id, counted(count, "roll-up"))
-            return Scavenged(stream_id, head.visible_from, 0, size, 0, dry_run, roll_ups=count)
-        retained = (
-            None
-            if before is None
-            else await scavenging.first_retained(context, stream_id, head, parse_timestamp(before, "before"))
-        )
-        end = end_of_removal(head, before_version, retained, keep_versions)
+        if roll_ups_before_us is not None:
+            return await self._remove_roll_ups(stream_id, roll_ups_before_us, dry_run=dry_run)
+        before_us = None if before is None else parse_timestamp(before, "before")
+        head, end = await self._wanted(stream_id, before_version, before_us, keep_versions)
         # `force` sets both `ignore_holds` and `may_skip`, so that events go even if a subscription still needs them.
         how = scavenging.Options(require_snapshot, force, force, limit, dry_run, archive)
-        return await scavenging.remove_before(
-            context, self.roll_up_reports, stream_id, head, end, how, losses=self.losses
+        return await self.removal(stream_id, head, end, how).run()
+
+    async def _wanted(
+        self, stream_id: str, before_version: int | None, before_us: int | None, keep_versions: int | None
+    ) -> tuple[Head, int]:
+        """Return a stream's head, and the version before which a scavenge wants its events gone."""
+        context = self._context
+        head = await stream_reads.live_head(context, stream_id)
+        recent = (
+            None
+            if before_us is None
+            else await scavenging.first_retained(context, stream_id, head, before_us)
         )
+        return head, end_of_removal(head, before_version, recent, keep_versions)
+
+    def removal(self, stream_id: str, head: Head, end: int, how: scavenging.Options) -> scavenging.Removal:
+        """Return a removal of the stream's events before version `end`, which has yet to run."""
+        return scavenging.Removal(self._context, self.roll_up_reports, self.losses, stream_id, head, end, how)
+
+    async def _remove_roll_ups(self, stream_id: str, before_us: int, *, dry_run: bool) -> Scavenged:
+        context = self._context
+        head = await stream_reads.live_head(context, stream_id)
+        count, size = await remove_roll_ups(context, stream_id, head, before_us, dry_run=dry_run)
+        if count and not dry_run:
+            context.log_scavenge(stream_id, counted(count, "roll-up"))
+        return Scavenged(stream_id, head.visible_from, 0, size, 0, dry_run, roll_ups=count)
 
     def _check_archive(self, name: str | None) -> None:
         if name is not None:

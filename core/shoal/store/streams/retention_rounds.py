@@ -1,0 +1,168 @@
+"""Removes what the retention policies have made due.
+
+In a *round*, each policy makes a *pass* over its streams. The passes take turns, so that one with much to do does not
+hold up the others. A turn ends with a page of the search, or with a batch of removals.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Final
+
+from shoal.errors import DatabaseCorrupt, DiskFull, ShoalError, StreamNotFound, StreamTombstoned
+from shoal.model.machine.retention_policies import archives_of
+from shoal.model.machine.roll_ups import RollUpsOutdated
+from shoal.store.common.archives import ArchiveUnavailable
+from shoal.store.pipeline.context import StoreContext
+from shoal.store.streams.near_limits import MOST_STREAMS, NearLimits
+from shoal.store.streams.removal_batch import RemovalBatch
+from shoal.store.streams.scavenging import Options
+from shoal.store.streams.streams import LocalStreams
+from shoal.store.streams.surplus import MIN_EVENTS, due_at, expired_before_us, find_surplus, nearly_due_at
+from shoal.types import RetentionPolicy, StreamInfo
+
+HELD_S: Final = 600.0
+"""If a subscription still needs a stream's old events, retention skips that stream for this many seconds."""
+NEARLY_DUE_MAX: Final = 4_096
+"""The most streams that are shortened early, together with those that are due."""
+
+
+@dataclass
+class _Pass:
+    """The remaining turns of a policy's pass, and how long its turns have taken so far."""
+
+    turns: AsyncGenerator[bool, None]
+    took_s: float = 0.0
+
+
+class Round:
+    """One round of a store's policies. With `force`, events go even if a subscription still needs them.
+
+    `held` outlives the round. It has the streams whose old events a subscription needs, each with the loop's time until
+    which it is skipped.
+    """
+
+    def __init__(
+        self,
+        context: StoreContext,
+        streams: LocalStreams,
+        near: NearLimits,
+        held: dict[str, float],
+        *,
+        force: bool,
+    ) -> None:
+        self._context = context
+        self._streams = streams
+        self._near = near
+        self._held = held
+        self._force = force
+        self._removed = 0
+        self._failed_archives: set[str] = set()
+        self._nearly_due: dict[RetentionPolicy, dict[str, StreamInfo]] = {}
+
+    async def run(self, pause_after: Callable[[float], float]) -> int:
+        """Continue until every policy has made a pass, and return how many events were removed.
+
+        While others are still at work, a policy begins again after a pause, which `pause_after` derives from the
+        duration of its pass.
+        """
+        context = self._context
+        now_s = context.loop.time
+        passes: dict[RetentionPolicy, _Pass] = {}
+        again_at_s: dict[RetentionPolicy, float] = {}
+        try:
+            while not again_at_s.keys() >= {*(policies := context.memory.state.policies)}:
+                for policy in policies:
+                    began_s = now_s()
+                    if policy not in passes:
+                        if policy in again_at_s and began_s < again_at_s[policy]:
+                            continue
+                        passes[policy] = _Pass(self._turns(policy))
+                    current = passes[policy]
+                    has_more = await anext(current.turns, None)
+                    current.took_s += now_s() - began_s
+                    if not has_more:
+                        again_at_s[policy] = now_s() + pause_after(passes.pop(policy).took_s)
+        finally:
+            for each in passes.values():
+                await each.turns.aclose()
+        # Streams that are written in turn share the pages of the file, so it writes less to shorten them together.
+        if self._removed >= MIN_EVENTS:
+            for policy, nearly_due in self._nearly_due.items():
+                waiting = deque(nearly_due.values())
+                while waiting:
+                    await self._shorten_some(policy, waiting, early=True)
+        return self._removed
+
+    async def _turns(self, policy: RetentionPolicy) -> AsyncGenerator[bool, None]:
+        """Make a pass, and yield True after each turn."""
+        async with aclosing(self._near.pages(policy, self._before_us(policy))) as pages:
+            async for page, _ in pages:
+                waiting: deque[StreamInfo] = deque()
+                for stream, events, surplus, _ in page:
+                    if surplus >= due_at(events):
+                        waiting.append(stream)
+                    elif surplus >= nearly_due_at(events):
+                        self._note_nearly_due(policy, stream)
+                yield True
+                while waiting:
+                    await self._shorten_some(policy, waiting, early=False)
+                    yield True
+
+    def _before_us(self, policy: RetentionPolicy) -> int | None:
+        return expired_before_us(policy, self._context.steady_us())
+
+    def _note_nearly_due(self, policy: RetentionPolicy, stream: StreamInfo) -> None:
+        if sum(map(len, self._nearly_due.values())) < NEARLY_DUE_MAX:
+            self._nearly_due.setdefault(policy, {})[stream.stream_id] = stream
+
+    def _may_shorten(self, policy: RetentionPolicy, stream_id: str) -> bool:
+        policies = self._context.memory.state.policies
+        is_held = not self._force and self._held.get(stream_id, float("-inf")) > self._context.loop.time()
+        lacks_archive = self._failed_archives and self._failed_archives & archives_of(policies, stream_id)
+        return policy in policies and not is_held and not lacks_archive
+
+    async def _shorten_some(
+        self, policy: RetentionPolicy, waiting: deque[StreamInfo], *, early: bool
+    ) -> None:
+        """Take some of the `waiting` streams, and shorten them in one batch. `early` includes the nearly due ones."""
+        context = self._context
+        before_us = self._before_us(policy)
+        # A policy never skips roll-ups, not even on a full disk.
+        how = Options(ignore_holds=self._force, policy=policy)
+        batch: RemovalBatch | None = None
+        while waiting and not (batch and batch.is_full):
+            stream = waiting.popleft()
+            if not self._may_shorten(policy, stream.stream_id):
+                continue
+            batch = batch or await RemovalBatch.begin(context)
+            try:
+                _, head, (first, end, last, _), _ = await find_surplus(context, policy, stream, before_us)
+                if end - first >= (nearly_due_at if early else due_at)(last + 1 - first):
+                    await batch.add(self._streams.removal(stream.stream_id, head, end, how))
+                elif not early and end - first >= nearly_due_at(last + 1 - first):
+                    self._note_nearly_due(policy, stream)
+            except ShoalError as error:
+                self._pass_over([error])
+        if batch is None:
+            return
+        results, errors = await batch.finish()
+        for done in results:
+            self._removed += done.events
+            # Streams that are not remembered are only examined sooner.
+            if done.held_by and len(self._held) < MOST_STREAMS:
+                self._held[done.stream_id] = context.loop.time() + HELD_S
+        self._pass_over(errors.values())
+
+    def _pass_over(self, errors: Iterable[ShoalError]) -> None:
+        """Raise the first error that may concern other streams too."""
+        # Either another call has changed the stream, or the health report or the plan shows the problem.
+        own = (StreamNotFound, StreamTombstoned, RollUpsOutdated, DatabaseCorrupt, DiskFull)
+        for error in errors:
+            if isinstance(error, ArchiveUnavailable):
+                self._failed_archives.add(error.facts["archive"])
+            elif not isinstance(error, own):
+                raise error

@@ -1,0 +1,78 @@
+"""Determines a stream's *surplus*: the range of its oldest events that exceed the limits of a retention policy.
+
+A stream is *due* once its surplus is worth a write. For example, a policy keeps 100,000 events, and a stream has
+100,400. A plan shows a surplus of 400, but the removal waits until it is 1,000. From 500 on the stream is *nearly due*,
+and is shortened if enough other events go anyway.
+"""
+
+from __future__ import annotations
+
+from typing import Final, NamedTuple
+
+from shoal.model.machine.head import Head
+from shoal.model.machine.retention_policies import end_limited_by_snapshot
+from shoal.model.time.timestamps import EARLIEST_US
+from shoal.store.common.ports import Surplus
+from shoal.store.pipeline.context import StoreContext
+from shoal.store.reads.stream_reads import live_head
+from shoal.store.streams.scavenging import first_retained
+from shoal.types import RetentionPolicy, StreamInfo
+
+MIN_EVENTS: Final = 1_000
+MIN_FRACTION: Final = 16
+"""To save disk writes, events are removed only once MIN_EVENTS, or 1/MIN_FRACTION of the stream, can go."""
+
+
+class Found(NamedTuple):
+    """The events that a retention policy would remove from one stream.
+
+    `recent` is the version of the first event that is not too old to keep.
+    """
+
+    stream_id: str
+    head: Head
+    surplus: Surplus
+    recent: int
+
+
+def due_at(events: int) -> int:
+    """Return the surplus at which a stream with this many events is due."""
+    return max(1, min(MIN_EVENTS, -(-events // MIN_FRACTION)))
+
+
+def nearly_due_at(events: int) -> int:
+    """Return the surplus at which a stream with this many events is nearly due."""
+    return -(-due_at(events) // 2)
+
+
+def expired_before_us(policy: RetentionPolicy, now_us: int | None) -> int | None:
+    """Return the time before which events have expired, or None if there is no age limit or no trusted time."""
+    if policy.max_age_ms is None or now_us is None:
+        return None
+    return max(EARLIEST_US + 1, now_us - policy.max_age_ms * 1_000)
+
+
+async def find_surplus(
+    context: StoreContext, policy: RetentionPolicy, stream: StreamInfo, before_us: int | None
+) -> Found:
+    """Return the events that the policy would remove from a stream. Raises StreamNotFound, StreamTombstoned."""
+    stream_id = stream.stream_id
+    last = stream.version
+    head = await live_head(context, stream_id)
+    # The limit that removes most decides `end`. The stream's last event always stays.
+    end = recent = 0
+    if before_us is not None:
+        first_recent = await first_retained(context, stream_id, head, before_us)
+        end = recent = last if first_recent is None else min(last, first_recent)
+    if policy.max_count is not None:
+        end = max(end, last + 1 - policy.max_count)
+
+    def limited(connection: object) -> Surplus:
+        # A stream's snapshot can hold back the removal by age and by count. The limit on bytes is applied afterwards,
+        # so no snapshot holds that back.
+        first = head.visible_from
+        snapshot = context.queries.covering_snapshot(connection, stream_id, last) if end > first else None
+        before_version = end_limited_by_snapshot(snapshot, first, end, last)
+        return context.queries.surplus(connection, stream_id, None, None, policy.max_bytes, before_version)
+
+    return Found(stream_id, head, await context.read_applied(limited), recent)
