@@ -14,7 +14,7 @@ from shoal.model.time.steady_time import STEADY_MS
 from shoal.node.node import Dependencies
 from shoal.storage.queries import queries, retention
 from shoal.store import retention as plans
-from shoal.store.streams import near_limits, removal_batch
+from shoal.store.streams import near_limits, removal_batch, scavenging
 from shoal.testing.clock import FakeClock
 from shoal.types import ANY_VERSION, NO_STREAM, RetentionPolicy, StreamWrite
 from tests.support.archives import archived, disk, first_version, with_archives
@@ -286,3 +286,47 @@ async def test_a_preview_that_runs_out_of_time_in_its_search_says_so(tmp_path, m
         await shop(node, 9)
         plan = await node.store("main").retention.preview(RetentionPolicy("p", "order-*", max_count=3), None)
         assert (plan.events, plan.at_least) == (0, True)
+
+
+async def test_a_forced_scavenge_records_the_loss_of_a_subscription_that_begins_during_a_batch(
+    tmp_path, monkeypatch
+):
+    async with opened(small(tmp_path)) as node:
+        store = node.store("main")
+        first, last = sorted(await shop(node, 2))
+        before_reading(monkeypatch, store, last, lambda: store.subscriptions.create("stream", first, "mail"))
+        await store.streams.scavenge_matching("order-*", force=True, **LAST_ONLY)
+        assert [each.data for each in await store.streams.read("$retention")] == [
+            {"subscription": "mail", "stream_id": first, "first_version": 0, "last_version": 1}
+        ]
+
+
+async def test_a_removal_that_takes_several_cuts_is_complete_among_the_others(tmp_path, monkeypatch):
+    monkeypatch.setattr(scavenging, "ARCHIVED_EVENTS", 2)
+    usb = disk(tmp_path / "usb")
+    async with opened(with_archives(tmp_path / "data", usb=usb)) as node:
+        store = node.store("main")
+        names = sorted(await shop(node, 3))
+        await store.streams.append(names[1], ANY_VERSION, events(5))
+        done = await store.streams.scavenge_matching("order-*", archive="usb", **LAST_ONLY)
+        assert [each.events for each in done.streams] == await first_versions(store, names) == [2, 7, 2]
+        assert len(archived(usb, stream_id=names[1])) == 7
+
+
+@pytest.mark.parametrize("cause", ["many events", "a slow disk"])
+async def test_a_batch_ends_early(tmp_path, monkeypatch, cause):
+    clock = FakeClock()
+
+    async def delay():
+        clock.advance(1_000)
+
+    async with opened(small(tmp_path), Dependencies(clock=clock)) as node:
+        store = node.store("main")
+        names = sorted(await shop(node, 3))
+        if cause == "many events":
+            await store.streams.append(names[1], ANY_VERSION, events(2_500))
+        else:
+            before_reading(monkeypatch, store, names[1], delay)
+        before = syncs(node)
+        await store.streams.scavenge_matching("order-*", **LAST_ONLY)
+        assert syncs(node) - before == 2

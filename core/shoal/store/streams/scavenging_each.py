@@ -52,9 +52,8 @@ async def scavenge_each(
                     following = stream_id
                     break
         except ShoalError:
-            await results.finish(
-                batch
-            )  # The streams before the failed one may be archived or reported already.
+            # The streams before the failed one may be archived or reported already.
+            await results.finish(batch)
             raise
         await results.finish(batch)
     done = [*results.done.values()]
