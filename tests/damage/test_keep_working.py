@@ -9,10 +9,12 @@ import asyncio
 import json
 import re
 import shutil
+from bisect import bisect
 from contextlib import closing
 from functools import partial
 from http.client import HTTPConnection, IncompleteRead
 from io import BytesIO
+from itertools import accumulate
 from pathlib import Path
 
 import aiohttp
@@ -181,6 +183,25 @@ async def test_only_the_appends_that_need_the_damaged_part_are_refused(data, lar
             assert (before.version, after.version) == (300 + 2 * turn, 301 + 2 * turn)
             await failure(store.streams.append_many([StreamWrite("c", ANY_VERSION, events(1))], unless_hit))
             assert store.head == EVENTS + 2 + 2 * turn
+
+
+async def test_a_read_that_caches_a_head_notices_the_damage_that_an_append_would_meet(data, large):
+    async with node_on(data) as node:
+        await node.store("main").streams.append("c", ANY_VERSION, events(1_000))
+        await node.store("main").streams.append("d", ANY_VERSION, events(1_000))
+    with closing(apsw.Connection(str(database(data)))) as connection:
+        sql = "SELECT ncell FROM dbstat WHERE name = 'event_by_stream' AND pagetype = 'leaf' ORDER BY path"
+        ends = [*accumulate(cells + 1 for (cells,) in connection.execute(sql))]
+    write_page(data, leaves(data, "event_by_stream")[bisect(ends, EVENTS + 1_000)])  # the end of `c`
+    async with node_on(data) as node:
+        streams = node.store("main").streams
+        assert not node.info()["damage"]
+        assert len(await streams.read("c", 0, 10)) == 10
+        assert node.info()["damage"]
+        await failure(streams.append("c", 999, events(1)))
+        await streams.append("d", 999, events(1))
+        await commit(node)
+        assert not node.failed.done()
 
 
 async def test_an_append_is_refused_if_its_place_in_the_index_is_damaged(data):
@@ -368,16 +389,18 @@ async def test_damage_that_could_mislead_stops_the_node_for_good(data, sql):
     await failure(Node.open(small(data), dependencies=inline_dependencies()))
 
 
-async def test_a_stale_head_gives_no_version_twice(data, large):
+@pytest.mark.parametrize("read", [None, "read", "get_version"])
+async def test_a_stale_head_gives_no_version_twice(data, large, read):
     (number,) = leaves(data, "stream")
     stale = database(data).read_bytes()[(number - 1) * PAGE :][:PAGE]
     async with node_on(data) as node:
         await node.store("main").streams.append("a", ANY_VERSION, events(1))
     write_page(data, number, stale)
     async with node_on(data) as node:
-        (outcome,) = await asyncio.gather(
-            node.store("main").streams.append("a", ANY_VERSION, events(1)), return_exceptions=True
-        )
+        streams = node.store("main").streams
+        if read is not None:
+            await failure(getattr(streams, read)("a"))
+        (outcome,) = await asyncio.gather(streams.append("a", ANY_VERSION, events(1)), return_exceptions=True)
         assert isinstance(outcome, Exception)
         await failure(node.failed)
 

@@ -31,7 +31,7 @@ from shoal.errors import DatabaseCorrupt, NotFound, ShoalError, ShuttingDown, Ti
 from shoal.model.machine.sizes import row_bytes
 from shoal.storage.disk.workers import Submits, Worker, run_job
 from shoal.storage.engine.damage import Damage, Kind, is_corrupt
-from shoal.storage.engine.damaged_reads import Part, Unreadable, read_checked
+from shoal.storage.engine.damaged_reads import NoPlaceForAppend, Part, Unreadable, read_checked
 from shoal.storage.engine.engine import Engine
 from shoal.storage.engine.soundness import Misleading
 from shoal.storage.engine.sql_view import fetch_one
@@ -150,15 +150,21 @@ class StoreReaders:
             try:
                 return await _charged(partial(self._run, min_timeout_ms), self._checked(query), tried)
             except DatabaseCorrupt as error:
+                # The damage has been reported, so the next attempt leaves out the check for appends.
+                if isinstance(error.__cause__, NoPlaceForAppend) and self._known_damage():
+                    continue
                 # A read with `until_damage` wants the events before the damage, so it is repeated with narrower bounds.
                 bounds = _bounds_in(tried)
                 if bounds is None or (shorter := _before_damage(bounds, error)) is None:
                     raise
                 tried = [shorter if each is bounds else each for each in tried]
 
+    def _known_damage(self) -> list[Damage]:
+        return [each for each in self._damage.known if each.store == self._name]
+
     def _checked(self, query: Callable[..., T]) -> Callable[..., T]:
         """Wrap a query so that it refuses events that are known to be altered, and checks hashes for a copy."""
-        known = [each for each in self._damage.known if each.store == self._name]
+        known = self._known_damage()
         # This is set for a read whose events are copied elsewhere, where nobody could tell that one is altered.
         hashes = COPYING.get()
         return lambda connection, *arguments: read_checked(connection, query, arguments, known, hashes=hashes)

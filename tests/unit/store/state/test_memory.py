@@ -173,6 +173,34 @@ def test_a_head_fetched_by_a_read_is_cached_only_if_nothing_was_evicted_since(me
     assert memory.heads["read"] == Head(4)
 
 
+def test_reads_of_many_streams_neither_push_out_the_heads_of_commands_nor_grow_the_cache(memory, monkeypatch):
+    monkeypatch.setattr(module, "HEADS_CACHED", 10)
+    memory.forget(7, 6)
+    for n in range(8):
+        memory.cache_head(f"sensor-{n}", Head(n))
+    written = dict(memory.heads)
+    for n in range(100):
+        memory.cache_head_from_read(f"order-{n}", Head(1), memory.times_trimmed)
+        assert f"order-{n}" in memory.heads
+        memory.trim()
+        assert written.items() <= memory.heads.items()
+    for n in range(100, 200):  # Nothing is trimmed while there are no commands.
+        memory.cache_head_from_read(f"order-{n}", Head(1), memory.times_trimmed)
+    assert len(memory.heads) < 20
+
+
+def test_a_head_that_has_changed_since_its_read_outlives_those_of_other_reads(memory, monkeypatch):
+    monkeypatch.setattr(module, "HEADS_CACHED", 10)
+    memory.cache_head_from_read("new", None, memory.times_trimmed)
+    memory.cache_head_from_read("old", Head(4), memory.times_trimmed)
+    memory.apply(8, RowsAppended([row("new", 0, 7)], [False], [("new", Head(0))], 1))
+    memory.apply(9, StreamDeleted("old", Head(4, 5)))
+    for n in range(100):
+        memory.cache_head_from_read(f"order-{n}", Head(1), memory.times_trimmed)
+        memory.trim()
+    assert (memory.heads["new"], memory.heads["old"]) == (Head(0), Head(4, 5))
+
+
 def test_hidden_maps_each_deleted_stream_to_its_first_visible_version(memory):
     assert memory.hidden() == {}
     memory.apply(7, StreamDeleted("a", Head(3, 4)))
