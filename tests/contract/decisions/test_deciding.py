@@ -1,11 +1,12 @@
 """`load` and `decide` give the right state or an error, on every kind of store."""
 
 import asyncio
+from dataclasses import dataclass
 from uuid import UUID
 
 import pytest
 
-from shoal import NewEvent, Query, QueryItem
+from shoal import ANY_VERSION, NewEvent, Query, QueryItem
 from shoal.errors import BeginningRemoved, InvalidRequest, StreamTombstoned, WrongExpectedVersion
 from tests.support.bank import (
     ONE,
@@ -37,6 +38,32 @@ async def test_a_repeated_command_is_not_decided_again(store, command_id, query)
     assert not (await book(store, 1, f"{command_id}#1")).duplicate
     again = await book(store, -100, command_id, query=query)
     assert (again.duplicate, again.first_version, again, again.position) == (True, 0, 2, first.position)
+
+
+@dataclass
+class LastEvent:
+    event_id: str = ""
+    position: int = 0
+
+    def apply(self, event):
+        self.event_id = event.event_id
+        self.position = event.position
+
+
+@pytest.mark.parametrize("state", [Account, LastEvent], ids=["with snapshots", "without snapshots"])
+async def test_the_decision_of_a_repeated_command_is_never_called(store, state):
+    decided = []
+    for name in ("first", "first", "second", "first", "second"):
+        await store.decide("a", state, lambda _, name=name: decided.append(name) or [ONE], command_id=name)
+    assert decided == ["first", "second"]
+
+
+async def test_a_decision_sees_the_stored_id_and_position_of_an_event_and_no_provisional_ones(store):
+    for _ in range(3):
+        await store.streams.append("other", ANY_VERSION, [ONE] * 5)
+        await store.decide("a", LastEvent, lambda last: [NewEvent("Linked", [last.event_id, last.position])])
+    *earlier, _ = stored = await store.streams.read("a")
+    assert [each.data for each in stored[1:]] == [[each.event_id, each.position] for each in earlier]
 
 
 @pytest.mark.parametrize("later", [0, 1])
