@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from pathlib import Path
 from tempfile import TemporaryDirectory
 
@@ -12,7 +12,7 @@ from shoal_host.bench.catalogue import SCENARIOS
 from shoal_host.bench.harness import postgresql
 from shoal_host.bench.harness.bench import Bench, Sizes
 from shoal_host.bench.report import one_line
-from shoal_host.bench.scenarios import connectors
+from shoal_host.bench.scenarios import connectors, shop
 from shoal_host.bench.scenarios.footprint import build_large
 from tests.support.released import build as released
 
@@ -60,6 +60,16 @@ async def test_a_scenario_measures_all_its_rows(name: str, bench: Bench) -> None
     rows = await SCENARIOS[name].measure(bench)
     assert rows
     assert [one_line(row) for row in rows if row.problem or row.value is None] == []
+
+
+@pytest.mark.parametrize("job", [shop.over_http, shop.on_postgresql])
+async def test_every_command_of_the_shop_on_a_lan_waits_for_the_network(
+    job: Callable, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, nothing_blocks_the_loop
+) -> None:
+    nothing_blocks_the_loop.deactivate()  # A job normally has a process to itself.
+    monkeypatch.setattr(shop, "ROUND_TRIP_MS", 50)
+    assert 1 / (await job(str(tmp_path), 0, 4)).lan_rate >= 0.1
+    nothing_blocks_the_loop.activate()
 
 
 @pytest.mark.parametrize(

@@ -28,11 +28,13 @@ from shoal_host.bench.harness.bench import Bench
 from shoal_host.bench.harness.processes import shoald
 from shoal_host.bench.harness.rows import Row, check_count, compared, timed
 from shoal_host.bench.scenarios.other_stores import require_syncs
+from shoal_host.lab.proxy import Direction, Proxy
 
 _STEPS: Final = ("placed", "paid", "shipped")
 _WORKERS: Final = (1, 32)
 _BATCH: Final = 100
 _CENTS: Final = 1_250
+ROUND_TRIP_MS: Final = 2
 
 
 class Result(NamedTuple):
@@ -40,6 +42,8 @@ class Result(NamedTuple):
 
     rates: list[float]
     written: float
+    lan_rate: float | None = None
+    """The commands per second of one worker, whose server is `ROUND_TRIP_MS` away."""
 
 
 class _Shop(NamedTuple):
@@ -74,6 +78,11 @@ async def rows(bench: Bench) -> list[Row]:
             pairs = [(each[ours].rates[at], each[rival].rates[at]) for each in phases]
             what = f"a shop's commands, {how}, {workers} at a time"
             found.append(compared(f"{name}-{workers}", what, "commands/s", pairs, against))
+        if lan := [
+            (rate, far) for each in phases if (rate := each[ours].lan_rate) and (far := each[rival].lan_rate)
+        ]:
+            what = f"a shop's commands, {how}, 1 at a time, with a round trip of {ROUND_TRIP_MS} ms"
+            found.append(compared(f"{name}-lan", what, "commands/s", lan, against))
         # A node writes the same files as an embedded store, but its count would include its responses.
         pairs = [(each[embedded].written, each[rival].written) for each in phases]
         found.append(compared(f"{name}-bytes", "written for each command", "bytes", pairs, against))
@@ -101,6 +110,40 @@ async def _measure(
     async with opened() as shop:
         rates = [commands / await timed(shop.serve(orders, workers)) for workers in _WORKERS]
     return Result(rates, (psutil.Process().io_counters().write_chars - before) / (commands * len(_WORKERS)))
+
+
+async def _measure_server(
+    served: Callable[[], AbstractAsyncContextManager[int]],
+    connected: Callable[[int], AbstractAsyncContextManager[_Shop]],
+    earlier: int,
+    orders: int,
+) -> Result:
+    """Measure on loopback, and then as on a LAN. `served` yields the server's port, which `connected` takes."""
+
+    @asynccontextmanager
+    async def opened() -> AsyncIterator[_Shop]:
+        async with served() as port, connected(port) as shop:
+            yield shop
+
+    result = await _measure(opened, earlier, orders)
+    async with served() as port, _delayed(port) as far_port, connected(far_port) as shop:
+        await shop.serve(1, 1)  # Connecting takes round trips too.
+        return result._replace(lan_rate=orders * len(_STEPS) / await timed(shop.serve(orders, 1)))
+
+
+@asynccontextmanager
+async def _delayed(port: int) -> AsyncIterator[int]:
+    """Yield a port that leads to `port`, and adds `ROUND_TRIP_MS` to each round trip."""
+    back = Direction()
+    back.delay_s = (
+        ROUND_TRIP_MS / 1_000
+    )  # One way takes it all, because each wait is rounded up to a millisecond.
+    proxy = Proxy("127.0.0.1", port, Direction(), back)
+    await proxy.start()
+    try:
+        yield int(proxy.address.rpartition(":")[2])
+    finally:
+        await proxy.close()
 
 
 # -- shoal ---------------------------------------------------------------------------------------
@@ -138,14 +181,16 @@ async def over_http(directory: str, earlier: int, orders: int) -> Result:
     """Measure a node. Runs in a child process."""
 
     @asynccontextmanager
-    async def opened() -> AsyncIterator[_Shop]:
-        async with (
-            shoald(Path(directory, "data")) as node,
-            shoal.connect(node.url, timeout_ms=60_000) as store,
-        ):
+    async def served() -> AsyncIterator[int]:
+        async with shoald(Path(directory, "data")) as node:
+            yield node.port
+
+    @asynccontextmanager
+    async def connected(port: int) -> AsyncIterator[_Shop]:
+        async with shoal.connect(f"http://127.0.0.1:{port}", timeout_ms=60_000) as store:
             yield _our_shop(store, uuid4)
 
-    return await _measure(opened, earlier, orders)
+    return await _measure_server(served, connected, earlier, orders)
 
 
 def _our_shop(store: shoal.Store, new_id: Callable[[], UUID]) -> _Shop:
@@ -189,13 +234,14 @@ async def on_postgresql(directory: str, earlier: int, orders: int) -> Result:
     login = {"dbname": "postgres", "host": "127.0.0.1", "user": postgresql.USER, "password": "unused"}
 
     @asynccontextmanager
-    async def opened() -> AsyncIterator[_Shop]:
-        async with postgresql.server(data, directory) as port:
-            with closing(_application("postgres", port=port, connect_timeout=60, **login)) as app:
-                yield _their_shop(app)
+    async def connected(port: int) -> AsyncIterator[_Shop]:
+        # Connecting blocks, and the event loop must meanwhile run the proxy.
+        app = await asyncio.to_thread(_application, "postgres", port=port, connect_timeout=60, **login)
+        with closing(app):
+            yield _their_shop(app)
 
     async with postgresql.new_data(directory) as data:
-        return await _measure(opened, earlier, orders)
+        return await _measure_server(partial(postgresql.server, data, directory), connected, earlier, orders)
 
 
 def _application(module: str, **settings: object) -> Any:
