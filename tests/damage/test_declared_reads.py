@@ -24,6 +24,7 @@ from shoal.storage.engine.damaged_reads import read_checked
 from shoal.storage.queries import queries
 from shoal.storage.queries.growth import large_streams, sample_events
 from shoal.storage.series import series_chunks
+from shoal.store.common.beginnings import FirstEvent
 from shoal.store.common.ports import Bounds, NearLimit, Queries, Relation, ScanView, Scope
 from shoal.types import ANY_VERSION, EventFilter, NewEvent, Query, QueryItem, RetentionPolicy
 from tests.support.fixtures.http_node import running_node
@@ -109,6 +110,7 @@ ARGUMENTS = {
     "policy": RetentionPolicy("all", "*", max_count=1), "pattern": "*", "before_us": START_US + 100,
     "stream_pattern": "*", "removed": NOTHING_REMOVED, "definition": Definition("stream", b'"tank"', "beginning"),
     "ignored": [], "numbers": [1], "most": 10, "near": NearLimit(1, "tank", 0, EVENTS - 1, True, True),
+    "firsts": [FirstEvent("tank", 1, EVENTS)],
 }  # fmt: skip
 """By the name of a parameter, the argument that leads a query to the altered event. Other parameters get None."""
 REFUSING = {

@@ -31,6 +31,7 @@ from shoal.storage.engine.damage import DAMAGE, KEPT, Damage, with_damage
 from shoal.store import retention
 from shoal.store.common.ports import Scope
 from shoal.store.transfer.export_file import DamagedFile, Reader
+from shoal.store.transfer.exporting import Export
 from shoal.types import ANY_VERSION, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
 from shoal_host.group import main
 from tests.support.fixtures.alarms import hurry, set_alarm, shown
@@ -632,3 +633,17 @@ async def test_the_first_command_that_meets_damage_names_it(data, large, tmp_pat
     assert result.exit_code == 7
     assert re.search(f"positions {lost[0]} to {lost[-1]} cannot be read.*{SALVAGE}", result.stderr)
     assert not (tmp_path / name).exists()
+
+
+@pytest.mark.parametrize("altered", ["head", "snapshot"])
+async def test_an_export_does_not_begin_a_stream_with_something_altered(data, large, altered):
+    async with node_on(data) as node:
+        await node.store("main").streams.scavenge("a", before_version=6)
+    if altered == "head":
+        change(data, "UPDATE stream SET version = 298 WHERE name = 'a'")
+    async with node_on(data) as node:
+        if altered == "snapshot":
+            node.report_damage(Damage("main", "altered", "", snapshot=("a", 5)))
+        export = Export(node.store("main"), EventFilter())
+        await export.start()
+        await failure(anext(export.pages()))

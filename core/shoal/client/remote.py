@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 import os
 import random as chance
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import timedelta, tzinfo
 from functools import partial
 from pathlib import Path
@@ -20,6 +20,7 @@ from shoal.base.clock import Clock, SystemClock
 from shoal.base.ids import EventIds
 from shoal.base.tagged import read_tag
 from shoal.client import wire
+from shoal.client.beginnings import fetch_starts
 from shoal.client.calls import Options, Request, ignore_tail_change
 from shoal.client.causation import RemoteCausation
 from shoal.client.environment import token_of, urls_of
@@ -52,6 +53,7 @@ from shoal.store.api import (
 from shoal.store.api.aggregation import AggregateRequest, Aggregation
 from shoal.store.api.series_request import SeriesRequest, in_turns, local_time, warned_if_sampled
 from shoal.store.common.arguments import plain_arguments
+from shoal.store.common.beginnings import FirstEvent, Start
 from shoal.types import CBOR, AggregateResult, Consistency, Moment
 
 if TYPE_CHECKING:
@@ -124,6 +126,9 @@ class RemoteStore(AsyncOnly):
 
     def _is_closed(self) -> bool:
         return self._transport.is_closed
+
+    async def _starts(self, firsts: Sequence[FirstEvent], consistency: Consistency | None) -> list[Start]:
+        return await fetch_starts(self._transport, self, firsts, consistency)
 
     async def aggregate(
         self,

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from contextlib import suppress
 from datetime import timedelta, tzinfo
 from functools import partial
-from typing import Literal, Self
+from typing import Final, Literal, Self
 
 from shoal.base.processes import Home, notice_fork
 from shoal.base.wildcard import compile_wildcard
@@ -17,6 +17,7 @@ from shoal.store.api import Series, Store, documented_by
 from shoal.store.api.aggregation import AggregateRequest, Aggregation
 from shoal.store.api.series_request import SeriesRequest, warned_if_sampled
 from shoal.store.common.arguments import plain_arguments
+from shoal.store.common.beginnings import SNAPSHOT_BYTES, FirstEvent, Start
 from shoal.store.common.time_bounds import check_bounds
 from shoal.store.copies import LocalCopies
 from shoal.store.descriptions import LocalDescriptions
@@ -32,6 +33,9 @@ from shoal.store.streams.streams import LocalStreams
 from shoal.store.streams.time_corrections import LocalCorrections
 from shoal.store.subscriptions.subscriptions import LocalSubscriptions
 from shoal.types import AggregateResult, Consistency, Moment
+
+_STARTS_AT_ONCE: Final = 100
+"""How many streams one query examines. It runs on the writer's thread, which must not be held up for long."""
 
 
 @documented_by(Store)
@@ -109,6 +113,18 @@ class LocalStore:
         overrides = sum(any(selects(stream_id) for selects in selectors) for stream_id in edited)
         snapshots, tombstones = await self.count_snapshots_and_tombstones(patterns)
         return {"overrides": overrides, "snapshots": snapshots, "tombstones": tombstones}
+
+    async def _starts(self, firsts: Sequence[FirstEvent], consistency: Consistency | None) -> list[Start]:
+        context = self._context
+        await context.read_barrier(consistency)
+        found: list[Start] = []
+        left_bytes = SNAPSHOT_BYTES
+        while len(found) < len(firsts) and left_bytes > 0:
+            some = firsts[len(found) : len(found) + _STARTS_AT_ONCE]
+            starts = await context.read_applied(context.queries.starts, some, left_bytes)
+            left_bytes -= sum(each.size_bytes for each in starts)
+            found += starts
+        return found
 
     def private_document(self, name: str) -> PrivateDocument:
         """Return a replicated document for the leader's internal state. It is writable only in the current term."""

@@ -41,6 +41,7 @@ CONFINED = {
     "/overrides",
     "/related",
     "/export",
+    "/export/beginnings",
     "/export/omissions",
     "/correlations/{id}",
     *(f"/events/{{event_id}}/{part}" for part in ("cause", "effects", "chain", "graph")),
@@ -296,3 +297,9 @@ async def test_a_token_for_two_patterns_reads_and_follows_both(tmp_path: Path) -
 async def test_only_a_token_for_all_streams_learns_of_removals_from_a_query(guarded: Guarded) -> None:
     assert (await guarded.call("all", "POST", "/v1/query", {"items": [{}]})).json["removed_through"] >= 0
     assert "removed_through" not in (await guarded.call("pub", "POST", "/v1/query", {"items": [{}]})).json
+
+
+async def test_a_token_learns_the_beginnings_of_its_own_streams_only(guarded: Guarded) -> None:
+    for names, status in ((["pub-1", "log"], 200), (["pub-1", "secret"], 403)):
+        body = {"streams": [{"stream_id": name, "version": 1, "through": 9} for name in names]}
+        assert (await guarded.call("two", "POST", "/v1/export/beginnings", body)).status == status

@@ -101,6 +101,12 @@ REQUESTS: dict[str, list[Request]] = {
         for after in (0, 120, 170)
     ],
     "GET /related": paged("correlation_id=c"),
+    "POST /export/beginnings": bodies(
+        *(
+            {"streams": [{"stream_id": name, "version": 1, "through": 999}]}
+            for name in ("kitchen-1", "secret")
+        )
+    ),
     "GET /export/omissions": each("", "stream_pattern=secret"),
     "GET /export": [
         Request(f"?{one}", accept="*/*")

@@ -6,6 +6,8 @@ import asyncio
 import csv
 import errno
 import json
+import re
+import shlex
 import subprocess
 import sys
 from collections.abc import AsyncIterator
@@ -18,7 +20,7 @@ from uuid import uuid4
 
 import pytest
 import pytest_asyncio
-from aiohttp import ClientPayloadError
+from aiohttp import ClientPayloadError, request
 from click.testing import CliRunner
 from msgspec import Raw
 
@@ -32,10 +34,11 @@ from shoal.storage.transfer.archive_files import ArchiveDirectory
 from shoal.store.api import Store
 from shoal.store.common.archives import Archived
 from shoal.store.transfer import export_file, exporting, importing, stream_records
-from shoal.store.transfer.export_file import Header, Reader, Writer
+from shoal.store.transfer.export_file import Beginning, Header, Reader, Writer
 from shoal.types import EventFilter, StreamWrite
 from shoal_host.group import main
-from tests.support.fixtures.http_node import HttpNode
+from tests.support.exports import beginnings
+from tests.support.fixtures.http_node import HttpNode, running_node
 from tests.support.released import build as released
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
@@ -354,6 +357,100 @@ async def test_an_export_is_one_cut_and_fails_if_a_removal_overtakes_it(
         await old.store.streams.scavenge("s", before_version=before, require_snapshot=False)
         with pytest.raises(Unavailable, match="were removed during the export"):
             [page async for page in each]
+
+
+async def test_the_advice_of_an_overtaken_export_gives_a_complete_file(
+    old: Board, new: Board, shared_node: HttpNode, file: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    next_page = exporting.Export._next_page
+
+    async def overtaken(self):
+        if self.position:
+            await self._store.streams.scavenge("s", keep_versions=1, require_snapshot=False)
+        async for items in next_page(self):
+            yield items
+
+    monkeypatch.setattr(exporting, "PAGE", 2)
+    monkeypatch.setattr(exporting.Export, "_next_page", overtaken)
+    await old.count_to("s", 6)
+    advice = await old.shoal("export", file, code=5)
+    assert not file.exists()
+
+    await old.count_to("s", 5)
+    download = file.with_name("download.jsonl")
+    async with request("GET", f"{shared_node.url}/v1/stores/{old.store.name}/export") as response:
+        download.write_bytes(b"".join([await response.content.readline() for _ in range(5)]))
+    assert "add `--backup FILE`" in await old.shoal("verify", download, code=7)
+
+    monkeypatch.undo()
+    await old.count_to("s", 5)
+    backup, option, _ = (
+        shlex.split(words.replace("FILE", shlex.quote(str(file.with_name("copy")))))
+        for words in re.findall("`(.*?)`", " ".join(advice.split()))
+    )
+    for words in ([*backup[1:], "--url", old.url], ["export", str(file), *option, "--store", old.store.name]):
+        result = await asyncio.to_thread(CliRunner().invoke, main, words)
+        assert result.exit_code == 0, result.output
+    assert "6 events were stored" in await new.shoal("import", file, "--no-snapshot")
+
+
+async def shortened_orders(board: Board, count: int, state: object) -> None:
+    names = [f"order-{n}" for n in range(count)]
+    await board.store.streams.append_many(
+        [StreamWrite(n, ANY_VERSION, [NewEvent("t", 1)] * 2) for n in names]
+    )
+    if state is not None:
+        await asyncio.gather(*(board.store.snapshots.save(name, 0, state) for name in names))
+    await asyncio.gather(
+        *(board.store.streams.scavenge(name, keep_versions=1, require_snapshot=False) for name in names)
+    )
+
+
+@pytest.fixture
+def requests(old: Board, monkeypatch: pytest.MonkeyPatch) -> list[str]:
+    """The paths that the client of `old` has fetched."""
+    paths = []
+    fetch = old.store._transport.fetch
+    monkeypatch.setattr(old.store._transport, "fetch", lambda *a: paths.append(a[0].path) or fetch(*a))
+    return paths
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("state", [None, "paid"])
+@pytest.mark.parametrize("selection", [EventFilter(), EventFilter(("t",), stream_pattern="order-*")])
+async def test_shortened_streams_cost_no_requests_of_their_own(old, requests, state, selection) -> None:
+    await shortened_orders(old, 120, state)
+    requests.clear()
+    assert await beginnings(old.store, selection) == {f"order-{n}": (1, state) for n in range(120)}
+    assert 0 < len(requests) < 10
+
+
+@pytest.mark.slow
+async def test_large_snapshots_are_fetched_and_passed_on_a_few_at_a_time(old: Board) -> None:
+    state = "x" * 400_000
+    await shortened_orders(old, 10, state)
+    assert await beginnings(old.store, EventFilter()) == {f"order-{n}": (1, state) for n in range(10)}
+    export = exporting.Export(old.store, EventFilter())
+    await export.start()
+    assert max([sum(isinstance(each, Beginning) for each in page) async for page in export.pages()]) <= 3
+
+
+@pytest.mark.slow
+async def test_a_node_that_takes_only_small_requests_gives_all_beginnings(tmp_path: Path) -> None:
+    names = [f"{n:0200}" for n in range(50)]
+    async with (
+        running_node(tmp_path, {"limits.body_bytes": 4_096, "limits.event_bytes": 1_024}) as node,
+        connect(node.url) as store,
+    ):
+        for name in names:
+            await store.streams.append(name, ANY_VERSION, [NewEvent("t", 1)] * 2)
+            await store.streams.scavenge(name, keep_versions=1, require_snapshot=False)
+        assert await beginnings(store, EventFilter()) == dict.fromkeys(names, (1, None))
+
+
+async def test_the_beginning_of_a_system_stream_is_refused(shared_node: HttpNode) -> None:
+    body = {"streams": [{"stream_id": "$audit", "version": 1, "through": 9}]}
+    assert (await shared_node.call("POST", "/v1/export/beginnings", body)).code == "invalid-request"
 
 
 DELETED = ["a-whole", "again", "erased", "half", "z-unreached"]

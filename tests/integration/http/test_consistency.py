@@ -35,6 +35,7 @@ READS = sorted(
         not in {
             "/dashboard",
             "/counts",
+            "/export/beginnings",
             "/export/omissions",
             "/latest",
             "/overrides",

@@ -38,7 +38,7 @@ from shoal.storage.queries.retention import (
     misdated_streams,
     near_limits,
 )
-from shoal.storage.queries.snapshots import covering_snapshot, snapshot_sizes, snapshots
+from shoal.storage.queries.snapshots import covering_snapshot, snapshot_sizes, snapshots, starts
 from shoal.storage.queries.streams import (
     head,
     head_and_rows,
@@ -98,6 +98,7 @@ __all__ = [
     "series",
     "snapshot_sizes",
     "snapshots",
+    "starts",
     "stored_ids",
     "stream_ids",
     "stream_rows",

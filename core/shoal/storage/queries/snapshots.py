@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from typing import Any
 
 import apsw
@@ -12,9 +13,11 @@ import apsw
 from shoal.storage.extents import (
     Extent,
     about_stream,
+    no_payloads,
     reads,
 )
 from shoal.storage.queries.streams import head
+from shoal.store.common.beginnings import FirstEvent, Start, preference
 from shoal.types import Snapshot
 
 _SNAPSHOT = "n.stream, n.version, n.epoch_us, n.data, n.content_type, n.metadata, n.metadata_type"
@@ -78,3 +81,30 @@ def covering_snapshot(connection: apsw.Connection, stream_id: str, last: int) ->
         (stream_id, stream_head.recreated_from, min(last, stream_head.version), stream_id),
     ).fetchone()
     return None if row is None else Snapshot(*row)
+
+
+@reads(no_payloads)
+def starts(connection: apsw.Connection, firsts: Sequence[FirstEvent], max_bytes: int) -> list[Start]:
+    """Return where each stream begins. The list ends early with the snapshot that reaches `max_bytes` in total."""
+    found = []
+    for first in firsts:
+        stream_head = head(connection, first.stream_id)
+        begins_at = stream_head.begins_at if stream_head is not None and stream_head.live else None
+        covering = _covering(connection, first) if begins_at == first.version else []
+        found.append(Start(begins_at, min(covering, key=preference, default=None)))
+        max_bytes -= found[-1].size_bytes
+        if max_bytes <= 0:
+            break
+    return found
+
+
+@reads(lambda found, first: Extent(first.stream_id, snapshots=found or ()))
+def _covering(connection: apsw.Connection, first: FirstEvent) -> list[Snapshot]:
+    """Return the usable snapshots that include all events before `first`, and none after its position `through`."""
+    rows = connection.execute(
+        f"SELECT {_SNAPSHOT} FROM snapshot n WHERE n.stream = ?1 AND n.version >= ?2 - 1 "  # noqa: S608 - constants
+        "AND (n.version < ?2 OR EXISTS (SELECT 1 FROM event e WHERE e.stream = (SELECT id FROM stream WHERE name = ?1) "
+        "AND e.version = n.version AND e.position <= ?3 AND e.epoch_us <= n.epoch_us))",
+        (first.stream_id, first.version, first.through),
+    )
+    return [Snapshot(*row) for row in rows]

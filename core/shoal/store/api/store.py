@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta, tzinfo
 from typing import Any, Literal, Protocol, Self, TypeVar
 from uuid import UUID
@@ -16,6 +16,7 @@ from shoal.store.api.series import Series
 from shoal.store.api.snapshots import Snapshots
 from shoal.store.api.streams import Streams
 from shoal.store.api.subscriptions import Subscriptions
+from shoal.store.common.beginnings import FirstEvent, Start
 from shoal.store.common.causation_api import Causation
 from shoal.types import (
     AggregateResult,
@@ -140,6 +141,9 @@ class Store(Protocol):
 
     def _is_closed(self) -> bool:
         return False
+
+    async def _starts(self, firsts: Sequence[FirstEvent], consistency: Consistency | None) -> list[Start]:
+        """Tell an export where up to `MOST_STREAMS` streams begin. The answer may end after any stream."""
 
     async def aggregate(
         self,

@@ -26,6 +26,7 @@ from shoal.model.time.timestamps import Span
 from shoal.raft.log import Configuration
 from shoal.raft.messages import Entry
 from shoal.raft.state import Own
+from shoal.store.common.beginnings import FirstEvent, Start
 from shoal.store.common.causation_walk import Lookups
 from shoal.types import Direction, EventFilter, Query, RetentionPolicy, Snapshot, StreamInfo
 
@@ -552,6 +553,9 @@ class Queries(Protocol):
 
     def snapshot_sizes(self, connection: Any, stream_id: str) -> dict[int, int]:
         """Map the version of each of a stream's snapshots to its size in bytes, in ascending order of version."""
+
+    def starts(self, connection: Any, firsts: Sequence[FirstEvent], max_bytes: int) -> list[Start]:
+        """Return where each stream begins. The list ends early with the snapshot that reaches `max_bytes` in total."""
 
     def covering_snapshot(self, connection: Any, stream_id: str, last: int) -> Snapshot | None:
         """Return the latest snapshot at or before stream version `last`, or None.

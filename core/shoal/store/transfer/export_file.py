@@ -17,6 +17,7 @@ import msgspec
 from msgspec import UNSET
 
 from shoal.accel import archive
+from shoal.base.text import escape_controls
 from shoal.errors import InvalidRequest, StorageError
 from shoal.model import event_json
 from shoal.types import JSON, Event, Snapshot
@@ -43,6 +44,9 @@ _END_LINE: Final = b'{"shoal":"end",'
 _PLACEHOLDER_LINE: Final = b'{"shoal":null,'
 _ERROR_LINE: Final = b'{"error":'
 """How the last line begins if damage has interrupted an export over HTTP."""
+_FAILURE_LINE: Final = b'{"failure":'
+"""The same for other causes. Older releases take every `_ERROR_LINE` for damage, and would advise a salvage."""
+_FAILURE_CHARACTERS: Final = 2_000
 
 
 class DamagedFile(StorageError):
@@ -149,6 +153,10 @@ class Writer:
         except archive.MissingLibrary as error:
             raise InvalidRequest(str(error), pointer="format") from error
 
+    def failure(self, reason: str) -> bytes:
+        """Return the final bytes of a file that cannot be completed."""
+        return self.compressed(b"%b%b}\n" % (_FAILURE_LINE, msgspec.json.encode(reason)))
+
     def end(self, deleted: DeletedStreams | None = None) -> bytes:
         """Return the file's final bytes, which include the end line.
 
@@ -237,6 +245,9 @@ class Reader:
                 "says that the export met damage in its node's database: export again after `shoal salvage`"
             )
         line = line.removesuffix(b"\r")
+        if line.startswith(_FAILURE_LINE):
+            reason = line[len(_FAILURE_LINE) : -1].decode(errors="replace")[:_FAILURE_CHARACTERS]
+            raise self._damaged(f"says that the export failed: {escape_controls(reason)}")
         self._check = crc32(line[:-_CHECK_BYTES], self._check)
         if not line.endswith(_CHECK % self._check):
             raise self._damaged(

@@ -18,16 +18,15 @@ from shoal.errors import (
     DatabaseCorrupt,
     Forbidden,
     InvalidRequest,
-    NotFound,
     StreamNotFound,
     StreamTombstoned,
     Unavailable,
 )
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.reads.query import scope_of
-from shoal.model.reads.snapshot_kinds import serves_aggregate
 from shoal.model.time.timestamps import parse_timestamp
 from shoal.store.api import Store
+from shoal.store.common.beginnings import MOST_STREAMS, FirstEvent, Start
 from shoal.store.common.copying import copying
 from shoal.store.transfer.export_file import Beginning, DeletedStreams, Header
 from shoal.store.transfer.stream_records import LastVersions, SavedListing
@@ -37,7 +36,6 @@ from shoal.types import (
     EventFilter,
     Query,
     QueryItem,
-    Snapshot,
     StreamInfo,
     StreamPage,
     timestamp,
@@ -100,8 +98,8 @@ class Export:
             self.roll_ups_left_out += sum(each.has_roll_ups for each in streams)
             await self._listed_at_start.add(streams)
             progress(len(streams))
-        # Looking for a removed beginning costs a request for each stream that does not start at version 0. That is rare
-        # in a complete export. With a filter or `after` it is normal, so ask first whether anything was removed.
+        # Looking for a removed beginning costs the node a lookup for each stream that does not start at version 0.
+        # With a filter or `after` that is normal, so ask first whether anything was removed.
         self._may_lack_beginnings = (self._whole_streams and not self.position) or await self._has_removals()
         times = {"since": selection.since, "until": selection.until}
         origin = {
@@ -152,70 +150,64 @@ class Export:
             page = await self._store.streams.read_events(
                 self._selection, self.position, PAGE, consistency=self._consistency, history=self._history
             )
+        events, doubtful = self._exported(page.events)
         items: list[Event | Beginning] = []
-        for event in page.events:
+        done = 0
+        while doubtful:
+            if items:  # Their snapshots may be large, so they are passed on before more are fetched.
+                yield items
+                items = []
+            firsts = [self._as_first(events[at]) for at in doubtful[:MOST_STREAMS]]
+            starts = await self._store._starts(firsts, self._consistency)  # noqa: SLF001 - only for exports
+            for at, start in zip(doubtful, starts, strict=False):
+                items += events[done:at]
+                items += self._beginning(events[at], start)
+                items.append(events[at])
+                done = at + 1
+            del doubtful[: len(starts)]
+        self.position = min(page.next, self.head)
+        yield [*items, *events[done:]]
+
+    def _exported(self, page: list[Event]) -> tuple[list[Event], list[int]]:
+        """Return the events to export, and the indexes of those that may be the first after removed ones."""
+        events: list[Event] = []
+        doubtful = []
+        for event in page:
             if event.position > self.head:
                 continue
             if event.stream_id.startswith(SYSTEM_PREFIX):
                 if event.lost:  # the lost event could have been in any of the exported streams
-                    items.append(event)
+                    events.append(event)
                 continue
             # `swap` records this version and returns the previous one, or None if it knows none.
             last = self._last_versions.swap(event.stream_id, event.version)
-            if last is None and event.version > 0 and (beginning := await self._beginning(event)):
-                self.beginnings_removed += 1
-                items.append(beginning)
-                if beginning.snapshot is not None:  # It may be large, so it ends the page.
-                    self.snapshots += 1
-                    yield items
-                    items = []
+            if last is None and event.version > 0 and self._may_lack_beginnings:
+                doubtful.append(len(events))
             elif last is not None and self._whole_streams and event.version != last + 1:
                 raise _removed(event.stream_id)
-            items.append(event)
-        self.position = min(page.next, self.head)
-        yield items
+            events.append(event)
+        return events, doubtful
 
-    async def _beginning(self, event: Event) -> Beginning | None:
-        """Return a `Beginning` if all events before `event` were removed from its stream, and otherwise None."""
-        page = await self._first_page(event.stream_id) if self._may_lack_beginnings else None
-        if page is None or page.begins_at is None or page.begins_at < event.version:
-            return None
-        if page.begins_at > event.version:
-            raise _removed(event.stream_id)
+    def _as_first(self, event: Event) -> FirstEvent:
         # A filtered export may omit the stream's later events, so the exported snapshot must not cover those events.
-        last = page.version if self._whole_streams else event.version
-        snapshot = None
-        # If the stream has changed meanwhile, `_compare_listings` finds out what has happened.
-        with suppress(NotFound, StreamNotFound, StreamTombstoned):
-            snapshot = await self._covering_snapshot(event, last)
-        return Beginning(event.stream_id, event.version, snapshot)
+        return FirstEvent(
+            event.stream_id, event.version, self.head if self._whole_streams else event.position
+        )
+
+    def _beginning(self, event: Event, start: Start) -> list[Beginning]:
+        """Return a `Beginning` if all events before `event` were removed from its stream, and otherwise nothing."""
+        if start.begins_at is None or start.begins_at < event.version:
+            return []
+        if start.begins_at > event.version:
+            raise _removed(event.stream_id)
+        self.beginnings_removed += 1
+        self.snapshots += start.snapshot is not None
+        return [Beginning(event.stream_id, event.version, start.snapshot)]
 
     async def _first_page(self, stream_id: str) -> StreamPage | None:
         """Return a page with the stream's first event, or None if the stream was deleted."""
         with suppress(StreamNotFound, StreamTombstoned):
             return await self._store.streams.read_page(stream_id, None, 1, consistency=self._consistency)
-        return None
-
-    async def _covering_snapshot(self, first: Event, last: int) -> Snapshot | None:
-        """Return the latest snapshot that includes all events before `first`, and none after version `last`.
-
-        A snapshot of a program's own state is preferred to one of the built-in aggregate, so that an import learns
-        that a program depends on the missing events.
-        """
-        store = self._store
-        consistency = self._consistency
-        saved = await store.snapshots.list(first.stream_id, consistency=consistency)
-        for snapshot in sorted(saved, key=lambda each: (serves_aggregate(each), -each.version)):
-            if snapshot.version == first.version - 1:
-                return snapshot
-            if first.version <= snapshot.version <= last:
-                event = await store.streams.read_event(
-                    first.stream_id, snapshot.version, consistency=consistency
-                )
-                # Skip a snapshot that was saved before the event with the same version, because it cannot include that
-                # event. Aggregation skips such snapshots too.
-                if event.position <= self.head and event.epoch_us <= snapshot.epoch_us:
-                    return snapshot
         return None
 
     async def _compare_listings(self) -> None:
@@ -255,5 +247,7 @@ class Export:
 
 def _removed(stream_id: str) -> Unavailable:
     return Unavailable(
-        f"events of stream {stream_id!r} were removed during the export, so it would be incomplete: export again"
+        f"events of stream {stream_id!r} were removed during the export, so it would be incomplete. "
+        "Export again when retention and scavenging have finished, or export from a backup, which nothing changes: "
+        "run `shoal backup FILE`, and add `--backup FILE` to `shoal export`"
     )

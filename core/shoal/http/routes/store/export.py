@@ -9,19 +9,22 @@ from __future__ import annotations
 
 import asyncio
 from contextlib import aclosing
-from typing import TYPE_CHECKING, Final, Literal
+from typing import TYPE_CHECKING, Annotated, Final, Literal
 
 import msgspec
 from aiohttp import web
 
-from shoal.errors import ShuttingDown, TooBusy
+from shoal.errors import BodyTooLarge, ShuttingDown, TooBusy, Unavailable
 from shoal.http.formats.ndjson import telling_of_damage
 from shoal.http.protocol import cancellation, negotiation
 from shoal.http.protocol.context import Call
 from shoal.http.protocol.pacing import STREAMED_PAGE_BYTES, write_parts
 from shoal.http.protocol.params import Pattern, ReadQuery, Since, Texts, Until
-from shoal.http.protocol.routing import Response, RouteTable
+from shoal.http.protocol.routing import Body, Response, RouteTable
 from shoal.http.routes.store.events import confined
+from shoal.model import event_json
+from shoal.model.encoding.names import check_writable_stream_id
+from shoal.store.common.beginnings import MOST_STREAMS, FirstEvent
 from shoal.store.common.checks import check_stream_texts
 from shoal.store.common.read_memory import charged_to
 from shoal.types import Event, EventFilter
@@ -69,7 +72,49 @@ class Omissions(msgspec.Struct, frozen=True):
     tombstones: int
 
 
+class FirstEvents(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The streams whose first exported event may follow removed ones."""
+
+    streams: Annotated[list[FirstEvent], msgspec.Meta(max_length=MOST_STREAMS)]
+
+
+class StreamStart(msgspec.Struct, frozen=True, omit_defaults=True):
+    """Only a shortened stream has `begins_at`. If that is the given version, `snapshot` may cover what was removed."""
+
+    begins_at: int | None = None
+    snapshot: event_json.SavedSnapshot | None = None
+
+
+class StreamStarts(msgspec.Struct, frozen=True):
+    """The streams in the order of the request. If their snapshots are large, the list ends early: ask for the rest."""
+
+    streams: list[StreamStart]
+
+
 ROUTES: Final = RouteTable()
+
+
+@ROUTES.add(
+    "POST",
+    "/export/beginnings",
+    "read",
+    "Find where exported streams begin",
+    Response("The beginnings", StreamStarts),
+    Body(FirstEvents),
+    problems=(BodyTooLarge,),
+)
+async def beginnings(call: Call, query: ReadQuery) -> web.StreamResponse:
+    """Respond with what an export needs for the lines that mark shortened streams."""
+    firsts = (await call.decoded(FirstEvents)).streams
+    for at, first in enumerate(firsts):
+        # No export has system streams, whose snapshots are the store's own documents.
+        check_writable_stream_id(first.stream_id, call.context.limits, f"/streams/{at}/stream_id")
+        call.access.check(first.stream_id)
+    starts = [
+        StreamStart(begins_at, None if snapshot is None else event_json.snapshot(snapshot, call.media))
+        for begins_at, snapshot in await call.store._starts(firsts, "local")  # noqa: SLF001 - only for exports
+    ]
+    return call.respond_with_data(StreamStarts(starts))
 
 
 @ROUTES.add("GET", "/export/omissions", "read", "Count what an export lacks", Response("Counts", Omissions))
@@ -140,10 +185,14 @@ async def _send(call: Call, query: ExportQuery) -> web.StreamResponse:
     await response.prepare(call.request)
     await response.write(first)
     with charged_to(call.reads):
-        # The status is already sent. If a read meets damage, the client gets the error as a last line, compressed like
-        # the rest of the file, and the connection is then broken.
+        # The status is already sent. If a read meets damage, or a removal overtakes the export, the client gets the
+        # error as a last line, compressed like the rest of the file, and the connection is then broken.
         async with telling_of_damage(response, writer.compressed):
-            await _send_pages(call, response, source, writer)
+            try:
+                await _send_pages(call, response, source, writer)
+            except Unavailable as error:
+                await response.write(writer.failure(error.detail))
+                raise
     await write_parts(call.request, response, await asyncio.to_thread(writer.end, source.deleted), call.share)
     await response.write_eof()
     return response

@@ -1,0 +1,48 @@
+"""What an export asks about the streams whose first exported event may follow removed ones."""
+
+from __future__ import annotations
+
+from typing import Annotated, Final, NamedTuple
+
+import msgspec
+from msgspec import Meta
+
+from shoal.model.reads.snapshot_kinds import serves_aggregate
+from shoal.types import MAX_VERSION, Snapshot
+
+MOST_STREAMS: Final = 1_000
+"""How many streams one request may name."""
+SNAPSHOT_BYTES: Final = 1024 * 1024
+"""An answer ends with the snapshot that reaches this total. The caller asks again for the remaining streams."""
+
+_Number = Annotated[int, Meta(ge=0, le=MAX_VERSION)]
+
+
+class FirstEvent(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
+    """The first event that an export has of a stream. A snapshot may include events up to the position `through`."""
+
+    stream_id: str
+    version: _Number
+    through: _Number
+
+
+class Start(NamedTuple):
+    """Where a shortened stream begins. If that is at the `FirstEvent`, a `snapshot` may cover the removed events."""
+
+    begins_at: int | None = None
+    snapshot: Snapshot | None = None
+
+    @property
+    def size_bytes(self) -> int:
+        """The size of the snapshot."""
+        snapshot = self.snapshot
+        return 0 if snapshot is None else len(snapshot.data_raw) + len(snapshot.metadata_raw or b"")
+
+
+def preference(snapshot: Snapshot) -> tuple[bool, int]:
+    """Sort first the snapshot that an export should carry, which is the latest.
+
+    A snapshot of a program's own state is preferred to one of the built-in aggregate, so that an import learns that a
+    program depends on the missing events.
+    """
+    return serves_aggregate(snapshot), -snapshot.version
