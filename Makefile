@@ -56,7 +56,7 @@ QUICK_TESTS := \
 LOWEST := build/lowest
 HIGHEST := build/highest
 LIBRARY_TESTS := $(QUICK_TESTS) tests/unit/libraries tests/unit/client/test_channel.py \
-	$(addprefix tests/integration/,http/test_append_shortcut.py http/test_append_channel.py limits/test_connections_and_bodies.py) \
+	$(addprefix tests/integration/,http/test_append_shortcut.py http/test_append_channel.py http/test_read_channel.py limits/test_connections_and_bodies.py) \
 	$(addprefix tests/integration/,connectors/test_mqtt.py jetstream/test_connection.py) \
 	tests/integration/jetstream/test_service.py::test_appends_and_pulls_larger_than_a_nats_message_are_forwarded
 # nkeys is pure Python, and is published only as source.

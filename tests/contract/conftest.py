@@ -23,6 +23,7 @@ from shoal.server.shoald import Shoald
 from shoal.store.api import Store
 from shoal.testing.memory_store import MemoryStore
 from shoal.types import Limits
+from tests.support.fixtures.clients import open_read_channels
 from tests.support.servers.jetstream_cluster import jetstream_cluster
 
 StoreFactory = Callable[[Shoald, str], Store]
@@ -94,8 +95,17 @@ def embedded(shoald: Shoald, name: str) -> Store:
 
 
 def http(shoald: Shoald, name: str) -> Store:
-    """A remote store that uses HTTP with one address."""
+    """A remote store that uses HTTP with one address. Appends and reads travel on channels."""
     return shoal.connect(*shoald.urls, store=name)
+
+
+def requests(shoald: Shoald, name: str) -> Store:
+    """A remote store whose WebSockets are refused, as by a proxy, so that every call is a request."""
+    store = shoal.connect(*shoald.urls, store=name)
+    exchange = store._transport._exchange
+    websocket = exchange.websocket
+    exchange.websocket = lambda url, _path, *limits: websocket(url, "/no-websockets", *limits)
+    return store
 
 
 def memory(_shoald: Shoald, name: str) -> Store:
@@ -117,6 +127,7 @@ FACTORIES = (
     embedded,
     pytest.param(memory, marks=pytest.mark.slow),
     pytest.param(http, marks=pytest.mark.slow),
+    pytest.param(requests, marks=pytest.mark.slow),
     pytest.param(small_pages, marks=pytest.mark.slow),
     pytest.param(jetstream, marks=pytest.mark.slow),
 )
@@ -151,4 +162,6 @@ async def _new_store(factory: StoreFactory, shoald: Shoald) -> AsyncIterator[Sto
         stack.push_async_callback(shoald._node.drop_store, name)
         if factory is not embedded:
             await stack.enter_async_context(made)
+        if factory not in {embedded, requests}:
+            await open_read_channels(made)
         yield made

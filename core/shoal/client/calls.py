@@ -85,6 +85,7 @@ class Request(NamedTuple):
     - `default_ms` is the time limit of the call, unless the client has an explicit one.
     - `lingers` lets the slower copies of a hedged request finish, because the node would take cancelling for an exit.
     - `traffic` moves whenever an attempt does. It must be a part of the transport's `traffic`.
+    - `page_of` is the stream's id if the request reads a page of a stream. It may then travel on a read channel.
     """
 
     method: str
@@ -104,3 +105,4 @@ class Request(NamedTuple):
     default_ms: int = timeouts.RESPONSE_MS
     lingers: bool = False
     traffic: Traffic | None = None
+    page_of: str = ""

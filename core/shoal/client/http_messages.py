@@ -11,7 +11,10 @@ HISTORY = "Shoal-History"
 
 
 class HttpRequest(NamedTuple):
-    """A request to a node. `path` is already percent-encoded. The node refuses an outdated `history`."""
+    """A request to a node. `path` is already percent-encoded. The node refuses an outdated `history`.
+
+    If a read channel can take the request's place, `page_of` is the id of the stream.
+    """
 
     method: str
     path: str
@@ -20,10 +23,11 @@ class HttpRequest(NamedTuple):
     content_type: str = JSON
     history: str = ""
     headers: Mapping[str, str] = {}
+    page_of: str = ""
 
 
 class Response(NamedTuple):
-    """A successful response."""
+    """A response. Beyond `HttpExchange`, it is always a successful one."""
 
     status: int
     headers: Mapping[str, str]

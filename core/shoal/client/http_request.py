@@ -165,9 +165,13 @@ class HttpExchange:
         except aiohttp.ConnectionTimeoutError as error:
             raise _unreachable(url, error, outgoing, sending) from error
         except TimeoutError as error:
-            raise _late(url, timeout_ms, outgoing, sending) from error
+            raise late(url, timeout_ms, outgoing, sending) from error
         except (aiohttp.ClientError, OSError) as error:
             raise _unreachable(url, error, outgoing, sending) from error
+        return self.successful(reply)
+
+    def successful(self, reply: Response) -> Response:
+        """Return `reply`, or raise the error that it has."""
         if reply.status >= 300:
             raise _with_headers(error_of(reply.status, reply.body), reply.headers)
         self.traffic.moved()
@@ -405,7 +409,8 @@ async def _received(response: aiohttp.ClientResponse, traffic: Traffic) -> Respo
     return Response(response.status, response.headers, b"".join(parts), round((now_s() - began_s) * 1000))
 
 
-def _late(url: str, timeout_ms: int, outgoing: HttpRequest, sending: SendState) -> Timeout:
+def late(url: str, timeout_ms: int, outgoing: HttpRequest, sending: SendState) -> Timeout:
+    """Return the error for a request whose time limit has expired."""
     traffic = sending.traffic
     if traffic.moved_s == traffic.began_s or not sending.is_total or traffic.silent_s > timeout_ms / 2000:
         message = f"{url} did not respond within {timeout_ms} ms"

@@ -145,6 +145,8 @@ class LossyProxy:
     async def forward(self, request):
         if request.path == "/v1/cluster":  # The client would learn the node's own address.
             return web.Response(status=404)
+        if request.path.endswith("/read-channel"):  # Its opening is no call, and must not use up the loss.
+            return web.Response(status=404)
         if request.path.endswith("/append-channel"):
             return await self._forward_frames(request)
         self.requests += 1

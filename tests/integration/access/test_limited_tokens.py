@@ -33,6 +33,7 @@ CONFINED = {
     "/append",
     "/appends",
     "/append-channel",
+    "/read-channel",
     "/copies",
     "/scavenge",
     "/series",

@@ -24,6 +24,7 @@ from shoal.features.page.dashboard import ChartQuery, DashboardChart, save_chart
 from shoal.http.protocol.routing import Route
 from shoal.http.routes.store.scavenging import HIDDEN
 from shoal.model import append_frames as frames
+from shoal.model import read_frames
 from shoal.model.descriptions.overrides import OverrideChange
 from shoal.security.tokens import TokenFile
 from shoal.server.shoald import Shoald
@@ -255,6 +256,8 @@ class Client:
         headers = {"Authorization": f"Bearer {self._token}", "Accept": request.accept}
         if path.endswith(frames.PATH):
             return await self._append_on_channel(path, headers)
+        if path.endswith(read_frames.PATH):
+            return await self._read_on_channel(path, headers)
         if request.accept == LIVE:
             url = self._board.url + path + request.query
             async with self._board.session.get(url, headers=headers) as response:
@@ -279,6 +282,16 @@ class Client:
             outcomes = frames.decode_outcomes(await socket.receive_bytes()).outcomes
         assert outcomes[len(OWN) :] == [None] * len([*chain(*OTHERS)])
         return Reply(200, {"Content-Type": "text/plain"}, repr(outcomes).encode())
+
+    async def _read_on_channel(self, path: str, headers: dict[str, str]) -> Reply:
+        """Returns the statuses of reads. Streams of both nodes are among their targets."""
+        statuses = []
+        async with self._board.session.ws_connect(self._board.url + path, headers=headers) as socket:
+            for each in (*OWN, *chain(*OTHERS)):
+                await socket.send_bytes(frames.encode([read_frames.SentRead(1, each, "limit=1", "")]))
+                statuses.append(read_frames.decode_responses(await socket.receive_bytes()).parts[0].status)
+        assert statuses[len(OWN) :] == [403] * len([*chain(*OTHERS)])
+        return Reply(200, {"Content-Type": "text/plain"}, repr(statuses).encode())
 
     async def get(self, path: str) -> Any:
         return (await self.send("GET", path, Request())).json

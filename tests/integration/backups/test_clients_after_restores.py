@@ -11,7 +11,7 @@ import pytest
 
 import shoal
 import shoal.sync
-from shoal.client.channel import Channel
+from shoal.client.append_channel import AppendChannel
 from shoal.errors import OtherHistory, TruncatedReadWarning
 from shoal.storage.transfer.backup_file import BackupFile
 from shoal.types import ANY_VERSION, Condition, EventFilter, NewEvent, Query, QueryItem, StreamWrite
@@ -182,8 +182,8 @@ async def test_a_decision_saves_no_snapshot_in_another_history(site, store, monk
 
 
 async def test_a_client_that_only_decides_uses_the_channel(site, monkeypatch) -> None:
-    sent, send = [], Channel.send
-    monkeypatch.setattr(Channel, "send", lambda *arguments: sent.append(send(*arguments)) or sent[-1])
+    sent, send = [], AppendChannel.send
+    monkeypatch.setattr(AppendChannel, "send", lambda *arguments: sent.append(send(*arguments)) or sent[-1])
     async with shoal.connect(site.url, attempt_ms=30_000) as store:
         await store.decide("s", Count, lambda _: ONE)
     assert [each.result().version for each in sent] == [KEPT]

@@ -21,7 +21,6 @@ from shoal.client.transport import HttpTransport
 from shoal.errors import ShoalError, Unauthorized
 from shoal.http.protocol import auth
 from shoal.http.protocol.budget import RESERVE_BYTES, Share
-from shoal.http.routes.store import append_channel
 from shoal.model import append_frames as frames
 from shoal.model.append_frames import ALL_ANSWERED, SentAppend, SentEvent, Stored
 from shoal.security.tokens import TokenFile
@@ -281,7 +280,7 @@ async def test_another_sites_page_cannot_open_a_channel(tmp_path):
 
 
 async def test_an_idle_channel_is_closed(tmp_path, monkeypatch):
-    monkeypatch.setattr(append_channel, "IDLE_S", 0.01)
+    monkeypatch.setattr("shoal.http.protocol.channel.IDLE_S", 0.01)
     async with running_node(tmp_path) as node, channel(node) as socket:
         assert await close_code(socket) == ALL_ANSWERED
 

@@ -8,7 +8,7 @@ from contextlib import closing
 import pytest
 
 from shoal.errors import Forbidden, NoQuorum
-from shoal.http import service
+from shoal.http.protocol.context import Call
 from tests.support.fixtures.http_node import running_node
 
 BROWSER = {"Accept": "text/event-stream", "User-Agent": "Mozilla/5.0"}
@@ -32,7 +32,7 @@ async def test_only_a_browser_gets_a_passing_error_as_an_event(
         raise error("not now")
 
     async with running_node(tmp_path) as node:
-        monkeypatch.setattr(service, "_wait_until_readable", fail)
+        monkeypatch.setattr(Call, "wait_until_readable", fail)
         reply = await node.call("GET", "/v1/events", headers=BROWSER | headers)
     assert reply.status == status
     assert reply.body.startswith(beginning)

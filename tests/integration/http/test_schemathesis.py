@@ -61,6 +61,10 @@ include-name = "GET /v1/append-channel"  # a WebSocket
 checks.positive_data_acceptance.enabled = false
 
 [[operations]]
+include-name = "GET /v1/read-channel"  # a WebSocket
+checks.positive_data_acceptance.enabled = false
+
+[[operations]]
 include-method = "POST"
 checks.positive_data_acceptance.enabled = false
 

@@ -33,7 +33,8 @@ class ScriptedNode:
 
     A client's background requests are not part of the script. `cluster` handles `GET /v1/cluster`, by default as a
     single node does. `alive` handles `GET /livez`. `attended` handles a consumer's keep-alive requests, by default
-    as a node of the first release does. `channel` handles the opening of an append channel, by default likewise.
+    as a node of the first release does. `channel` and `read_channel` handle the opening of an append channel and of a
+    read channel, by default likewise.
     """
 
     def __init__(self, *script: Step, tls: ssl.SSLContext | None = None) -> None:
@@ -43,6 +44,7 @@ class ScriptedNode:
         self.cluster = problem(404, "not-found")
         self.attended = problem(404, "not-found")
         self.channel = problem(404, "not-found")
+        self.read_channel = problem(404, "not-found")
         self.alive = json_response({"status": "alive"})
         self.url = ""
         self._tls = tls
@@ -75,6 +77,8 @@ class ScriptedNode:
             return await self.attended(request)
         if request.path.endswith("/append-channel"):
             return await self.channel(request)
+        if request.path.endswith("/read-channel"):
+            return await self.read_channel(request)
         if request.path == "/livez":
             return await self.alive(request)
         self.seen.append(

@@ -81,7 +81,7 @@ class Connections(web.Server):
     ) -> None:
         super().__init__(partial(self._respond, handler), **_SETTINGS)
         self._shortcut = shortcut
-        self._served = served
+        self.served = served
         self.limit = limit
         self.header_timeout_s = header_timeout_s
         self.stall_s = stall_s
@@ -139,7 +139,7 @@ class Connections(web.Server):
                 response.force_close()
             return response
         finally:
-            self._served(max(request.content.total_bytes, request.writer.output_size))
+            self.served(max(request.content.total_bytes, request.writer.output_size))
             self._finished()
 
     def _finished(self) -> None:
@@ -220,6 +220,15 @@ class Connection(RequestLoop):
     def idle(self) -> bool:
         """Whether no request is in progress."""
         return self.heads_received == self._responses
+
+    @property
+    def is_scarce(self) -> bool:
+        """Whether more than half of the connections that the server allows are open."""
+        return 2 * self._server.open > self._server.limit
+
+    def served(self, size: int) -> None:
+        """Report a response of `size` bytes that a WebSocket has carried, as that to a request is reported."""
+        self._server.served(size)
 
     def responded(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
         """Record that a request was handled.
@@ -397,8 +406,7 @@ class Connection(RequestLoop):
         error: errors.ShoalError = errors.InvalidRequest(f"the request is not valid HTTP: {message}")
         if status >= 500:
             _log.error("a request failed", exc_info=exc)
-            outcome: errors.Outcome = "not-applied" if request.method in {"GET", "HEAD"} else "unknown"
-            error = errors.InternalError("this is a bug in shoal; see the node's log", outcome=outcome)
+            error = problems.bug("not-applied" if request.method in {"GET", "HEAD"} else "unknown")
         response = problems.respond(error)
         response.force_close()
         return response

@@ -18,7 +18,7 @@ from shoal.base.findings import Finding
 from shoal.base.ids import EventIds
 from shoal.config import DEFAULT_STORE, Config
 from shoal.errors import InvalidRequest, ShoalError, Unavailable
-from shoal.http.protocol import pacing
+from shoal.http.protocol import pacing, params
 from shoal.http.protocol.auth import Access, Authenticator
 from shoal.http.protocol.bodies import BodyReader, decode
 from shoal.http.protocol.browser_guard import BrowserGuard
@@ -440,6 +440,24 @@ class Call:
             check_stream_id(stream_id, self.context.limits, "stream")
             self.access.check(stream_id)
 
+    async def require_history(self, in_header: str | None, in_query: str | None) -> None:
+        """Raise OtherHistory if a history id that the client has given differs from the store's."""
+        for history in (in_header, in_query):
+            if history is not None:
+                await self.store.require_history(history)
+
+    async def wait_until_readable(self, query: params.ReadQuery) -> None:
+        """Wait until the store on this node is as up to date as a read requires, and check the read's times.
+
+        Raises NoLeader, Timeout, InvalidRequest.
+        """
+        store = self.store
+        if query.wait_for is not None:
+            await store.wait_for(query.wait_for, query.wait_ms)
+        await store.read_barrier(query.consistency)
+        if bounds := params.time_bounds(query):
+            await self.check_bounds(bounds)
+
     async def check_bounds(self, bounds: Mapping[str, Moment | None]) -> None:
         """Raise InvalidRequest for timestamps that appear to be in seconds or milliseconds instead of microseconds.
 
@@ -528,9 +546,7 @@ class Call:
         self, value: Any, *, status: int = 200, headers: Mapping[str, str] | None = None
     ) -> web.Response:
         """A response with `value`, encoded in the negotiated media type."""
-        response = web.Response(
-            status=status, body=self._encoded(value), headers={"Content-Type": self.media}
-        )
+        response = web.Response(status=status, body=self.encoded(value), headers={"Content-Type": self.media})
         if headers:
             response.headers.update(headers)
         return response
@@ -539,7 +555,7 @@ class Call:
         self, value: Any, *, headers: Mapping[str, str] | None = None
     ) -> web.StreamResponse:
         """Like `respond`, but for store data. A large response is sent in parts. Raises TooBusy."""
-        return self.respond_with_bytes(self._encoded(value), self.media, headers)
+        return self.respond_with_bytes(self.encoded(value), self.media, headers)
 
     def respond_with_bytes(
         self, body: bytes, content_type: str, headers: Mapping[str, str] | None = None
@@ -556,7 +572,8 @@ class Call:
             return pacing.LargeResponse(body, described)
         return web.Response(body=body, headers=described)
 
-    def _encoded(self, value: Any) -> bytes:
+    def encoded(self, value: Any) -> bytes:
+        """Encode `value` in the negotiated media type."""
         if self.media == JSON:
             return _encode_json(value)
         import cbor2

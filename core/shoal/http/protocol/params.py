@@ -9,7 +9,7 @@ from __future__ import annotations
 import re
 from collections.abc import Callable, Mapping
 from functools import lru_cache
-from typing import Annotated, Any, Final, TypeVar, get_args
+from typing import Annotated, Any, Final, TypeVar, cast, get_args
 from urllib.parse import unquote_to_bytes
 
 import msgspec
@@ -19,6 +19,8 @@ from shoal.errors import InvalidRequest
 from shoal.model.time.timestamps import FORMS
 from shoal.types import MAX_VERSION, Consistency
 
+CACHED_CHARS: Final = 200
+"""URL paths and query strings longer than this are not cached, so that the caches stay small."""
 _DIGITS: Final = re.compile(r"0|-?[1-9][0-9]{0,18}")
 _BAD_ESCAPE: Final = re.compile(r"%(?![0-9A-Fa-f]{2})")
 _SPACED_OFFSET: Final = re.compile(
@@ -162,6 +164,14 @@ def parse(struct: type[Q], query: str) -> Q:
         return msgspec.convert(values, struct)
     except msgspec.ValidationError as error:
         raise refusal(error, struct, "the parameter ") from error
+
+
+_parse_cached: Final[Callable[[Any, str], Any]] = lru_cache(maxsize=256)(parse)
+
+
+def parse_cached(struct: type[Q], query: str) -> Q:
+    """Like `parse`, but remember the results for short query strings."""
+    return cast("Q", _parse_cached(struct, query)) if len(query) <= CACHED_CHARS else parse(struct, query)
 
 
 def unquote(raw: str, name: str) -> str:

@@ -122,18 +122,41 @@ def encode(error: ShoalError, status: int | None = None) -> bytes:
     return msgspec.json.encode(document(error, status), enc_hook=repr)
 
 
+def headers_of(error: ShoalError) -> dict[str, str]:
+    """Return the headers that accompany the problem document."""
+    headers = {SUPPORTS: SUPPORTED}
+    if isinstance(error, errors.Unavailable):
+        wait_ms = error.facts.get("retry_after_ms", RETRY_AFTER_S * 1000)
+        headers["Retry-After"] = str(max(1, -(-int(wait_ms) // 1000)))
+    elif isinstance(error, errors.Unauthorized):
+        headers["WWW-Authenticate"] = 'Bearer realm="shoal"'
+    elif isinstance(error, MethodNotAllowed):
+        headers["Allow"] = ", ".join(error.allowed)
+    return headers
+
+
 def respond(error: ShoalError, status: int | None = None) -> web.Response:
     """The response to a request that failed."""
     status = status_of(error) if status is None else status
     response = web.Response(status=status, body=encode(error, status), content_type=PROBLEM_TYPE)
-    response.headers[SUPPORTS] = SUPPORTED
-    if isinstance(error, errors.Unavailable):
-        wait_ms = error.facts.get("retry_after_ms", RETRY_AFTER_S * 1000)
-        response.headers["Retry-After"] = str(max(1, -(-int(wait_ms) // 1000)))
-    elif isinstance(error, errors.Unauthorized):
-        response.headers["WWW-Authenticate"] = 'Bearer realm="shoal"'
-    elif isinstance(error, MethodNotAllowed):
-        response.headers["Allow"] = ", ".join(error.allowed)
-    elif isinstance(error, SlowBody):
+    response.headers.update(headers_of(error))
+    if isinstance(error, SlowBody):
         response.force_close()
     return response
+
+
+def bug(outcome: errors.Outcome) -> errors.InternalError:
+    """Return what a client is told about an unexpected error."""
+    return errors.InternalError("this is a bug in shoal; see the node's log", outcome=outcome)
+
+
+def needs_logging(error: ShoalError) -> bool:
+    """Whether the error is the node's own failure, and is not in its log yet."""
+    # The authenticator has already logged a ConfigError, and the node has logged its damage.
+    return status_of(error) == 500 and not isinstance(error, errors.ConfigError | errors.DatabaseCorrupt)
+
+
+def free_frames(error: BaseException | None) -> None:
+    """Drop the tracebacks of an expected error. Their reference cycles would keep a body in memory until a GC run."""
+    while error is not None:
+        error.__traceback__, error = None, error.__context__

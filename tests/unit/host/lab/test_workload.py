@@ -8,7 +8,7 @@ from contextlib import asynccontextmanager
 import aiohttp
 import pytest
 
-from shoal.client.channel import Channel
+from shoal.client.append_channel import AppendChannel
 from shoal.testing.history import CONFLICT, History
 from shoal.testing.history_checks import check
 from shoal_host.lab.calls import content_of
@@ -62,8 +62,8 @@ async def test_a_correct_node_has_no_violations(tmp_path) -> None:
 
 
 async def test_connected_clients_append_on_the_channel(tmp_path, monkeypatch) -> None:
-    sent, send = [], Channel.send
-    monkeypatch.setattr(Channel, "send", lambda *arguments: sent.append(1) or send(*arguments))
+    sent, send = [], AppendChannel.send
+    monkeypatch.setattr(AppendChannel, "send", lambda *arguments: sent.append(1) or send(*arguments))
     async with (
         running_node(tmp_path / "data") as node,
         run_workload(tmp_path / "h", 150, node.url, connected=2) as (nodes, done),

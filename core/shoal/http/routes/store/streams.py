@@ -35,7 +35,7 @@ from shoal.http.protocol.params import (
 )
 from shoal.http.protocol.routing import Response, RouteTable
 from shoal.model import event_json
-from shoal.types import CBOR, JSON, MAX_VERSION, Direction, EventFilter, StreamInfo, StreamsPage
+from shoal.types import CBOR, JSON, MAX_VERSION, Direction, EventFilter, StreamInfo, StreamPage, StreamsPage
 
 _READ_MEDIA: Final = (*negotiation.PLAIN, negotiation.NDJSON, negotiation.SSE)
 _MISSING: Final = (StreamNotFound, StreamTombstoned)
@@ -146,9 +146,7 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
     limit = call.page_limit(query.limit)
     if call.media == negotiation.NDJSON:
         return await ndjson.read(call, query.from_, limit, query.direction, since, until)
-    page = await call.store.streams.read_page(
-        call.stream_id, query.from_, limit, query.direction, since=since, until=until, consistency="local"
-    )
+    page = await page_for(call, query)
     headers = preconditions.page_headers(page.version)
     if page.next is not None:
         kept = {
@@ -160,6 +158,20 @@ async def read(call: Call, query: StreamRead) -> web.StreamResponse:
         }
         headers["Link"] = _next_link(call, kept)
     return call.respond_with_data(responses.stream_page(page, call.media), headers=headers)
+
+
+async def page_for(call: Call, query: StreamRead) -> StreamPage:
+    """Read the page that a request or a read on a channel asks for."""
+    limit = call.page_limit(query.limit)
+    return await call.store.streams.read_page(
+        call.stream_id,
+        query.from_,
+        limit,
+        query.direction,
+        since=query.since,
+        until=query.until,
+        consistency="local",
+    )
 
 
 async def _not_modified(call: Call) -> web.Response | None:
