@@ -49,7 +49,8 @@ besides `code`, `title` and `detail`.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import cache
 from typing import Any, ClassVar, Final, Literal
 
 Outcome = Literal["not-applied", "applied", "unknown"]
@@ -541,6 +542,8 @@ CLASSES: Final[Mapping[str, type[ShoalError]]] = {cls.code: cls for cls in _tree
 """All error classes by their codes."""
 
 _FACT_OF_ARGUMENT: Final = {"expected": "expected_version", "actual": "actual_version"}
+_signature: Final[Callable[[type[ShoalError]], inspect.Signature]] = cache(inspect.signature)
+"""Finding one costs more than the read of a new stream, which each first command makes."""
 
 
 def rebuild(code: str, detail: str, facts: Mapping[str, Any]) -> ShoalError:
@@ -548,7 +551,7 @@ def rebuild(code: str, detail: str, facts: Mapping[str, Any]) -> ShoalError:
     cls = CLASSES.get(code, InternalError)
     left = dict(facts)
     arguments: dict[str, Any] = {}
-    for name, parameter in inspect.signature(cls).parameters.items():
+    for name, parameter in _signature(cls).parameters.items():
         if parameter.kind is parameter.VAR_KEYWORD:
             arguments |= left
         elif name == "detail":

@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Collection
 from functools import partial
 from typing import Any, NamedTuple
 
-from shoal.base.futures import run_detached
+from shoal.base.futures import fail, run_detached
 from shoal.base.silence import LOOKS
 from shoal.client.calls import Options, Request
 from shoal.client.http_messages import Response
@@ -101,7 +101,19 @@ class Attempts:
 
         Raises ShoalError. The error's `outcome` says whether any of the attempts may have been applied.
         """
-        self._start(picked)
+        if self._is_watched:
+            self._start(picked)
+            return await self._continue()
+        # Nothing else can happen meanwhile, so the attempt needs no task, which would cost as much as a short read.
+        node, timeout_ms, sending = self._prepare(picked)
+        try:
+            return await self._send(node, timeout_ms, sending)
+        except ShoalError as error:
+            if not error.retryable:  # In a future, it would form a reference cycle with this frame.
+                final_error(error, self._effect, unknown_before=False)
+                raise
+            fail(failed := asyncio.Future[Response](), error)
+        self._add(failed, node, sending)
         return await self._continue()
 
     async def resume(self, first: Attempt) -> Response:
@@ -133,7 +145,17 @@ class Attempts:
         finally:
             await _cancel(self._open)
 
-    def _start(self, node: Endpoint | None = None) -> None:
+    @property
+    def _is_watched(self) -> bool:
+        """Whether the request may have a second copy, so that its silence must be noticed."""
+        return self._effect is not Effect.ONCE and len(self._nodes) > 1
+
+    def _start(self, picked: Endpoint | None = None) -> None:
+        node, timeout_ms, sending = self._prepare(picked)
+        self._add(asyncio.ensure_future(self._send(node, timeout_ms, sending)), node, sending)
+
+    def _prepare(self, node: Endpoint | None) -> tuple[Endpoint, int, SendState]:
+        """Return the node, the time limit and the state of an attempt that begins now."""
         self._began_ms = now_ms = self._options.clock.monotonic_ms()
         busy = [each.node for each in self._open.values()]
         if node is None or node.avoid_until_ms > now_ms:
@@ -148,8 +170,7 @@ class Attempts:
             # This request must not be executed twice, so nodes are tried one at a time. Give each node only a share of
             # the timeout, so that a hanging node leaves time to try the others.
             timeout_ms = min(timeout_ms, max(1, self._options.timeout_ms // len(self._nodes)))
-        sending = self._send_state()
-        self._add(asyncio.ensure_future(self._send(node, timeout_ms + self._wait_ms, sending)), node, sending)
+        return node, timeout_ms + self._wait_ms, self._send_state()
 
     def _add(self, reply: asyncio.Future[Response], node: Endpoint, sending: SendState) -> None:
         self._tried.add(node)
@@ -166,15 +187,15 @@ class Attempts:
         Returns None if all have been silent for so long that another node should be tried as well.
         """
         limit_s, wait_s = self._options.attempt_ms / 1000, self._wait_ms / 1000
-        # Nothing needs to be watched if the request can never have a second copy.
-        is_watched = self._effect is not Effect.ONCE and len(self._nodes) > 1
+        is_watched = self._is_watched
         left_s = step_s = (limit_s + wait_s) / LOOKS
         while True:
-            done, _ = await asyncio.wait(
-                self._open,
-                timeout=(left_s if 0 < left_s < step_s else step_s) if is_watched else None,
-                return_when=asyncio.FIRST_COMPLETED,
-            )
+            if not (done := {each for each in self._open if each.done()}):
+                done, _ = await asyncio.wait(
+                    self._open,
+                    timeout=(left_s if 0 < left_s < step_s else step_s) if is_watched else None,
+                    return_when=asyncio.FIRST_COMPLETED,
+                )
             if not done:
                 traffics = [each.sending.traffic for each in self._open.values()]
                 left_s = max(traffic.left_s(limit_s, traffic.began_s + wait_s) for traffic in traffics)
