@@ -12,6 +12,7 @@ import pytest
 
 import shoal
 from shoal import ANY_VERSION, NewEvent, telemetry
+from shoal.base import futures
 from shoal.client.calls import Options
 from shoal.client.http_request import HttpExchange
 from shoal.client.retry import RetryPolicy
@@ -303,6 +304,35 @@ async def test_pages_beyond_a_connections_allowance_need_the_budget(tmp_path):
             while len(statuses) < 4:
                 statuses += [part.status for part in await parts(socket) if not part.left_bytes]
             assert Counter(statuses) == {200: 2, frames.SEND_REQUEST: 2}
+
+
+@pytest.mark.slow
+async def test_a_large_event_waits_for_memory_before_it_leaves_the_database(tmp_path, monkeypatch, requests):
+    monkeypatch.setattr(budget_module, "WAIT_S", 600)
+    async with running_node(tmp_path) as node, reader(node.url) as store:
+        await store.streams.append("s", ANY_VERSION, [NewEvent("t", "x" * 3_000_000)])
+    async with node_and_budget(tmp_path) as (node, budget), reader(node.url) as store:
+        other = Share(budget)
+        assert other.try_grow(budget.capacity)
+        reading = asyncio.create_task(store.streams.read_page("s"))
+        await eventually(lambda: budget.waiting)
+        other.keep(0)
+        assert (len((await reading).events[0].data), requests) == (3_000_000, [])
+
+
+@pytest.mark.slow
+async def test_a_short_page_waits_for_little_of_a_long_one(tmp_path, held):
+    async with running_node(tmp_path) as node, SlowLink(200_000) as link:
+        await node.append("photo", "x" * 900_000)
+        await node.append("slow", 1)
+        async with reader(link.to(node.url)) as store:
+            photo, short = (asyncio.create_task(store.streams.read_page(name)) for name in ("photo", "slow"))
+            await eventually(lambda: link.carried, at_least(20_000))
+            before = link.carried
+            held.set()
+            await short
+            assert link.carried - before < 250_000
+            await futures.cancel_and_wait(photo)
 
 
 @pytest.mark.slow

@@ -461,12 +461,12 @@ def _drop_buffered(body: StreamReader) -> None:
         pass
 
 
-def limit_unsent(transport: asyncio.Transport) -> None:
+def limit_unsent(transport: asyncio.Transport, max_bytes: int = _LIVE_UNSENT_BYTES) -> None:
     """Limit the unsent bytes in the kernel's queue. Bytes in flight are not limited, so throughput is unaffected."""
     sock = transport.get_extra_info("socket")
     if sock is not None and hasattr(socket, "TCP_NOTSENT_LOWAT"):
         with suppress(OSError):  # the socket is closed already, or the kernel lacks the option
-            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, _LIVE_UNSENT_BYTES)
+            sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, max_bytes)
 
 
 class _Refusal(asyncio.Protocol):
