@@ -49,7 +49,7 @@ besides `code`, `title` and `detail`.
 from __future__ import annotations
 
 import inspect
-from collections.abc import Callable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import cache
 from typing import Any, ClassVar, Final, Literal
 
@@ -542,16 +542,20 @@ CLASSES: Final[Mapping[str, type[ShoalError]]] = {cls.code: cls for cls in _tree
 """All error classes by their codes."""
 
 _FACT_OF_ARGUMENT: Final = {"expected": "expected_version", "actual": "actual_version"}
-_signature: Final[Callable[[type[ShoalError]], inspect.Signature]] = cache(inspect.signature)
-"""Finding one costs more than the read of a new stream, which each first command makes."""
+
+
+@cache
+def _parameters(cls: type) -> Mapping[str, inspect.Parameter]:
+    """Finding these would add much to the cost of each first command, whose read ends in StreamNotFound."""
+    return inspect.signature(cls).parameters
 
 
 def rebuild(code: str, detail: str, facts: Mapping[str, Any]) -> ShoalError:
     """Recreate an error from another process. An unknown code or incomplete `facts` yield an InternalError."""
-    cls = CLASSES.get(code, InternalError)
+    cls: type = CLASSES.get(code, InternalError)
     left = dict(facts)
     arguments: dict[str, Any] = {}
-    for name, parameter in _signature(cls).parameters.items():
+    for name, parameter in _parameters(cls).items():
         if parameter.kind is parameter.VAR_KEYWORD:
             arguments |= left
         elif name == "detail":
@@ -561,7 +565,7 @@ def rebuild(code: str, detail: str, facts: Mapping[str, Any]) -> ShoalError:
             if fact is not parameter.empty:
                 arguments[name] = fact
     try:
-        error = cls(**arguments)
+        error: ShoalError = cls(**arguments)
     except TypeError:
         return InternalError(f"the node's error response {code!r} lacks required fields: {detail}")
     if detail:
