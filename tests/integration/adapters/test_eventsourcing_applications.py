@@ -242,7 +242,8 @@ def test_a_lost_response_is_neither_stored_twice_nor_a_conflict(remote, new_fact
     async def forward(reader, writer):
         """Proxy one request to the node. For every other append, discard the node's response."""
         node_reader, node_writer = await asyncio.open_connection(node.hostname, node.port)
-        head = await reader.readuntil(b"\r\n\r\n")
+        # This proxy waits for the end of each response, so it must open no WebSocket.
+        head = (await reader.readuntil(b"\r\n\r\n")).replace(b"Upgrade: websocket\r\n", b"")
         length = head.lower().partition(b"content-length:")[2].partition(b"\r")[0]
         node_writer.write(
             head[:-2] + b"Connection: close\r\n\r\n" + await reader.readexactly(int(length or 0))

@@ -222,10 +222,10 @@ async def test_an_import_of_many_streams_changes_neither_the_advice_nor_its_effe
 async def test_a_restart_does_not_excuse_a_policy_that_removes_nothing(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    async def never_due(*_: object) -> list[object]:
-        return []
+    async def remove_nothing(*_: object, **__: object) -> int:
+        return 0
 
-    monkeypatch.setattr(retention.LocalRetention, "_due", never_due)
+    monkeypatch.setattr(retention.LocalRetention, "_remove_surplus", remove_nothing)
     board = SteadyBoard(tmp_path)
     async with board.running() as node:
         await shoal(node, "retention", "set", "*", "--max-count", "10")
