@@ -46,7 +46,7 @@ async def collect(context: Context, access: Access, board: Health | None = None)
     # A finding that concerns only this node gets the node's id, so that an alarm can tell the members' problems apart.
     # `in_cluster` adds advice if a finding is about a URL that means something else on each member, such as that of a
     # broker at localhost.
-    node_id = node.info()["node_id"]
+    node_id = node.node_id
     return [
         each if _is_shared(each) else replace(each, data=each.data | {"node": node_id})
         for each in (chain(*found) if context.config.mode == "single" else map(in_cluster, chain(*found)))

@@ -555,8 +555,18 @@ class Node:
 
     # -- status ----------------------------------------------------------------------------------
 
+    @property
+    def node_id(self) -> str:
+        """The node's id."""
+        return self._journal.identity.node_id
+
+    @property
+    def role(self) -> str:
+        """The node's role in its cluster, such as "leader"."""
+        return self.consensus.role
+
     def info(self) -> dict[str, Any]:
-        """The node's identity and current state."""
+        """The node's identity and current state. This reads the clock, and costs too much for each response."""
         quality = self.dependencies.clock.wall().quality
         config = self.config
         identity = self._journal.identity

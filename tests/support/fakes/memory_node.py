@@ -71,6 +71,9 @@ class MemoryNode:
         """Drop a store and its events, if the store exists."""
         self.stores.pop(name, None)
 
+    node_id = "memory"
+    role = "leader"
+
     def info(self) -> dict[str, Any]:
         """Describe the node as a leader without peers."""
         head = max((store.head for store in self.stores.values()), default=0)

@@ -153,6 +153,10 @@ class ServedNode(Protocol):
     def feature_level(self) -> ServedFeatureLevel: ...
     @property
     def clock(self) -> ServedClock: ...
+    @property
+    def node_id(self) -> str: ...
+    @property
+    def role(self) -> str: ...
     def info(self) -> dict[str, Any]:
         """Returns the node's identity and Raft state, such as `node_id`, `role`, `term` and `commit_index`."""
 
@@ -351,12 +355,11 @@ class Context:
 
     def response_headers(self, store: LocalStore) -> dict[str, str]:
         """Return the headers to include in every response about a store's events."""
-        info = self.node.info()
         return {
             HISTORY: store.history,
             "Shoal-Position": str(store.head),
-            "Shoal-Node": str(info["node_id"]),
-            "Shoal-Role": str(info["role"]),
+            "Shoal-Node": self.node.node_id,
+            "Shoal-Role": self.node.role,
         }
 
 

@@ -269,7 +269,7 @@ async def accept(call: Call, query: NoQuery) -> web.StreamResponse:
     """
     sent = await call.decoded(MemberRequest)
     node = call.context.node
-    if not (sent.node_id == node.info()["node_id"] and node.jobs.accept_fork()):
+    if not (sent.node_id == node.node_id and node.jobs.accept_fork()):
         await call.context.cluster.accept(sent.node_id)
     return _view(call)
 

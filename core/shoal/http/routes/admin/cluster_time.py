@@ -105,7 +105,7 @@ async def set_time(call: Call, query: NoQuery) -> web.StreamResponse:
 async def _view(call: Call) -> ClusterTime:
     context = call.context
     known = context.node.clock.node_times()
-    own_id = context.node.info()["node_id"]
+    own_id = context.node.node_id
     own = known[own_id]
     members = [member["id"] for member in context.cluster.view()["members"]]
     boards = [_on_node(name, known.get(name), own) for name in dict.fromkeys((own_id, *members))]
