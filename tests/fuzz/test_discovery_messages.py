@@ -6,7 +6,7 @@ from random import Random
 import msgspec
 import pytest
 
-from shoal.features.connectors.mqtt.discovery.catalogue import Catalogue
+from shoal.features.connectors.mqtt.discovery.inventory import Inventory
 from shoal.features.connectors.mqtt.discovery.templates import reading_of
 from tests.support.simulation.seeds import FIRST_SEED
 from tools.simulated_home.house import Home
@@ -42,7 +42,7 @@ def damaged(value, random):
 
 @pytest.mark.slow
 def test_damaged_messages_are_harmless():
-    random, catalogue, home = Random(FIRST_SEED), Catalogue(), Home(1_800_000_000, zigbee_discovery=True)
+    random, inventory, home = Random(FIRST_SEED), Inventory(), Home(1_800_000_000, zigbee_discovery=True)
     messages = [each for each in home.retained() + home.readings(1_800_000_000) if each[1][:1] in ("{", "[")]
     lists = [each for each in messages if each[0].endswith("/bridge/devices")]
     refused = 0
@@ -53,15 +53,15 @@ def test_damaged_messages_are_harmless():
             value = value | {"cmps": {"a": value | {"p": random.choice(["sensor", "lock", *ODD])}}}
         payload = json.dumps(value).encode()
         payload = payload[: random.randrange(len(payload))] if random.random() < 0.05 else payload
-        refused += bool(catalogue.read(topic, payload))
-        catalogue.stores(topic, payload)
-        for descriptions in catalogue.changes().sources.values():
+        refused += bool(inventory.read(topic, payload))
+        inventory.stores(topic, payload)
+        for descriptions in inventory.changes().sources.values():
             assert len(msgspec.json.encode(descriptions)) < 100_000
             for each in descriptions:
                 assert msgspec.json.decode(msgspec.json.encode(each), type=type(each)) == each
                 assert not {"#", "$", "\0"} & {*(each.topic or "")}
     assert refused > 20
-    assert len(catalogue.filters()) > 10
+    assert len(inventory.filters()) > 10
 
 
 def test_any_template_is_read():

@@ -27,7 +27,7 @@ from shoal.base.portable.signals import forget_signal, on_signal
 from shoal.client import RemoteStore
 from shoal.config import Config, DiscoveryConfig, StoreConfig
 from shoal.errors import ShoalError
-from shoal.features.connectors.mqtt.discovery.catalogue import Catalogue
+from shoal.features.connectors.mqtt.discovery.inventory import Inventory
 from shoal.server.shoald import Shoald
 from shoal_host.terminal.signals import ending_signals
 from tools.demo.names import edits
@@ -44,12 +44,12 @@ EARLIER_ORDERS: Final = 120
 
 async def record_past(home: Home, config: Config, stop: asyncio.Event) -> None:
     """Store what an input with `--discover` would have stored in the past week, or a part if `stop` is set."""
-    catalogue = Catalogue()
+    inventory = Inventory()
     for topic, payload in home.retained() + home.readings(home.now):
-        catalogue.read(topic, payload.encode())
+        inventory.read(topic, payload.encode())
     sources = {
         source: [replace(each, stream=f"{INPUT}/{each.topic}") if each.topic else each for each in found]
-        for source, found in catalogue.sources().items()
+        for source, found in inventory.sources().items()
     }
     async with shoal.open(data_dir=config.data_dir, config=config) as store:
         await store.descriptions.replace(INPUT, sources)

@@ -267,7 +267,7 @@ class CatchUp:
         _log.info("copying the databases to %s", sending.node_id)
         try:
             # This raises Unavailable if this node has no databases itself, as on a witness.
-            self._node.journal_only.require_stores()
+            self._node.replica.require_stores()
             await self._send_copy(sending, exporter)
         except (ShoalError, TimeoutError, ConnectionError) as error:
             if exporter.damage is not None:

@@ -94,8 +94,8 @@ class ClusterNode(Others):
         self._driver = node.driver
         self._forks = cast("Forks", node.jobs.forks)
         self._tasks = BackgroundTasks(node.fail)
-        self._moved = asyncio.Event()
-        """Set and replaced when the leader or its connection may have changed. It is unrelated to `on_moved`."""
+        self._leader_changed = asyncio.Event()
+        """Set and replaced when the leader or its connection may have changed."""
         self.must_reopen = asyncio.Event()
         """Set when databases copied from another node are ready to install.
 
@@ -221,7 +221,7 @@ class ClusterNode(Others):
         driver.forked = self._on_forked
         node.leadership.on_change += [
             self._on_change,
-            self._on_moved,
+            self._on_leader_change,
             self.stale_members.update_vote_eligibility,
         ]
         if not self.members.configuration.members:
@@ -361,7 +361,7 @@ class ClusterNode(Others):
                     return
             except NoLeader:
                 return
-            await self._moved.wait()
+            await self._leader_changed.wait()
 
     @property
     def tokens(self) -> TokenSync:
@@ -504,16 +504,16 @@ class ClusterNode(Others):
             address = self.transport.address_of(leader)
             self.transport.probe([] if address is None else [address])
 
-    def _on_moved(self) -> None:
+    def _on_leader_change(self) -> None:
         """Wake the callers of `wait_for_leader_change`. The leader, or the connection to it, may have changed."""
-        moved, self._moved = self._moved, asyncio.Event()
-        moved.set()
+        changed, self._leader_changed = self._leader_changed, asyncio.Event()
+        changed.set()
 
     def _on_broken(self, node_id: str) -> None:
         """Handle a broken connection to a peer, which may still be running."""
         self._tokens.lost(node_id)
         self.node.sequencer.connection_broke()
-        self._on_moved()
+        self._on_leader_change()
 
     def _on_change(self) -> None:
         """Connect to the current members, and disconnect the peers that `_refusal` no longer accepts."""

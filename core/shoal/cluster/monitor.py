@@ -96,8 +96,7 @@ class ClusterMonitor:
         """This node has applied every entry that was committed before this time."""
 
     def _applied(self) -> int:
-        # Despite its name, `journal_only` has this index on every node, with or without databases.
-        return self._node.journal_only.applied_index
+        return self._node.replica.applied_index
 
     def _conflict(self) -> str:
         """Return a message for the operator about nodes that share an identity, have moved or are stuck, or ""."""
@@ -469,7 +468,7 @@ class ClusterMonitor:
             # This tells the tools to suggest `shoal cluster invite` for replacing a member. It holds for a system
             # service, and for a node whose keys came from an invitation.
             "invites": is_service() or config.tls_dir == config.data_dir / MEMBER_DIR,
-            "status": self._node.journal_only.status or ("" if obstacle is None else obstacle.detail),
+            "status": self._node.replica.status or ("" if obstacle is None else obstacle.detail),
         }
 
     def _member_view(self, member: Member) -> dict[str, Any]:

@@ -271,7 +271,7 @@ class TokenSync:
     @property
     def _stateless(self) -> bool:
         """Whether this node has no databases and applies no log entries, like a witness."""
-        return self._node.journal_only.stateless
+        return self._node.replica.stateless
 
     async def _cluster_tokens(self, index: int) -> SharedTokens:
         """Return the cluster's access tokens. Raises NoLeader, Timeout.

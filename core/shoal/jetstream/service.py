@@ -429,7 +429,7 @@ class JetStreamNode(Others):
 
     @property
     def _applied(self) -> int:
-        return self.node.journal_only.applied_index
+        return self.node.replica.applied_index
 
     @property
     def lag_ms(self) -> int:

@@ -38,11 +38,11 @@ from shoal.model.machine.shared_tokens import SharedTokens
 from shoal.node.backups.runs import BackupRuns
 from shoal.node.feature_level import FeatureLevel
 from shoal.node.jobs import Jobs, Parts
-from shoal.node.journal_only import JournalOnly
 from shoal.node.journal_retention import JournalRetention
 from shoal.node.leadership import NodeLeadership
 from shoal.node.node_damage import NodeDamage
 from shoal.node.others import Others
+from shoal.node.replica import Replica
 from shoal.node.resources import Resources, open_raft
 from shoal.node.shared_clock import SharedClock
 from shoal.node.state_file import Workplace
@@ -321,7 +321,7 @@ class Node:
         self.sequencer.decider.begin_after(applied, engine.applied_term, level, opened.last_event_us)
         # It passes committed entries to the sequencer, unless this node is `stateless`: a witness, or a member that
         # waits for a copy of the databases.
-        self.journal_only = JournalOnly(
+        self.replica = Replica(
             self.consensus,
             self._journal,
             self._retention,
@@ -390,7 +390,7 @@ class Node:
             damage=self._damage,
             files_lock=self._verifying,
             others=self.others,
-            has_databases=lambda: not self.journal_only.stateless,
+            has_databases=lambda: not self.replica.stateless,
             commit=self.hold,
             node=self,
             closes_in_order=lambda: self._closed and not self.failed.done() and self._received is None,
@@ -410,11 +410,11 @@ class Node:
     @property
     def stores(self) -> Mapping[str, LocalStore]:
         """The stores by name. Empty on a node without databases."""
-        return {} if self.journal_only.stateless else self._stores.by_name
+        return {} if self.replica.stateless else self._stores.by_name
 
     def store(self, name: str) -> LocalStore:
         """The store with this name. Raises NotFound, or Unavailable on a node without databases."""
-        self.journal_only.require_stores()
+        self.replica.require_stores()
         return self._stores.store(name)
 
     async def await_store(self, name: str) -> None:
@@ -422,17 +422,17 @@ class Node:
 
         Raises Unavailable if this node has no databases.
         """
-        self.journal_only.require_stores()
+        self.replica.require_stores()
         await self._stores.await_store(name)
 
     async def create_store(self, name: str) -> LocalStore:
         """Create a store unless it exists. Raises the same errors as `Stores.create` and `store`."""
-        self.journal_only.require_stores()
+        self.replica.require_stores()
         return await self._stores.create(name)
 
     async def drop_store(self, name: str) -> None:
         """Drop a store and its events permanently. Concurrent calls are safe. Raises the same errors as `store`."""
-        self.journal_only.require_stores()
+        self.replica.require_stores()
         await self._stores.drop(name)
 
     # -- housekeeping ----------------------------------------------------------------------------
@@ -582,8 +582,8 @@ class Node:
             "feature_level": consensus.configuration.feature_level,
             "data_dir": str(config.data_dir),
             "clock": {"quality": quality, "disagreement": self.clock.event_time.disagreement},
-            "applied_index": self.journal_only.applied_index,
-            "disk_full": self.sequencer.disk_full is not None or self.journal_only.full,
+            "applied_index": self.replica.applied_index,
+            "disk_full": self.sequencer.disk_full is not None or self.replica.full,
             "damage": [str(each) for each in self._damage.findings() if each.kind == "damage"],
             "erasure": self.jobs.erasure.problems(),
             "uptime_s": round(time.monotonic() - self._started_at, 3),
@@ -593,7 +593,7 @@ class Node:
         """Return the damage, and what the background jobs report. Streams are named only with `names`."""
         return [
             *self._damage.findings(),
-            *self.journal_only.findings(),
+            *self.replica.findings(),
             *await self.jobs.findings(names=names),
         ]
 

@@ -155,16 +155,15 @@ class TokenFile:
     def __init__(self, data_dir: Path) -> None:
         self.path = data_dir / TOKENS_FILE
         self._of_secret = data_dir / SECRET_TOKENS_FILE
-        # This is the file's `_stamp` when `_tokens` was read. It has nothing to do with `TokenRecord.seen`.
-        self._seen: tuple[int, int, int] | None = None
+        self._read_stamp: tuple[int, int, int] | None = None
         self._tokens: tuple[Token, ...] = ()
 
     def tokens(self) -> tuple[Token, ...]:
         """Return all tokens, rereading the file if it has changed. Raises ConfigError while the file is unusable."""
-        seen = self._stamp()
-        if seen != self._seen:
-            self._tokens = self._read() if seen is not None else ()
-            self._seen = seen
+        stamp = self._stamp()
+        if stamp != self._read_stamp:
+            self._tokens = self._read() if stamp is not None else ()
+            self._read_stamp = stamp
         return self._tokens
 
     def requires_token(self) -> bool:

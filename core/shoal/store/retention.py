@@ -46,7 +46,7 @@ from shoal.model.machine.retention_policies import (
 from shoal.model.machine.roll_ups import roll_up_ms_of
 from shoal.model.machine.subscriptions import cause_of_delay
 from shoal.model.time.steady_time import waiting_reason
-from shoal.model.time.timestamps import Exact, duration
+from shoal.model.time.timestamps import Microseconds, duration
 from shoal.store.api import Retention
 from shoal.store.common.arguments import plain_arguments
 from shoal.store.common.pages import first_survivor
@@ -460,7 +460,7 @@ class LocalRetention(Retention):
             return [kept("snapshot", "its latest snapshot does not cover them", remedy)]
         # Only a stream's beginning can be removed, so one event with a recent date keeps the expired ones after it.
         if before_us is not None and end < last:
-            until = Exact(before_us - 1)
+            until = Microseconds(before_us - 1)
             later = await first_survivor(
                 lambda count: self._streams.read(stream_id, end + 1, count, until=until, consistency="local")
             )

@@ -91,9 +91,7 @@ async def test_the_witness_reports_its_role_and_serves_no_store(cluster: InProce
     assert (view["role"], view["status"]) == ("witness", "")
     assert {m["id"]: m["role"] for m in view["members"]}["w"] == "witness"
     await eventually(
-        lambda: (
-            witness.node.node.journal_only.applied_index == first.node.node.sequencer.decider.applied_index
-        )
+        lambda: witness.node.node.replica.applied_index == first.node.node.sequencer.decider.applied_index
     )
     assert (await witness.http.call("GET", "/v1/stores")).json["stores"] == []
 
@@ -134,7 +132,7 @@ async def test_a_full_witness_stops_acknowledging_and_discards_nothing(
     first = await site(cluster)
     witness = cluster.up["w"]
     await cluster.stop("n2")
-    limit = witness.node.node.journal_only
+    limit = witness.node.node.replica
     stored, appending = await fill(first, witness)
     assert stored > 20
     assert "acknowledges no more: start the node that is down" in caplog.text
@@ -219,7 +217,7 @@ def drop(member: Member) -> None:
 
 async def fill(node: Member, witness: Member) -> tuple[int, asyncio.Future[Any]]:
     """Appends until the witness's journal is full. Returns the count of completed appends and the last one's future."""
-    limit = witness.node.node.journal_only
+    limit = witness.node.node.replica
     stored = 0
     while True:
         appending = asyncio.ensure_future(node.http.append("s", f"{stored} {EVENT}"))

@@ -279,7 +279,7 @@ async def test_a_leader_change_ends_requests_to_an_unresponsive_former_leader(
     pull = asyncio.create_task(follower.http.call("POST", f"{ONE}/pull", {"wait_ms": 60_000}))
     await eventually(lambda: forwarded_to(leader), equal_to(1))
     monkeypatch.setattr(follower.node, "where", lambda: ("n9", "127.0.0.1:1"))
-    follower.node._on_moved()
+    follower.node._on_leader_change()
     response = await asyncio.wait_for(pull, 10)
     assert (response.status, response.code) == (503, "outcome-unknown")
     await eventually(lambda: forwarded_to(leader), equal_to(0))

@@ -79,7 +79,7 @@ async def test_a_sender_reports_a_database_failure() -> None:
     node: Any = SimpleNamespace(
         make_exporter=lambda: SimpleNamespace(close=lambda: None),
         workplace=SimpleNamespace(failures=Failures()),
-        journal_only=SimpleNamespace(require_stores=breaks),
+        replica=SimpleNamespace(require_stores=breaks),
         dependencies=SimpleNamespace(workers=lambda *_: InlineWorker(asyncio.get_running_loop())),
     )
     copies = CatchUp(

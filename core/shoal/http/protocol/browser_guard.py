@@ -75,7 +75,7 @@ class BrowserGuard:
             headers["Access-Control-Allow-Headers"] = wanted
         return web.Response(status=204, headers=headers)
 
-    def share(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
+    def add_cors_headers(self, request: web.BaseRequest, response: web.StreamResponse) -> None:
         """Add the CORS headers that let a page of an allowed origin read the response."""
         if not self._origins or response.prepared:
             return

@@ -530,7 +530,7 @@ class Call:
             headers[HISTORY] = self.store.history
         if route.varies and "Accept" not in headers.getall(hdrs.VARY, ()):
             headers.add(hdrs.VARY, "Accept")
-        self.context.browsers.share(self.request, response)
+        self.context.browsers.add_cors_headers(self.request, response)
 
     def streaming_response(
         self, media: str, *, status: int = 200, headers: Mapping[str, str] | None = None

@@ -85,10 +85,9 @@ class Delivery:
         self._changes = UnreplicatedChanges(state.checkpoint, state.settled)
         self._ranges = LeasedRanges()
         self._checks = LeaseChecks(term, state.generation, self._window, self._changes)
-        # Despite its name, `_events` is not a collection. It changes the states of the items in `_window`.
-        self._events = Transitions(self.options, self._window, self._changes, self.consumers)
-        self.unchecked = self._events.unchecked
-        self.release = self._events.release
+        self._transitions = Transitions(self.options, self._window, self._changes, self.consumers)
+        self.unchecked = self._transitions.unchecked
+        self.release = self._transitions.release
         self.generation = state.generation
         self.is_replaced = False
         """Whether a reset of the subscription has ended this generation."""
@@ -127,7 +126,7 @@ class Delivery:
         """Switch to new options, keeping existing deadlines."""
         self._split_ranges()
         self.options = options
-        self._events.change(options)
+        self._transitions.change(options)
 
     def rescan(self) -> None:
         """Expect the rows after the checkpoint to be offered again, for another selector. Leases and acks stay."""
@@ -148,33 +147,33 @@ class Delivery:
 
     def ready(self, consumer: str, busy_streams: frozenset[str] = frozenset()) -> int:
         """Prepare to lease without `busy_streams`, and count the ready events, also those behind a delayed retry."""
-        self._events.ready_queues.pass_over(consumer, busy_streams)
-        return sum(self._events.ready_queues.ready(consumer))
+        self._transitions.ready_queues.pass_over(consumer, busy_streams)
+        return sum(self._transitions.ready_queues.ready(consumer))
 
     @property
     def waits_for_settlement(self) -> bool:
         """Whether further deliveries may have to wait until pending acks are replicated."""
         # With `keeps_streams`, a lease reserves the event's stream for its consumer until the event is durably settled.
-        return not self.capacity() or (self._events.ready_queues.keeps_streams and self.waiting > 0)
+        return not self.capacity() or (self._transitions.ready_queues.keeps_streams and self.waiting > 0)
 
     @property
     def is_full(self) -> bool:
         """Whether no more events can be loaded until an earlier one is acknowledged, and no stream is busy."""
         # Being full makes `take_settlement` store the unsettled events as replays, to get past slow ones. While streams
         # are busy, the window also fills with events that were merely passed over, which need not be slow.
-        return not (self.capacity() or self._events.ready_queues.busy_streams) and bool(
+        return not (self.capacity() or self._transitions.ready_queues.busy_streams) and bool(
             self._window.first_unsettled()
         )
 
     @property
     def in_flight(self) -> int:
         """How many events are leased."""
-        return self._events.in_flight
+        return self._transitions.in_flight
 
     @property
     def waiting(self) -> int:
         """How many of the events loaded into memory are waiting to be delivered or redelivered."""
-        return len(self._window) + self._ranges.leased - self._events.in_flight - self._changes.settling
+        return len(self._window) + self._ranges.leased - self._transitions.in_flight - self._changes.settling
 
     @property
     def checkpoint(self) -> int:
@@ -245,7 +244,7 @@ class Delivery:
             position = row[POSITION]
             if position in self._changes.early:
                 self._changes.early.discard(position)
-                self._events.settle(self._admit(row))
+                self._transitions.settle(self._admit(row))
             elif not (self._changes.is_settled(position) or position in self._window):
                 added.append(item := self._admit(row))
                 item.row = row
@@ -253,16 +252,16 @@ class Delivery:
         self._with_rows += added
         for item in added:
             if item.maybe_poison and item.state != SETTLING and item.failures > self.options.max_retries:
-                self._events.park_stream_from(item, NODE_STOPPED)
+                self._transitions.park_stream_from(item, NODE_STOPPED)
         self.scanned = max(self.scanned, scanned)
         if self._extended:
-            self._extended = {at: ms for at, ms in self._extended.items() if ms > self._events.now_ms}
+            self._extended = {at: ms for at, ms in self._extended.items() if ms > self._transitions.now_ms}
 
     def _honour_extension(self, item: Item) -> None:
         """Postpone the event's delivery if it still has a valid lease that a previous leader extended."""
         due_ms = self._extended.get(item.position, 0)
-        if item.state == READY and due_ms > self._events.now_ms:
-            self._events.pause(item, due_ms)
+        if item.state == READY and due_ms > self._transitions.now_ms:
+            self._transitions.pause(item, due_ms)
 
     def _admit(self, row: Row) -> Item:
         failures = self._failures.pop(row[POSITION], 0) if self._failures else 0
@@ -271,7 +270,7 @@ class Delivery:
             self._maybe_poison_left -= 1
             item.maybe_poison = True
         self._split_ranges()
-        self._events.add(item)
+        self._transitions.add(item)
         return item
 
     def offer_parked(self, events: Iterable[Parked]) -> None:
@@ -288,7 +287,7 @@ class Delivery:
                 # Earlier events of the stream may be unsettled, and a new leader may not have read them yet.
                 self._rescan_through = max(self._rescan_through, each.position)
             self._split_ranges()
-            self._events.add(item)
+            self._transitions.add(item)
             self._honour_extension(item)
 
     def replay(self, positions: Iterable[int]) -> None:
@@ -314,22 +313,22 @@ class Delivery:
         self.blocked_by_isolation = self._isolated is not None and self._isolated.state == LEASED
         if self.blocked_by_isolation or not self.consumers.may_lease(consumer, self.options):
             return []
-        self._events.now_ms = now_ms
+        self._transitions.now_ms = now_ms
         grant = self.consumers.grant(consumer)
-        count = min(count, self.options.max_in_flight - self._events.in_flight)
+        count = min(count, self.options.max_in_flight - self._transitions.in_flight)
         if self.options.strategy != "single" and self.consumers.count > 1:
-            count = min(count, self._events.ready_queues.share(consumer, self.consumers.count))
+            count = min(count, self._transitions.ready_queues.share(consumer, self.consumers.count))
         taken: list[Item] = []
         rescan_end = self._rescan_through
         ordered = self.options.ordered
-        self._events.ready_queues.begin_call()
+        self._transitions.ready_queues.begin_call()
         while len(taken) < count:
-            item = self._events.ready_queues.first(consumer)
+            item = self._transitions.ready_queues.first(consumer)
             # `queued` marks a redelivery, which need not wait for a rescan unless the subscription is ordered.
             if item is None or (self.scanned < item.position <= rescan_end and (ordered or not item.queued)):
                 break  # The rescan may still find events that must be delivered before this one.
             # A timeout or a lost consumer counts as a failure only now, at the redelivery. That may park the event.
-            if item.pending_failure and self._events.count_failure(item):
+            if item.pending_failure and self._transitions.count_failure(item):
                 continue
             if item.maybe_poison and self.in_flight and item.needs_isolation(self.options.max_retries):
                 self.blocked_by_isolation = not taken
@@ -369,10 +368,10 @@ class Delivery:
         grant = self.consumers.grant(consumer)
         due_ms = now_ms + options.ack_timeout_ms
         self.consumers.add_leases(consumer, self._ranges.lease(rows, tokens, grant, due_ms))
-        self._events.now_ms = now_ms
+        self._transitions.now_ms = now_ms
         self._highest = rows[-1][POSITION]
         self.blocked_by_isolation = False
-        self._events.in_flight += len(rows)
+        self._transitions.in_flight += len(rows)
         self.delivered += len(rows)
         return tokens
 
@@ -385,9 +384,9 @@ class Delivery:
         self._changes.add_acks(proposed, acked)
         for item in (*proposed, *acked, *leased):
             self._window.add(item, chained=self.options.ordered)
-            self._events.ready_queues.add(item)
+            self._transitions.ready_queues.add(item)
             # Reserve the event's stream for its consumer, as an individual lease would have done.
-            self._events.ready_queues.hold(item)
+            self._transitions.ready_queues.hold(item)
         if leased:
             # Only the first event's ack timeout runs. The others wait in `ahead` until the consumer reaches them.
             first = leased[0]
@@ -398,12 +397,12 @@ class Delivery:
 
     def _take(self, item: Item, grant: Grant) -> None:
         item.count_attempt(grant.consumer)
-        self._events.lease(item, grant)
+        self._transitions.lease(item, grant)
         if not item.replay and item.position > self._highest:
             self._highest = item.position
         if item.maybe_poison:
             # The failure is recorded in advance, because a node that crashes cannot record it afterwards.
-            self._events.record(item, item.failures + 1, NODE_STOPPED, replaying=False)
+            self._transitions.record(item, item.failures + 1, NODE_STOPPED, replaying=False)
             if item.needs_isolation(self.options.max_retries):
                 self._isolated = item
 
@@ -458,14 +457,14 @@ class Delivery:
         for item in items:
             if item.state != SETTLING:
                 item.given_back()
-            self._events.settle(item)
+            self._transitions.settle(item)
 
     def leave(self, consumer: str, now_ms: int, *, lost: bool) -> None:
         """Remove a consumer, and make its leased events available for redelivery at once.
 
         If the consumer was `lost`, its first leased event counts as failed: that event may have crashed the consumer.
         """
-        self._events.now_ms = now_ms
+        self._transitions.now_ms = now_ms
         self._split_ranges()
         items = self._window.at(self.consumers.leave(consumer))
         if lost and items:
@@ -474,17 +473,17 @@ class Delivery:
 
     def expire(self, now_ms: int) -> list[str]:
         """End expired leases and retry delays. Remove the consumers that timed out, and return their names."""
-        self._events.now_ms = now_ms
+        self._transitions.now_ms = now_ms
         if (due_ms := self._ranges.due_ms) is not None and due_ms <= now_ms:
             self._split_ranges()
         for item in self._window.overdue(now_ms):
             if item.due_ms > now_ms:
                 continue  # an earlier iteration of this loop postponed this item's deadline
             if item.state == WAITING:
-                self._events.ready_queues.add_redelivery(item)
+                self._transitions.ready_queues.add_redelivery(item)
             elif item.state == LEASED:
                 self.last_expired = item
-                self._events.expire_lease(item)
+                self._transitions.expire_lease(item)
         gone = self.consumers.timed_out(now_ms, self.options.consumer_timeout_ms)
         for name in gone:
             self.consumers.leave(name)  # the consumer's leases stay valid until they expire
@@ -500,7 +499,7 @@ class Delivery:
     def ack(self, leases: Sequence[Lease], now_ms: int, head: int) -> None:
         """Acknowledge leased events, all or none. Raises the errors of `LeaseChecks.look_up`."""
         items, early = self._leased(leases, head)
-        self._events.now_ms = now_ms
+        self._transitions.now_ms = now_ms
         self._changes.early.update(early)
         self._settle_all(items)
 
@@ -515,15 +514,15 @@ class Delivery:
         grant, positions = acked
         self.consumers.record_activity(grant, now_ms)
         self.consumers.remove_leases(grant.consumer, positions)
-        self._events.now_ms = now_ms
-        self._events.in_flight -= len(tokens)
+        self._transitions.now_ms = now_ms
+        self._transitions.in_flight -= len(tokens)
         return True
 
     def _settle_all(self, items: Iterable[Item]) -> None:
         for item in items:
             if item.state != SETTLING:
-                self._events.note_activity(item)
-                self._events.settle(item)
+                self._transitions.note_activity(item)
+                self._transitions.settle(item)
 
     def extend(self, leases: Sequence[Lease], now_ms: int, head: int) -> None:
         """Restart the ack timeout of all the given leases, or of none on an error. Raises the same errors as `ack`.
@@ -532,10 +531,10 @@ class Delivery:
         redelivery by `ack_timeout_ms`.
         """
         items, early = self._leased(leases, head)
-        self._events.now_ms = now_ms
+        self._transitions.now_ms = now_ms
         due_ms = now_ms + self.options.ack_timeout_ms
         for item in items:
-            self._events.note_activity(item)
+            self._transitions.note_activity(item)
         # An item with NO_GRANT was never leased by this leader, so a former leader's lease on it can be extended.
         lost = {item.position for item in items if item.state != LEASED and item.grant is not NO_GRANT}
         if lost:
@@ -543,9 +542,9 @@ class Delivery:
         self._extended.update(dict.fromkeys(early, due_ms))
         for item in items:
             if item.state == LEASED:
-                self._events.start_timeout(item)
+                self._transitions.start_timeout(item)
             elif not item.nacked:
-                self._events.pause(item, due_ms)
+                self._transitions.pause(item, due_ms)
 
     def nack(
         self,
@@ -564,23 +563,23 @@ class Delivery:
         elif early:
             # A skip can be noted like an early ack. A retry or a park needs an item, which an unread event lacks.
             raise expired(lease for lease in leases if lease.position in early)
-        self._events.now_ms = now_ms
+        self._transitions.now_ms = now_ms
         for item in items:
-            self._events.note_activity(item)
+            self._transitions.note_activity(item)
         # The states are noted first, because failing one event can change the later events of its stream.
         for item, state in sorted([(item, item.state) for item in items]):
             if action == "skip":
-                self._events.settle(item)
+                self._transitions.settle(item)
             elif item.state != state or (item.nacked and action == "retry"):
                 # Skip an event that was already nacked, or that failed along with an earlier event of its stream.
                 continue
             elif action == "park":
                 item.failures += 1
-                self._events.park_stream_from(item, reason or "parked by its consumer")
+                self._transitions.park_stream_from(item, reason or "parked by its consumer")
             else:
                 steps = self.options.backoff_ms or (0,)
                 pause_ms = steps[min(item.counted_failures, len(steps) - 1)] if delay_ms is None else delay_ms
-                self._events.fail(item, reason or "nacked by its consumer", pause_ms)
+                self._transitions.fail(item, reason or "nacked by its consumer", pause_ms)
 
     def ack_through(self, position: int) -> None:
         """Acknowledge one consumer's events up to `position`. Raises InvalidRequest if it is beyond the last one."""
@@ -603,7 +602,7 @@ class Delivery:
         self._split_ranges()
         if any(lease.term < self._term for lease in leases):
             # A lease does not name its consumer. Count it as a sign of life of the former leader's active consumer.
-            self.consumers.record_former_activity(self._events.now_ms)
+            self.consumers.record_former_activity(self._transitions.now_ms)
         return self._checks.look_up(leases, head, self.scanned, self.capacity())
 
     # -- parked events -----------------------------------------------------------------------------
@@ -620,7 +619,7 @@ class Delivery:
         for first in parked:
             for item in self._window.of_stream(first.stream_id):
                 if item.position > first.position and item.state in (READY, WAITING):
-                    self._events.park(item, BEHIND_PARKED, joins=first.replaying)
+                    self._transitions.park(item, BEHIND_PARKED, joins=first.replaying)
         self.unchecked.clear()
 
     # -- replication -----------------------------------------------------------------------------
@@ -631,7 +630,7 @@ class Delivery:
         # are being replayed.
         through = self.scanned if self.is_full else self._changes.overflow_position()
         if through is not None:
-            self._events.overtake_unsettled(min(through, self.scanned))
+            self._transitions.overtake_unsettled(min(through, self.scanned))
         self._ranges.propose()
         first = self._window.first_unsettled() or self._ranges.first_unsettled()
         return self._changes.begin(self._before(first))
@@ -640,7 +639,7 @@ class Delivery:
         """Record that the batch from `take_settlement` was committed and applied."""
         settlement = self._changes.end(decided=True)
         self._ranges.confirm()
-        self._events.remove_settled(settlement)
+        self._transitions.remove_settled(settlement)
         # The events in `before` have just left the window. Those that were parked may already be marked for a replay.
         if any(each.position in settlement.before for each in settlement.park):
             self.replays_after = 0
@@ -658,7 +657,7 @@ class Delivery:
         for position, (state, due_ms) in sorted(settlement.before.items()):
             if (item := self._window.get(position)) is not None:
                 was_parked = park.pop(position, None) is not None
-                self._events.restore(item, state, was_parked=was_parked, lease_valid=due_ms > now_ms)
+                self._transitions.restore(item, state, was_parked=was_parked, lease_valid=due_ms > now_ms)
         # The batch also had failure counts, which still hold and must go into the next batch. `attempts` has them as
         # (position, failures), and what is left of `park` has those of replays.
         self._changes.requeue(

@@ -6,12 +6,10 @@ may cover the same time. They hold different events, so a reader merges all of t
 Every function raises DatabaseCorrupt if a row is damaged.
 """
 
-# A row covers `RUN` consecutive intervals, so with hourly roll-ups it is one day. It has a *column* for each field, and
-# a column has a *cell* for each interval with values. A `Key` names a column by whether it has *states* (texts such as
-# "on") or numbers, by the event type, by the field's name, such as `/ENERGY/Power`, and by `opening` (see `column`). A
-# `Reader` decodes the parts of a row on demand.
-#
-# A `Run` is unrelated to `RUN`. It is the few readings of one interval that `increase` and `time_mean` need.
+# A row covers `ROW_INTERVALS` consecutive intervals, so with hourly roll-ups it is one day. It has a *column* for each
+# field, and a column has a *cell* for each interval with values. A `Key` names a column by whether it has *states*
+# (texts such as "on") or numbers, by the event type, by the field's name, such as `/ENERGY/Power`, and by `opening`
+# (see `column`). A `Reader` decodes the parts of a row on demand.
 #
 # Each field also has a column for all event types together, whose key has the event type None.
 #
@@ -26,7 +24,15 @@ from itertools import compress
 from typing import Any, NamedTuple
 
 from shoal.model.encoding.values import escape_key
-from shoal.model.series.roll_ups_codec import MAX_ROW_BYTES, RUN, Cell, Extremes, Key, Reader, RollUp
+from shoal.model.series.roll_ups_codec import (
+    MAX_ROW_BYTES,
+    ROW_INTERVALS,
+    Cell,
+    Extremes,
+    Key,
+    Reader,
+    RollUp,
+)
 from shoal.model.series.runs import Run
 from shoal.model.series.series import (
     DottedPath,
@@ -42,7 +48,7 @@ from shoal.model.time.timestamps import Span
 
 __all__ = [
     "MAX_ROW_BYTES",
-    "RUN",
+    "ROW_INTERVALS",
     "Column",
     "Reader",
     "RollUp",
@@ -55,7 +61,7 @@ __all__ = [
     "path_of",
     "plain_name",
     "pointer",
-    "run_start",
+    "row_start",
 ]
 
 
@@ -94,9 +100,9 @@ class Column(NamedTuple):
         return sum(compress(self.counts, map(span.has, self.first_times_us)))
 
 
-def run_start(time_us: int, interval_us: int) -> int:
+def row_start(time_us: int, interval_us: int) -> int:
     """Return the start of the row that covers `time_us`."""
-    return time_us - time_us % (RUN * interval_us)
+    return time_us - time_us % (ROW_INTERVALS * interval_us)
 
 
 def column(row: RollUp, fields: Fields, event_type: str | None, *, opening: bool = False) -> Column | None:

@@ -1,8 +1,8 @@
-"""The stored form of a roll-up: what `RUN` consecutive intervals keep of one stream's removed events.
+"""The stored form of a roll-up: what `ROW_INTERVALS` consecutive intervals keep of one stream's removed events.
 
 A *row* is one such roll-up. Its *columns* each hold one field, of one event type or of all, either as numbers or as
 states such as "on". A *cell* is what one interval keeps of one column. A cell of numbers includes a `Run`: the few
-readings that `increase` and `time_mean` need. Despite its name, that has nothing to do with `RUN`. A *shape* is the
+readings that `increase` and `time_mean` need. A *shape* is the
 set of numeric fields of an event. An *opening* is a second column of a field, which repeats only the readings at the
 very start of each interval. `encode` writes a row, and `Reader` decodes as much of one as is asked for.
 
@@ -68,7 +68,7 @@ from shoal.model.time.timestamps import Span
 FIRST_VERSION: Final = 1
 TIMED_VERSION: Final = 2
 VERSION: Final = 3
-RUN: Final = 24
+ROW_INTERVALS: Final = 24
 """The number of intervals in a row. Longer rows would save little, and each step of a removal rewrites a row."""
 MAX_ROW_BYTES: Final = 512 * 1024
 _MAX_PART_BYTES: Final = 8 * 1024 * 1024
@@ -149,7 +149,7 @@ _Natural = Annotated[int, msgspec.Meta(ge=0)]
 
 class _Index(NamedTuple):
     part_bytes: list[_Natural]
-    lost: dict[Annotated[int, msgspec.Meta(ge=0, lt=RUN)], _Natural]
+    lost: dict[Annotated[int, msgspec.Meta(ge=0, lt=ROW_INTERVALS)], _Natural]
     columns: list[tuple[bool, str | None, str, bool, _Natural, _Natural, _Natural]]
     """The four fields of each column's `Key`, and the numbers of its parts: timing, values and extremes."""
     gaps: Sequence[tuple[_Natural, int, int, int]] = ()
@@ -198,7 +198,7 @@ def encode(start_us: int, interval_us: int, content: Content, version: int) -> R
     index = _deflated(msgspec.msgpack.encode(fields[: 2 + version]))  # Each version has added a field.
     checked = b"".join((len(index).to_bytes(4, "little"), index, *packed))
     data = struct.pack("<BI", version, _checksum(version, start_us, interval_us, checked)) + checked
-    return RollUp(start_us, interval_us, start_us + RUN * interval_us, data)
+    return RollUp(start_us, interval_us, start_us + ROW_INTERVALS * interval_us, data)
 
 
 def _is_implied(key: Key, content: Content) -> bool:
@@ -304,7 +304,8 @@ class Reader:
         intact = checksum == _checksum(version, row.start_us, row.interval_us, row.data[_CHECKED_FROM:])
         self._require(intact, "its checksum is wrong")
         self._require(
-            row.interval_us > 0 and row.end_us == row.start_us + RUN * row.interval_us, "its end is wrong"
+            row.interval_us > 0 and row.end_us == row.start_us + ROW_INTERVALS * row.interval_us,
+            "its end is wrong",
         )
         index_end = _HEAD.size + index_bytes
         self._index: _Index = self._decoded(_INDEX, self._inflated(_HEAD.size, index_end))
@@ -337,14 +338,16 @@ class Reader:
         """Return when the column had values."""
         part = self._part(self._parts[key][0])
         count, left = divmod(len(part), 5 * 8)
-        self._require(0 < count <= RUN and not left, "a field has the wrong length")
+        self._require(0 < count <= ROW_INTERVALS and not left, "a field has the wrong length")
         plain = _unpacked("q", part)
         places, counts, to_firsts_us, from_lasts_us, position_steps = (
             plain[at : at + count] for at in range(0, 5 * count, count)
         )
         start_us, interval_us = self.row[:2]
         self._require(
-            0 <= places[0] <= places[-1] < RUN and [*places] == sorted({*places}) and min(counts) > 0,
+            0 <= places[0] <= places[-1] < ROW_INTERVALS
+            and [*places] == sorted({*places})
+            and min(counts) > 0,
             "a field's intervals are impossible",
         )
         starts_us = [start_us + place * interval_us for place in places]

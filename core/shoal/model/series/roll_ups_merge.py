@@ -25,7 +25,7 @@ The set `left_out` is passed through all steps, and collects the names of the fi
 #
 # A `Cell` has the count, the sum, the first time and the last of its values. Its `lows` and `highs` are `Extremes`: the
 # lowest or highest values, each with the shape of its event (`_needed` says why one is not enough). Its *run* has the
-# few readings that `increase` and `time_mean` need. `run_start` is unrelated to that, and gives the start of a row.
+# few readings that `increase` and `time_mean` need.
 
 from __future__ import annotations
 
@@ -39,7 +39,7 @@ from typing import Any, Final, NamedTuple
 
 from shoal.model.lost import is_lost
 from shoal.model.rows import CONTENT_TYPE, DATA, EVENT_TYPE, POSITION, Row
-from shoal.model.series.roll_ups import run_start
+from shoal.model.series.roll_ups import row_start
 from shoal.model.series.roll_ups_codec import (
     MAX_ROW_BYTES,
     TIMED_VERSION,
@@ -87,7 +87,7 @@ class Merged(NamedTuple):
 
 def touched(events: Iterable[Row], interval_us: int) -> list[int]:
     """Return the starts of the rows that `events` belong to, in time order."""
-    return sorted({run_start(happened(event), interval_us) for event in events})
+    return sorted({row_start(happened(event), interval_us) for event in events})
 
 
 def merge(
@@ -105,7 +105,7 @@ def merge(
     stored = {row.start_us: row for row in existing if row.interval_us == interval_us}
     by_row = defaultdict(list)
     for event in sorted(events, key=lambda event: (happened(event), event[POSITION])):
-        by_row[run_start(happened(event), interval_us)].append(event)
+        by_row[row_start(happened(event), interval_us)].append(event)
     rows = []
     left_out: set[str] = set()
     for start_us, row_events in by_row.items():

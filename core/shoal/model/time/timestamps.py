@@ -41,7 +41,7 @@ _ISO_ZONE: Final = re.compile(r"[Zz]?| ?[+-]\d\d(?::\d\d(?::\d\d)?|\d\d)", re.AS
 _UNITS: Final = {"day": 86_400_000, "hour": 3_600_000, "minute": 60_000, "second": 1_000, "millisecond": 1}
 
 
-class Exact(int):
+class Microseconds(int):
     """A timestamp that was computed or parsed from a date, and so is certainly in microseconds.
 
     A small plain number, in contrast, may be a timestamp in seconds that was passed by mistake.
@@ -77,7 +77,7 @@ def parse_timestamp(value: Any, pointer: str) -> int:
     elif isinstance(value, datetime):
         found = None if value.tzinfo is None else _of_datetime(value)
     else:
-        found = value if type(value) in (int, Exact) else None
+        found = value if type(value) in (int, Microseconds) else None
     if found is None or not EARLIEST_US <= found <= LATEST_US:
         in_nanoseconds = found is not None and LATEST_US < found < 10**19
         raise InvalidRequest(
@@ -134,7 +134,7 @@ def read_iso_time(text: str) -> datetime | None:
 def _of_datetime(value: datetime) -> int:
     time_us = (value - _EPOCH) // _MICROSECOND
     # Only a time within a year of the start of 1970 can be mistaken for another unit, so no other needs the marker.
-    return Exact(time_us) if abs(time_us) < YEAR_US else time_us
+    return Microseconds(time_us) if abs(time_us) < YEAR_US else time_us
 
 
 def occurred(value: Any, pointer: str) -> int:
@@ -146,14 +146,16 @@ def occurred(value: Any, pointer: str) -> int:
 
 
 def _looks_like_other_unit(time_us: int) -> bool:
-    return _LEAST_SECONDS <= abs(time_us) < YEAR_US and not isinstance(time_us, Exact)
+    return _LEAST_SECONDS <= abs(time_us) < YEAR_US and not isinstance(time_us, Microseconds)
 
 
 def is_doubtful_bound(time_us: int) -> bool:
     """Return whether the start or end of a time range was probably not given in microseconds."""
     # Unlike `occurred`, this also doubts small positive numbers, such as 3600. That shuts out no events, because the
     # caller accepts a doubtful bound if the store really has events from 1970.
-    return _looks_like_other_unit(time_us) or (0 < time_us < YEAR_US and not isinstance(time_us, Exact))
+    return _looks_like_other_unit(time_us) or (
+        0 < time_us < YEAR_US and not isinstance(time_us, Microseconds)
+    )
 
 
 def wrong_unit(number: int, pointer: str) -> InvalidRequest:
@@ -170,10 +172,10 @@ def wrong_unit(number: int, pointer: str) -> InvalidRequest:
 def as_sent(time_us: int) -> int | str:
     """Encode a timestamp for a request, normally as a number of microseconds.
 
-    An `Exact` timestamp is encoded as RFC 3339 text instead, because the server could mistake a small number for
+    A `Microseconds` value is encoded as RFC 3339 text instead, because the server could mistake a small number for
     seconds.
     """
-    return timestamp(time_us) if isinstance(time_us, Exact) else time_us
+    return timestamp(time_us) if isinstance(time_us, Microseconds) else time_us
 
 
 def between(since: Any, until: Any, pointer: str = "") -> Span | None:

@@ -63,7 +63,7 @@ class Backups:
         For an incremental backup, `since` marks the end of the previous backup, in the format of `encode_since`.
         InvalidRequest, TooBusy or Unavailable may be raised before the first part is yielded.
         """
-        self._node.journal_only.require_stores()
+        self._node.replica.require_stores()
         before = None if since is None else decode_since(since)
         if self._busy:
             raise TooBusy("another backup of this node is being made: try again when it is done")

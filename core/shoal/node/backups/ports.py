@@ -7,8 +7,8 @@ from typing import TYPE_CHECKING, Any, Protocol
 
 from shoal.config import Config
 from shoal.node.backups.runs import BackupRuns
-from shoal.node.journal_only import JournalOnly
 from shoal.node.others import Others
+from shoal.node.replica import Replica
 from shoal.storage.dependencies import Dependencies
 from shoal.storage.disk.workers import Worker
 from shoal.storage.engine.damage import Damage
@@ -28,7 +28,7 @@ class BackedUpNode(Protocol):
     dependencies: Dependencies
     consensus: Consensus
     sequencer: Sequencer
-    journal_only: JournalOnly
+    replica: Replica
     helper: Worker
     backup_runs: BackupRuns
 

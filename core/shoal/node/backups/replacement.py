@@ -102,7 +102,7 @@ class Replacement:
         # A history's *origins* are the histories from whose backups it was restored. Together they are its *lineage*.
         self._backup_history = backups[-1].head.history
         self._backup_lineage = {self._backup_history, *backups[-1].head.origins}
-        self._node = restore(backups, target, Dependencies(), progress, rounds, replaces=True)
+        self._node = restore(backups, target, Dependencies(), progress, rounds, is_replacement=True)
 
     def complete(
         self, former: Former, sealed: Sealed | None, tokens_dir: Path, own_input: str = ""

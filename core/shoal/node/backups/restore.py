@@ -64,7 +64,7 @@ def restore(
     progress: Callable[[int], None],
     rounds: Sequence[Path] = (),
     *,
-    replaces: bool = False,
+    is_replacement: bool = False,
 ) -> Identity:
     """Restore `backups` and `rounds` into the empty `config.data_dir`. Return the new one-node cluster's identity.
 
@@ -79,7 +79,13 @@ def restore(
         identity = new_identity(config, dependencies.entropy)
         try:
             state = import_backups(
-                backups, layout, identity, dependencies, progress, rounds=rounds, replaces=replaces
+                backups,
+                layout,
+                identity,
+                dependencies,
+                progress,
+                rounds=rounds,
+                is_replacement=is_replacement,
             )
         except TransferRefused as error:
             # Rounds come only from a directory of backups, so the advice then names that directory instead of files.
@@ -139,14 +145,13 @@ def import_backups(
     progress: Callable[[int], None],
     *,
     rounds: Sequence[Path] = (),
-    replaces: bool = False,
+    is_replacement: bool = False,
 ) -> TransferState:
     """Build and verify new databases from a chain of backup files. Raises DiskFull and TransferRefused.
 
     Events are imported from every file. All other data comes from the last file only. Then `rounds` are replayed.
-    The client ids of inputs are discarded, unless the result `replaces` the original.
+    The client ids of inputs are discarded, unless the result is to replace the original.
     """
-    # The importer's `replaces` is unrelated to this function's. It names the previous databases, and there are none.
     importer = Importer(dependencies.files, layout, identity, vfs=dependencies.vfs, replaces=NO_GENERATION)
     with closing(importer):
         importer.abandon()  # remove what an interrupted restore has left
@@ -165,7 +170,7 @@ def import_backups(
         engine.catalog.put_meta(**origins, **{RESTORED_FROM: head.history})
         # A copy may run beside the original. With the same MQTT client id, it would take over the original's session at
         # the broker, and with it the messages.
-        for store in () if replaces else engine.stores.values():
+        for store in () if is_replacement else engine.stores.values():
             write_documents(
                 store.db, dict(without_sessions(read_documents(store.db.connection, sessions=True)))
             )

@@ -29,7 +29,7 @@ from shoal.model.encoding.names import ALARM_COLLECTION, COLLECTIONS, DEVICE_REG
 from shoal.outbound.urls import hide_secrets, lacks_secrets
 from shoal.security.tokens import Token
 
-_CARRIED_ID: Final = "carried_id"
+_SPARE_CLIENT_ID: Final = "carried_id"
 """The field of a session's `content` that has the spare client id."""
 
 
@@ -95,7 +95,6 @@ def with_secrets(
     `is_related` says that the target and the backup have a history in common, so that their device registries are
     versions of the same one. `own_input` names the input whose broker runs on the target.
     """
-    # Despite its name, `_CARRIED_ID` is not part of `carried`. It is in the `restored` documents themselves.
     found = dict(_with_urls(restored, [secrets_in(own), *carried])) | dict(
         _with_sessions(restored, own, own_input)
     )
@@ -157,7 +156,7 @@ def _with_sessions(restored: Documents, own: Documents, own_input: str) -> Itera
     """
     for name in filter(is_session, restored):
         session = decode(restored[name].content)
-        client_id = encode(session.get(_CARRIED_ID, ""))
+        client_id = encode(session.get(_SPARE_CLIENT_ID, ""))
         if name in own and (own_id := own[name].secrets):
             own_session = decode(own[name].content)
             if own_session["input_id"] == session["input_id"] or name == f"inputs/{own_input}/session":
@@ -170,7 +169,7 @@ def _with_sessions(restored: Documents, own: Documents, own_input: str) -> Itera
 def without_sessions(restored: Documents) -> Iterator[tuple[str, Document]]:
     """Yield the documents of MQTT sessions without their client ids, for a copy."""
     for name in filter(is_session, restored):
-        if (session := decode(restored[name].content)).pop(_CARRIED_ID, ""):
+        if (session := decode(restored[name].content)).pop(_SPARE_CLIENT_ID, ""):
             yield name, restored[name]._replace(content=encode(session))
 
 

@@ -118,7 +118,7 @@ class NodeSource:
         return history_id(self._node.consensus.configuration, self._journal.identity.cluster_id, 0)
 
     def _require_stores(self) -> None:
-        self._node.journal_only.require_stores()
+        self._node.replica.require_stores()
         if not self._node.stores and self._node.engine.is_new:
             raise Unavailable("this node has no store yet: try again when it has joined its cluster")
 

@@ -20,7 +20,7 @@ from shoal.base.decimals import exact_value
 from shoal.base.tagged import read_tag
 from shoal.errors import BeginningRemoved, EventsLost, InvalidRequest, NotFound
 from shoal.model.reads.snapshot_kinds import serves_aggregate
-from shoal.model.time.timestamps import LATEST_US, Exact, Span, parse_timestamp
+from shoal.model.time.timestamps import LATEST_US, Microseconds, Span, parse_timestamp
 from shoal.store.api import Snapshots, Streams
 from shoal.store.common.checks import check_range, plain_version
 from shoal.store.common.pages import first_survivor
@@ -200,9 +200,8 @@ class Aggregation:
             return last, last
         # Times need not rise with versions, so an event from after `until` may precede `last`. A usable snapshot ends
         # before the first such event. `first_survivor` skips lost events, whose times are unknown.
-        # `Exact` marks a number as microseconds, however small it is. It is unrelated to `request.exact`.
         later = await first_survivor(
-            partial(read, stream_id, None, since=Exact(until_us + 1), consistency=consistency)
+            partial(read, stream_id, None, since=Microseconds(until_us + 1), consistency=consistency)
         )
         return last, last if later is None else min(last, later.version - 1)
 

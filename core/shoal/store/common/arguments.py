@@ -8,13 +8,13 @@ from inspect import iscoroutinefunction, isfunction
 from typing import Any, Final, TypeVar
 
 from shoal.base.text import plain_text
-from shoal.model.time.timestamps import Exact
+from shoal.model.time.timestamps import Microseconds
 from shoal.store.common.checks import plain_version
 from shoal.types import Appended, DefaultCount
 
 _Class = TypeVar("_Class", bound=type)
 
-_KEPT: Final = frozenset({str, int, bool, type(None), list, dict, DefaultCount, Exact})
+_KEPT: Final = frozenset({str, int, bool, type(None), list, dict, DefaultCount, Microseconds})
 """The usual types of arguments, and the subclasses of int whose type has a meaning."""
 _OF_POSITIONS: Final = frozenset({"wait_for", "reset", "create", "subscribe"})
 """The methods in which the result of an append stands for its position. Elsewhere it is the stream's version."""

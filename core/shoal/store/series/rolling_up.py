@@ -23,7 +23,7 @@ from shoal.model.machine.head import Head
 from shoal.model.machine.roll_ups import ROWS_BYTES, RollUpsOutdated, rows_bytes
 from shoal.model.rows import VERSION, Row
 from shoal.model.series import roll_ups_codec
-from shoal.model.series.roll_ups import RollUp, intervals, path_of, run_start
+from shoal.model.series.roll_ups import RollUp, intervals, path_of, row_start
 from shoal.model.series.roll_ups_merge import Merged, drop_before, merge
 from shoal.model.time.timestamps import happened
 from shoal.store.common.copying import copying
@@ -151,7 +151,7 @@ def _within_rows(events: Sequence[Row], interval_us: int, most_rows: int) -> tup
     taken: list[Row] = []
     starts: set[int] = set()
     for event in events:
-        start_us = run_start(happened(event), interval_us)
+        start_us = row_start(happened(event), interval_us)
         if start_us not in starts and len(starts) == most_rows:
             break
         starts.add(start_us)

@@ -45,7 +45,7 @@ from shoal.model.encoding.device_numbers import plain_numbers
 from shoal.model.encoding.names import SYSTEM_PREFIX
 from shoal.model.reads import aggregates
 from shoal.model.reads.snapshot_kinds import serves_aggregate
-from shoal.model.time.timestamps import Exact
+from shoal.model.time.timestamps import Microseconds
 from shoal.store.api import Store
 from shoal.store.transfer.duplicates import Duplicates
 from shoal.store.transfer.export_file import Beginning, DeletedStreams, Reader
@@ -447,7 +447,7 @@ def as_new(event: Event) -> NewEvent:
         event.tags or None,
         event.event_id,
         event.data_content_type,
-        Exact(event.clock_us),
+        Microseconds(event.clock_us),
     )
 
 

@@ -42,7 +42,7 @@ async def test_a_large_description_counts_although_the_connection_broke_while_it
     reading.cancel()
     may_return.set()
     await asyncio.wait([reading])
-    # The next connection fetches the retained description again, which is no news to the catalogue.
+    # The next connection fetches the retained description again, which is no news to the inventory.
     await discovery.read(messages)
     await discovery.save()
     assert "barn/state" in discovery.filters

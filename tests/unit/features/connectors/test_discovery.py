@@ -1,4 +1,4 @@
-"""What the catalogue learns from the messages of Home Assistant's discovery, Zigbee2MQTT, Tasmota and Shelly."""
+"""What the inventory learns from the messages of Home Assistant's discovery, Zigbee2MQTT, Tasmota and Shelly."""
 
 import json
 import time
@@ -6,8 +6,8 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from shoal.features.connectors.mqtt.discovery import catalogue as limits
-from shoal.features.connectors.mqtt.discovery.catalogue import Catalogue
+from shoal.features.connectors.mqtt.discovery import inventory as limits
+from shoal.features.connectors.mqtt.discovery.inventory import Inventory
 from shoal.features.connectors.mqtt.discovery.named_topics import MAX_MATCHES
 from shoal.features.connectors.mqtt.discovery.rules import FILTERS
 from shoal.features.connectors.mqtt.discovery.zigbee2mqtt import MAX_DEVICES
@@ -21,8 +21,8 @@ LIST = "zigbee2mqtt/bridge/devices"
 TASMOTA = "tasmota/discovery/A0B1C2D3E4F5/config"
 
 
-class Home(Catalogue):
-    """A catalogue that gets only the messages that a broker would send to it."""
+class Home(Inventory):
+    """An inventory that gets only the messages that a broker would send to it."""
 
     def publish(self, topic, message, *, refused=None):
         """Return whether the message is stored."""
@@ -410,7 +410,7 @@ def test_shelly_s_other_messages_are_left_out_and_partial_ones_add_up(home):
         assert not home.publish(topic, {"id": 1})
 
 
-def test_a_restored_catalogue_knows_the_same_and_changes_nothing(home):
+def test_a_restored_inventory_knows_the_same_and_changes_nothing(home):
     messages = [
         (SENSOR, {"stat_t": "a/+/b"}),
         (LIST, [zigbee("b"), zigbee("a", expose("power"))]),

@@ -1,10 +1,10 @@
-"""Passes an input's messages through the catalogue of descriptions, and keeps in the store what it learns.
+"""Passes an input's messages through the inventory of descriptions, and keeps in the store what it learns.
 
 A *description* is a message in which a device announces its sensors and their topics, and its own topic is the
 *source*. A *state* is a reading on an announced topic. To *fetch* is to ask the broker for the messages that it
-retains. The *catalogue* holds this input's descriptions in memory, and is unrelated to the node's `catalog.db`.
+retains. The *inventory* holds this input's descriptions in memory.
 
-The input always subscribes to the `STANDING` filters. For each batch, `read` updates the catalogue, marks the messages
+The input always subscribes to the `STANDING` filters. For each batch, `read` updates the inventory, marks the messages
 that are to be stored, and adds newly announced topics to `filters`. Two cases need a fetch:
 
 - A retained state that comes before its description is passed over. `take_to_fetch` names it once it is described.
@@ -29,7 +29,7 @@ from shoal.base.futures import uninterrupted
 from shoal.errors import Unavailable
 from shoal.features.connectors.connector import ConnectorContext
 from shoal.features.connectors.definitions import InputDefinition
-from shoal.features.connectors.mqtt.discovery.catalogue import Catalogue, Changes
+from shoal.features.connectors.mqtt.discovery.inventory import Changes, Inventory
 from shoal.features.connectors.mqtt.discovery.renames import Renames
 from shoal.features.connectors.mqtt.discovery.rules import FILTERS, description_limit, is_noise
 from shoal.features.connectors.mqtt.mapping import Mapping
@@ -87,17 +87,17 @@ async def _saved(context: ConnectorContext) -> Revision[_Retained]:
 
 
 class _Read(NamedTuple):
-    """What the catalogue made of some messages. `problems` has the refusals of each description, which may be none."""
+    """What the inventory made of some messages. `problems` has the refusals of each description, which may be none."""
 
     messages: list[Message]
     problems: dict[str, list[str]]
     changes: Changes
-    # These are the catalogue's filters and its numbers of devices and topics. Each is None if it cannot have changed.
+    # These are the inventory's filters and its numbers of devices and topics. Each is None if it cannot have changed.
     filters: list[str] | None
     counts: tuple[int, int] | None
 
 
-def _read(catalogue: Catalogue, messages: Sequence[Message], topics: Sequence[str]) -> _Read:
+def _read(inventory: Inventory, messages: Sequence[Message], topics: Sequence[str]) -> _Read:
     marked = []
     problems = {}
     for message, topic in zip(messages, topics, strict=True):
@@ -107,16 +107,16 @@ def _read(catalogue: Catalogue, messages: Sequence[Message], topics: Sequence[st
             problems[topic] = [
                 f"the description was refused, because it has {message.size} bytes, but the limit is {limit}"
             ]
-        elif topic and ((reasons := catalogue.read(topic, message.payload)) or limit is not None):
+        elif topic and ((reasons := inventory.read(topic, message.payload)) or limit is not None):
             problems[topic] = reasons
-        marked.append(message._replace(discovered=bool(topic) and catalogue.stores(topic, message.payload)))
-    changes = catalogue.changes()
+        marked.append(message._replace(discovered=bool(topic) and inventory.stores(topic, message.payload)))
+    changes = inventory.changes()
     return _Read(
         marked,
         problems,
         changes,
-        catalogue.filters() if changes.filters else None,
-        catalogue.counts() if changes.sources or changes.filters else None,
+        inventory.filters() if changes.filters else None,
+        inventory.counts() if changes.sources or changes.filters else None,
     )
 
 
@@ -140,7 +140,7 @@ class Discoverer:
         self._definition = definition
         self._mapping = mapping
         self._context = context
-        self._catalogue = Catalogue({})
+        self._inventory = Inventory({})
         self._renames = Renames({})
         self.filters = combined([*definition.topics, *STANDING])
         # `_settled` is true for good once all retained messages have been read, so that finding nothing is worth a
@@ -155,7 +155,7 @@ class Discoverer:
         self._unsaved: dict[str, list[StreamDescription]] = {}
         self._refused: dict[str, str] = {}
         self._not_kept: dict[str, str] = {}
-        """Why the store has refused the descriptions of each source. `_refused` has the catalogue's refusals."""
+        """Why the store has refused the descriptions of each source. `_refused` has the inventory's refusals."""
         self._save_error: str | None = None
         self._changed = asyncio.Event()
         self._saving = asyncio.Lock()
@@ -178,8 +178,8 @@ class Discoverer:
         """Load the stored descriptions, without which queued states would be passed over. Raises Unavailable."""
         context = self._context
         stored = await context.store.descriptions.of_input(context.name)
-        catalogue = self._catalogue = await asyncio.to_thread(Catalogue, stored)
-        filters, self._counts = await asyncio.to_thread(lambda: (catalogue.filters(), catalogue.counts()))
+        inventory = self._inventory = await asyncio.to_thread(Inventory, stored)
+        filters, self._counts = await asyncio.to_thread(lambda: (inventory.filters(), inventory.counts()))
         self._set_filters(filters)
         self._has_zigbee_list = _ZIGBEE_LIST in stored
         if (saved := await _saved(context)).value.input_id == context.id:
@@ -194,7 +194,7 @@ class Discoverer:
 
     def topics(self) -> list[str]:
         """Return the topics and filters of the discovered sensors."""
-        return [each.topic for found in self._catalogue.sources().values() for each in found if each.topic]
+        return [each.topic for found in self._inventory.sources().values() for each in found if each.topic]
 
     def connected(self, session_began_ms: int, *, resumed: bool) -> None:
         """Prepare for a new connection."""
@@ -212,16 +212,16 @@ class Discoverer:
         topics = [_text(each.topic) for each in messages]
         pairs = zip(messages, topics, strict=True)
         if sum(len(each.payload) for each, topic in pairs if description_limit(topic)) <= _INLINE_BYTES:
-            return self._take(_read(self._catalogue, messages, topics), topics)
+            return self._take(_read(self._inventory, messages, topics), topics)
 
         async def read_on_thread() -> list[Message]:
-            return self._take(await asyncio.to_thread(_read, self._catalogue, messages, topics), topics)
+            return self._take(await asyncio.to_thread(_read, self._inventory, messages, topics), topics)
 
-        # The thread changes the catalogue, which reports each change only once, and outlives a broken connection.
+        # The thread changes the inventory, which reports each change only once, and outlives a broken connection.
         return await uninterrupted(read_on_thread())
 
     def _take(self, result: _Read, topics: Sequence[str]) -> list[Message]:
-        """Act on what the catalogue has learnt, and return the messages."""
+        """Act on what the inventory has learnt, and return the messages."""
         marked = []
         for message, topic in zip(result.messages, topics, strict=True):
             self._note(message, topic)
@@ -231,14 +231,14 @@ class Discoverer:
             # replays the topics that it shares with others, and those may already have had a newer message.
             old = message.replayed and not message.shows_retain and message.topic in self.live
             marked.append(message._replace(outdated=True) if old else message)
-            # The catalogue can refuse a state too. Such a refusal is over once the topic has a good message.
+            # The inventory can refuse a state too. Such a refusal is over once the topic has a good message.
             if message.discovered and topic not in result.problems:
                 self._refused.pop(topic, None)
         for topic, reasons in result.problems.items():
             self._refuse(self._refused, topic, "; ".join(reasons))
         if result.filters is not None:
             self._set_filters(result.filters)
-        # There are counts only if the catalogue has changed.
+        # There are counts only if the inventory has changed.
         if result.counts is not None:
             self._counts = result.counts
             sources = result.changes.sources

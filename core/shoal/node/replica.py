@@ -1,4 +1,4 @@
-"""Handles a node that has a journal but no databases: a witness, or a node still copying them from the leader.
+"""What a node keeps of the log: a journal, and databases unless it is a witness or is still copying them.
 
 A witness keeps an entry only while another member may still need it. When its journal reaches `storage.witness_bytes`,
 the witness refuses new entries but still votes. It never drops entries to make space, because it may have the last copy
@@ -27,8 +27,8 @@ SEGMENTS_MIN = 2
 _log = logging.getLogger("shoal.cluster")
 
 
-class JournalOnly:
-    """Handles a node that has a journal but no databases: a witness, or a node that is rebuilding its databases.
+class Replica:
+    """One node's copy of the log, with or without databases.
 
     Committed entries are passed on to be applied only if the node has databases.
     """

@@ -1,6 +1,6 @@
 """Keeps what the messages on a broker have said about its sensors, and decides which messages are stored.
 
-The catalogue learns in two ways:
+The inventory learns in two ways:
 
 - A discovery message of Home Assistant, Tasmota or Zigbee2MQTT *names* other topics. It replaces all that its own topic
   has said before. `description_limit` is None for every topic that carries no such messages.
@@ -47,7 +47,7 @@ _ALWAYS_HEARD: Final = pattern_of(FILTERS)
 
 
 class Changes(NamedTuple):
-    """The new descriptions of each source that has changed, and whether `Catalogue.filters` may have changed."""
+    """The new descriptions of each source that has changed, and whether `Inventory.filters` may have changed."""
 
     sources: dict[str, list[StreamDescription]]
     filters: bool
@@ -78,7 +78,7 @@ class _Usage:
         return next((f"{limit} {what}" for used, limit, what in limits if used > limit), None)
 
 
-class Catalogue:
+class Inventory:
     """The descriptions of each source. A source is the topic of the message that they were read from.
 
     Tasmota's and Shelly's measurements are their own sources. In a description, `stream` is the topic that it is about.
