@@ -10,6 +10,7 @@ from shoal.types import ANY_VERSION, NewEvent
 from tests.support.fixtures.alarms import report, stepped, surveyed
 
 FROST = {"kind": "value", "field": "celsius", "below": 2}
+DAY_S = 86_400
 
 
 @pytest.fixture
@@ -84,3 +85,48 @@ async def test_other_changes_of_the_id_do_not_warn(node, messages):
     await report(node, "radio", messages)
     await node.set(FROST)
     assert await warning(node) is None
+
+
+@pytest.mark.parametrize(
+    ("stream", "seconds", "data", "options", "is_lost"),
+    [
+        ("radio/1", [0], {"id": 1}, {}, False),
+        ("radio/1", [0, 0, 1], {"id": 1, "battery_ok": 0}, {}, False),
+        ("radio/1", range(0, 60, 5), {"id": "a1"}, {"stream": "radio/*"}, False),
+        ("radio/1", range(0, 65, 5), {"id": 1}, {}, True),
+        ("radio/1", [0], {"id": 1}, {"stream": "radio/1"}, True),
+        ("wired", [0], {}, {}, True),
+        ("shellyht-1/status/temperature:0", [0], {"id": 0}, {}, True),
+    ],
+)
+async def test_a_radio_that_was_heard_for_less_than_a_minute_is_never_lost(
+    tmp_path, stream, seconds, data, options, is_lost
+):
+    clock = FakeClock()
+    began_us = clock.wall().epoch_us - 100_000_000
+    events = [
+        NewEvent("read", {"celsius": 5} | data, occurred_at=began_us + each * 10**6) for each in seconds
+    ]
+    async with stepped(tmp_path, clock) as node:
+        await node.store.streams.append(stream, ANY_VERSION, events)
+        await node.set(FROST | options)
+        assert await surveyed(node, 0) == []
+        assert [each.kind for each in await surveyed(node, 2 * DAY_S)] == ["alarm-sensor-lost"] * is_lost
+    async with stepped(tmp_path, clock) as node:
+        assert [each.kind for each in await surveyed(node, 1)] == ["alarm-sensor-lost"] * is_lost
+
+
+async def test_a_stray_that_returns_is_a_sensor(node):
+    await report(node, "radio", readings([1]))
+    await node.set(FROST)
+    assert await surveyed(node, 2 * DAY_S) == []
+    await report(node, "radio", [{"id": 1, "celsius": 5, "battery_ok": 0}] * 6)
+    assert [each.kind for each in await surveyed(node, 31)] == ["alarm-sensor-battery"]
+    assert "alarm-sensor-lost" in [each.kind for each in await surveyed(node, 2 * DAY_S)]
+
+
+async def test_retention_makes_no_stray_of_a_radio(node):
+    await report(node, "radio", readings([1] * 6))
+    await node.set(FROST)
+    await node.store.streams.scavenge("radio", keep_versions=1, require_snapshot=False)
+    assert [each.kind for each in await surveyed(node, 2 * DAY_S)] == ["alarm-sensor-lost"]

@@ -1,36 +1,30 @@
-"""Says which detectors of leaks, smoke or gas an alarm watches, and how to watch others. This module does no I/O."""
+"""Says which hazard an alarm is for, and which fields may detect one. This module does no I/O."""
 
-# Suppose that an alarm fires when `water_leak` is `wet`, and the owner adds a detector that calls its field `flood`.
-# `watches` finds that the alarm misses it, and `options_for` gives the options for a further alarm that would not. A
-# field's `alarm_state` is the stored state that means danger, as a text such as "true". Its `words` map such states to
-# what people see, such as "wet".
+# A *detector* is a field that its tile shows with a `hazard`. Its `alarm_state` is the stored state that means danger,
+# as a text such as "true". Its `words` map such states to what people see, such as "wet".
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence
-from typing import Final, NamedTuple
+from collections.abc import Container, Iterator
+from functools import lru_cache
+from itertools import islice
+from typing import Any, Final
 
-from shoal.base.text import shared_length
 from shoal.base.wildcard import compile_wildcard
-from shoal.features.alarms.rules import AlarmCondition, AlarmRule, ValueCondition
+from shoal.errors import InvalidRequest
+from shoal.features.alarms.rules import TEXT_CHARACTERS, ValueCondition
 from shoal.features.alarms.wording import Wording, judge
-from shoal.model.series.series import field_name, field_path, interpretations, number_in
-from shoal.outbound.urls import hide_secrets
-from shoal.sensors.guesses import hazard_named
-from shoal.sensors.shown import ShownField
+from shoal.model.descriptions.types import Override, StreamDescription
+from shoal.model.series.field_index import LEAVES
+from shoal.model.series.series import FieldPath, field_name, field_path, interpretations, leaves, number_in
+from shoal.sensors.guesses import UNNAMED
+from shoal.sensors.shown import ShownField, shown_value
+from shoal.sensors.states import stored_text
 from shoal.sensors.well_known import Hazard
 
-UNKNOWN_STATE: Final = "STATE"
-"""Stands in a suggested command for the state that means danger, if that state is not known."""
-_UNITS_MS: Final = {"d": 86_400_000, "h": 3_600_000, "m": 60_000, "s": 1_000}
-
-
-class Detector(NamedTuple):
-    """A field of a stream that tells of a hazard."""
-
-    stream_id: str
-    title: str
-    field: ShownField
+State = bool | float | str
+_COMMON_STATES: Final[tuple[State, ...]] = (True, "1", "ON", "on", "wet")
+_WET_OR_DRY: Final = frozenset({"wet", "dry"})
 
 
 def names_of(condition: ValueCondition) -> list[str]:
@@ -39,69 +33,83 @@ def names_of(condition: ValueCondition) -> list[str]:
 
 
 def hazard_of(condition: ValueCondition) -> Hazard | None:
-    """Return the hazard that a condition is about by its own words, even if no sensor has its field."""
+    """Return the hazard whose alarming state a condition names by its own words, even if no sensor has its field."""
     if condition.equals is None:
         return None
-    if condition.equals.casefold() == "wet":
-        return "leak"
-    return hazard_named(field_path(condition.field, "field")[-1])
+    imagined = (_undescribed(names_of(condition)[0], state) for state in _COMMON_STATES)
+    fitting = (each.hazard for each in imagined if each.hazard and is_for_danger(condition, each))
+    return "leak" if condition.equals.casefold() == "wet" else next(fitting, None)
 
 
-def fires_for(condition: ValueCondition, field: ShownField) -> bool:
+def is_for_danger(condition: ValueCondition, detector: ShownField) -> bool:
+    """Return whether the detector's alarming state meets the condition, and none of its other states does."""
+    return [state for state in detector.states or () if _meets(condition, detector, state)] == [
+        detector.alarm_state
+    ]
+
+
+def fires_for(condition: ValueCondition, detector: ShownField) -> bool:
     """Return whether a detector's alarming state meets the condition. Sharing a name such as `value` is not enough."""
     # If the alarming state is not known, any condition that compares with a state is assumed to fit.
-    if not (state := field.alarm_state):
-        return condition.equals is not None
+    state = detector.alarm_state
+    return _meets(condition, detector, state) if state else condition.equals is not None
+
+
+def _meets(condition: ValueCondition, field: ShownField, state: str) -> bool:
     value = {"boolean": state == "true", "number": number_in(state), "text": state}[field.kind]
     # `judge` returns whether the condition holds and a message, or None if it cannot compare the value.
     judged = judge(condition, value, Wording("", field, is_named=True))
     return judged is not None and judged[0]
 
 
-def watches(condition: AlarmCondition, detector: Detector) -> bool:
-    """Return whether an alarm with this condition fires when the detector does."""
+def watches(condition: ValueCondition, stream_id: str, detector: ShownField) -> bool:
+    """Return whether a condition names a detector's field, and says when that means danger."""
+    # A limit shows that a number such as `gas` is a measurement, which only happens to be 0 or 1 at times.
+    is_measured = condition.equals is None and detector.kind == "number" and detector.field not in UNNAMED
     return (
-        isinstance(condition, ValueCondition)
-        and detector.field.field in names_of(condition)
-        and (not condition.types or detector.field.type in condition.types)
-        and compile_wildcard(condition.stream or "*")(detector.stream_id)
-        and fires_for(condition, detector.field)
+        detector.field in names_of(condition)
+        and (not condition.types or detector.type in condition.types)
+        and compile_wildcard(condition.stream or "*")(stream_id)
+        and (is_measured or fires_for(condition, detector))
     )
 
 
-def options_for(
-    detectors: Sequence[Detector], like: AlarmRule, streams: Collection[str]
-) -> Iterator[list[str]]:
-    """Yield the options of `shoal alarm set` for alarms that watch the detectors, and none of the other `streams`."""
-    # The new alarms copy the targets and the durations of the existing alarm `like`.
-    shared = [word for url in like.notify for word in ("--notify", hide_secrets(url))]
-    for option, length_ms in (("--for", like.for_ms), ("--remind", like.remind_ms)):
-        if length_ms:
-            shared += [option, _typed(length_ms)]
-    # Detectors with the same field name and the same word for danger can share an alarm.
-    alike: dict[tuple[str, str], list[str]] = {}
-    for stream_id, _, field in detectors:
-        state = field.alarm_state or UNKNOWN_STATE
-        alike.setdefault((field.field, (field.words or {}).get(state, state)), []).append(stream_id)
-    for (name, word), stream_ids in alike.items():
-        for pattern in _patterns(stream_ids, streams):
-            yield ["--stream", pattern, "--field", name, "--equals", word, *shared]
+def word_for(detector: ShownField, state: State) -> str:
+    """Return what the tile shows for a state. A sensor may also send that word itself."""
+    text = stored_text(state)
+    return (detector.words or {}).get(text, text)
 
 
-def _patterns(wanted: list[str], streams: Collection[str]) -> list[str]:
-    """Return one pattern like `home/*/leak` if it matches only the `wanted` ones of `streams`, or else their ids."""
-    if len(wanted) == 1:
-        return wanted
-    first = wanted[0]
-    start = shared_length(wanted)
-    end = shared_length(each[start:][::-1] for each in wanted)
-    pattern = f"{first[:start]}*{first[len(first) - end :]}"
-    # A wider pattern could take a motion sensor's `detected` for smoke.
-    is_exact = pattern != "*" and {*filter(compile_wildcard(pattern), streams)} <= {*wanted}
-    return [pattern] if is_exact else wanted
+def is_alarming(detector: ShownField, state: State) -> bool | None:
+    """Return whether a state means danger, or None if that is not known."""
+    word = word_for(detector, state).casefold()
+    known = (word_for(detector, each).casefold() for each in detector.states or ())
+    if not detector.alarm_state or word not in known:
+        return None
+    return word == word_for(detector, detector.alarm_state).casefold()
 
 
-def _typed(length_ms: int) -> str:
-    """Return a duration as it is typed on the command line, such as `5m`."""
-    whole = (f"{length_ms // size}{unit}" for unit, size in _UNITS_MS.items() if length_ms % size == 0)
-    return next(whole, f"{length_ms / 1_000:.3f}s")
+def possible_detectors(data: Any, described: Container[str]) -> Iterator[tuple[str, State]]:
+    """Yield the names and values of the fields that may be detectors. `described` names those with a description."""
+    # An alarm may see every event of a store, and describing all their fields as tiles do would be too slow.
+    for steps, value in islice(leaves(data), LEAVES):
+        name, may_detect = _judged_by_name(steps)
+        says_so = isinstance(value, str) and value.lower() in _WET_OR_DRY
+        if name and (may_detect or says_so or name in described):
+            if (number := None if isinstance(value, bool) else number_in(value)) is not None:
+                yield name, number
+            elif isinstance(value, bool | str):
+                yield name, value[:TEXT_CHARACTERS] if isinstance(value, str) else value
+
+
+@lru_cache(maxsize=2_048)
+def _judged_by_name(steps: FieldPath) -> tuple[str, bool]:
+    name = field_name(steps)
+    try:
+        return name, name in UNNAMED or bool(_undescribed(name, state=True).hazard)
+    except InvalidRequest:  # no tile shows a field with such a name
+        return "", False
+
+
+def _undescribed(name: str, state: State) -> ShownField:
+    return shown_value("", ("", name, state), StreamDescription(""), Override())

@@ -11,7 +11,7 @@
 # subject `WHOLE_ALARM`. A *notice* is a notification as it waits in the *outbox*.
 #
 # A sensor is *lost* if it no longer gives the alarm readings. It is *unwatched* if it detects the alarm's hazard, such
-# as a leak, but in a field of another name, so that the alarm misses it.
+# as a leak, but its state has no known meaning.
 
 from __future__ import annotations
 
@@ -98,8 +98,7 @@ _log = logging.getLogger("shoal.alarms")
 class AlarmContext(NamedTuple):
     """The dependencies of an alarm. `changed` marks the alarm's state as dirty, and `save` persists all changes.
 
-    `stores_waits` returns whether the cluster's feature level allows storing `AlarmState.pending`. `rules` returns the
-    rules of all alarms of the store.
+    `stores_waits` returns whether the cluster's feature level allows storing `AlarmState.pending`.
     """
 
     sources: Sources
@@ -107,7 +106,6 @@ class AlarmContext(NamedTuple):
     save: Callable[[], Awaitable[None]]
     stores_waits: Callable[[], bool]
     queues: SharedQueues
-    rules: Callable[[], Mapping[str, AlarmRule]]
 
 
 class RunningAlarm:
@@ -118,7 +116,7 @@ class RunningAlarm:
         self.state = state
         # The schedule times reminders and mutes. It is passed on to the next instance when the rule changes.
         self.schedule = schedule
-        sources, self._changed, self._save, self._stores_waits, self._queues, self._rules = context
+        sources, self._changed, self._save, self._stores_waits, self._queues = context
         self._store = sources.store
         self._clock = sources.clock
         self._probe = _PROBES[type(state.rule.condition)](state.rule.condition, state, sources)
@@ -217,11 +215,7 @@ class RunningAlarm:
         return known.message.removesuffix(known.remedy), known.remedy
 
     def _unwatched(self) -> tuple[str, str] | None:
-        return (
-            self._sensors.unwatched.warning(self.name, self.state.rule, self._rules())
-            if self._sensors
-            else None
-        )
+        return self._sensors.detectors.warning(self._sensors.losses()) if self._sensors else None
 
     def findings(self) -> list[Finding]:
         """Say if the alarm fires, cannot notify, or may fail to fire."""

@@ -158,7 +158,7 @@ class StoreAlarms:
         await self._writer.save_changes()
         async with self._writer.lock:
             former = self._alarms.get(name)
-            # A new alarm may repeat another's target with its secrets hidden, as the commands in warnings do.
+            # A new alarm may repeat another's target with its secrets hidden.
             holders = [former] if former else self._alarms.values()
             known_targets = [*dict.fromkeys(url for each in holders for url in each.state.rule.notify)]
             rule = check_rule(without_nulls(rule), known_targets, self._store.limits)
@@ -270,13 +270,20 @@ class StoreAlarms:
         from shoal.features.alarms.schedule import Schedule
 
         context = AlarmContext(
-            Sources(self._store, self._members, self._clock, self._fields, self._outages, self._is_reporting),
+            Sources(
+                self._store,
+                self._members,
+                self._clock,
+                self._fields,
+                self._outages,
+                self._is_reporting,
+                self._notifying,
+            ),
             partial(self._writer.changed, name),
             self._writer.save_changes,
             # This says whether the alarm may save since when its subjects have met the condition (see `_encode`).
             lambda: self._collection.separate,
             self._queues,
-            lambda: {each.name: each.state.rule for each in self._alarms.values()},
         )
         schedule = former.schedule if former else Schedule(self._clock)
         alarm = self._alarms[name] = RunningAlarm(name, state, context, schedule)
@@ -288,6 +295,10 @@ class StoreAlarms:
 
     def _is_reporting(self, stream_id: str) -> bool:
         return any(each.is_reporting(stream_id) for each in self._alarms.values())
+
+    def _notifying(self) -> dict[str, ValueCondition]:
+        conditions = {name: state.rule.condition for name, state in self.states().items() if state.targets}
+        return {name: each for name, each in conditions.items() if isinstance(each, ValueCondition)}
 
     def _ended(self, task: asyncio.Task[None]) -> None:
         # The tasks of a store that was dropped end with NotFound, which is not a failure.

@@ -85,6 +85,16 @@ class Timeline:
         """Return for how many milliseconds the alarm's condition had been true at the time `until_us`."""
         return 0 if self.since_us is None else max(0, until_us - self.since_us) // 1_000
 
+    def needed_since_us(self, for_ms: int) -> int:
+        """Return the time before which no reading can change whether the condition has held for `for_ms`."""
+        if self.latest is None:
+            return EARLIEST_US
+        if not for_ms:
+            return self.latest.time_us
+        if self.since_us is not None and self.held_ms(self.latest.time_us) >= for_ms:
+            return self.since_us
+        return self.cleared_us
+
     def add(self, reading: Reading) -> bool:
         """Add a reading, and return whether it is the newest so far.
 

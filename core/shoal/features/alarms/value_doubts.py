@@ -75,7 +75,7 @@ class Doubts:
         elif len(self.late) < MAX_FIRING:
             self.late[stream_id] = _Late(now_ms, now_ms)
 
-    def warning(self, field: str, *, scanning: bool) -> tuple[str | None, str | None]:
+    def warning(self, field: str, *, scanning: bool, has_detectors: bool) -> tuple[str | None, str | None]:
         """Return the warning, and the stream whose sensor could have caused it: an id, `ALL_STREAMS` or None."""
         if scanning:
             return _STILL_SCANNING, None
@@ -87,7 +87,7 @@ class Doubts:
             if late.last_ms - late.first_ms >= LATE_WARNING_MS:
                 readings = f"readings in {short(stream_id)} dated before the latest reading"
                 return f"ignores {readings}: check their clock", stream_id
-        if self.stream_with_value:
+        if self.stream_with_value or has_detectors:
             return self.mismatch, None
         if self.has_events:
             return (

@@ -6,7 +6,8 @@
 - Of the earlier events, only each stream's latest reading counts, along with how long the condition had held by then.
   The *scan* reads those when the probe starts, a part in each poll.
 
-Readings can arrive out of order, so each passes through its stream's `Timeline`, and only the newest is observed.
+Readings can arrive out of order, so each passes through its field's `Timeline`, and only the newest is observed. An
+alarm for a hazard may watch several fields of a stream (`OtherDetectors`), which then meets the condition if any does.
 """
 
 # A sensor is *retired* if it has stopped reporting, and is either hidden by an admin or continued by another watched
@@ -16,12 +17,15 @@ Readings can arrive out of order, so each passes through its stream's `Timeline`
 from __future__ import annotations
 
 import asyncio
+from collections import defaultdict
 from collections.abc import Collection
 from typing import Final
 
+from shoal.features.alarms.detectors import names_of
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, short
 from shoal.features.alarms.event_probes import PAGE, REPLAYED_EVENTS, EventProbe
 from shoal.features.alarms.fields import Value
+from shoal.features.alarms.other_detectors import Detected
 from shoal.features.alarms.probes import Sources
 from shoal.features.alarms.rules import ValueCondition
 from shoal.features.alarms.state import AlarmState
@@ -40,6 +44,11 @@ If the alarm names the stream explicitly, the larger limit `REPLAYED_EVENTS` app
 SCAN_COST: Final = 5_000
 """The work budget of one poll for scanning streams. The unit is the cost of decoding one event."""
 
+Values = dict[str, Value | Detected]
+"""What an event has in the watched fields, by their names."""
+Timelines = defaultdict[str, Timeline]
+"""The timelines of a stream's watched fields, by their names."""
+
 
 class ValueProbe(EventProbe[ValueCondition]):
     """Checks a field of the matching events against a condition. All maps have stream ids as their keys."""
@@ -49,8 +58,10 @@ class ValueProbe(EventProbe[ValueCondition]):
         self.position = max(state.position, self._store.head - REPLAYED_EVENTS)
         """The events up to this position are evaluated, or left to the scan. It only rises."""
         self.sensors = WatchedSensors(condition, state, sources)
-        self._timelines: dict[str, Timeline] = {}
-        """A cache. Any timeline may be dropped, because the stream's events can rebuild it."""
+        self._detectors = self.sensors.detectors
+        self._names = names_of(condition)
+        self._timelines: dict[str, Timelines] = {}
+        """A cache. Any entry may be dropped, because the stream's events can rebuild it."""
         self._withheld: dict[str, Observation] = {}
         """The last readings of streams that meet the condition, but may be retired. They count if that changes."""
         self._deletes: int | None = None
@@ -64,6 +75,8 @@ class ValueProbe(EventProbe[ValueCondition]):
         """The stream id after which the list of all streams continues, or None after its last page."""
         self._searched_deeply = {*self._unscanned, condition.stream}
         """The streams that are expected to have the field, so that a longer search for it pays."""
+        self._scanned_hazards = self._detectors.hazards
+        """The hazards whose detectors the scan has looked for."""
 
         # This collects the signs that the alarm cannot work as meant, such as a misspelt field, for `warning`. Its
         # `stream_with_value` is a stream that proves that the field exists. Its `mismatch` is a warning that stays
@@ -77,6 +90,13 @@ class ValueProbe(EventProbe[ValueCondition]):
     async def poll(self) -> None:
         if (reworded := await self.sensors.reworded()) and self._condition.equals is not None:
             self._scan_again(reworded)
+        if changed := self._detectors.take_changed():
+            self._scan_again(changed)
+        if self._scanned_hazards != self._detectors.hazards:
+            self._scanned_hazards = self._detectors.hazards
+            self._timelines.clear()
+            self._scan_after = ""
+            self.scanning = True
         if (deletes := self._store.deletes) != self._deletes:
             await self._forget_deleted_streams()
             self._deletes = deletes
@@ -87,10 +107,12 @@ class ValueProbe(EventProbe[ValueCondition]):
             await self._search_for_text(self._doubts.stream_with_value)
         # The first poll has caught up. From now on, new events count as having just arrived.
         self._started = True
-        self.warning, self._warned_of = self._doubts.warning(self._condition.field, scanning=self.scanning)
+        self.warning, self._warned_of = self._doubts.warning(
+            self._condition.field, scanning=self.scanning, has_detectors=self.sensors.has_detectors
+        )
 
     def _scan_again(self, reworded: Collection[str]) -> None:
-        """Read these streams again, because their states have new names, such as "wet", which `equals` may match."""
+        """Read these streams again, because they have other detectors, or new words for their states, such as "wet"."""
         for stream_id in reworded:
             self._timelines.pop(stream_id, None)
         if self._doubts.stream_with_value in reworded:
@@ -131,7 +153,8 @@ class ValueProbe(EventProbe[ValueCondition]):
     async def _forget_deleted_streams(self) -> None:
         # A stream may have been deleted and recreated, so rebuild its timeline when needed.
         self._timelines.clear()
-        for stream_id in filter(None, {*self.evaluator.holding, *self._withheld, *self._doubts.stream_ids()}):
+        doubtful = self._doubts.stream_ids() | self._detectors.unjudged_streams()
+        for stream_id in filter(None, {*self.evaluator.holding, *self._withheld, *doubtful}):
             if await self._store.streams.exists(stream_id, consistency="local"):
                 continue
             self._observe_now(stream_id, "was deleted", holds=False)
@@ -141,6 +164,7 @@ class ValueProbe(EventProbe[ValueCondition]):
                 self._scan_after = ""
                 self.scanning = True
             self._doubts.forget(stream_id)
+            self._detectors.forget(stream_id)
 
     async def _continue_scan(self) -> None:
         """Scan streams until none is left, or this poll's reads have added up to `SCAN_COST`."""
@@ -149,7 +173,7 @@ class ValueProbe(EventProbe[ValueCondition]):
         while self.scanning and self._cost < SCAN_COST:
             if self._unscanned:
                 if self._unscanned[-1] not in self._timelines:
-                    await self._rebuild_timeline(self._unscanned[-1], None)
+                    await self._rebuild_timelines(self._unscanned[-1], None)
                 self._unscanned.pop()
             elif self._scan_after is None:
                 self.scanning = False
@@ -165,15 +189,13 @@ class ValueProbe(EventProbe[ValueCondition]):
         """
         head = self._store.head
         after = self.position
-        batch: list[tuple[Event, Value]] = []
+        batch: list[tuple[Event, Values]] = []
         while after < head:
             events, after = await self._read_values(after)
-            # An event may be the first of a sensor that has the same title as another, and needs telling apart.
-            await self.sensors.follow_names()
-            for event, value in events:
+            for event, values in events:
                 if batch and self._ends_batch(batch[-1][0], event, len(batch)):
                     await self._evaluate_batch(batch)
-                batch.append((event, value))
+                batch.append((event, values))
             await asyncio.sleep(0)  # yield to other tasks, which a read served from memory never does
         await self._evaluate_batch(batch)
         self.position = after
@@ -187,121 +209,150 @@ class ValueProbe(EventProbe[ValueCondition]):
         # condition stopped holding. So end the batch only at `PAGE` events, or if `last` was not delayed.
         return not self._for_ms or size >= PAGE or time_of(last, self._clock.wall()) == last.epoch_us
 
-    async def _evaluate_batch(self, batch: list[tuple[Event, Value]]) -> None:
+    async def _evaluate_batch(self, batch: list[tuple[Event, Values]]) -> None:
         """Evaluate the events of `batch` in the order in which they happened, then clear `batch`."""
         now = self._clock.wall()
-        for event, value in sorted(batch, key=lambda each: time_of(each[0], now)):
-            await self._evaluate_event(event, value)
+        for event, values in sorted(batch, key=lambda each: time_of(each[0], now)):
+            await self._evaluate_event(event, values)
         if batch:
             self.position = batch[-1][0].position
         batch.clear()
 
-    async def _read_values(self, after: int) -> tuple[list[tuple[Event, Value]], int]:
-        """Read one page of events, and return (event, field value) pairs and the next cursor.
+    async def _read_values(self, after: int) -> tuple[list[tuple[Event, Values]], int]:
+        """Read one page of events, and return them with their values, and the next cursor.
 
-        Events that lack the field are omitted. The payloads of the returned events are cleared to save memory.
+        Events without a watched field are omitted. The payloads of the returned events are cleared to save memory.
         """
         # The store's alarms share this lock, so that only one of them has a page of payloads in memory at a time.
         async with self._fields.reading:
             page = await self._store.streams.read_events(
                 self._selection, after, self._page, consistency="local"
             )
-            found: list[tuple[Event, Value]] = [
-                (event, value) for event in page.events if (value := self._value(event)) is not None
-            ]
+            # An event may be the first of a sensor that was just described, or that has the same title as another.
+            await self.sensors.follow_names()
+            found = [(event, values) for event in page.events if (values := self._values(event))]
             for event, _ in found:
                 event.data_raw = b""
                 event.metadata_raw = None
             return found, page.next
 
-    def _value(self, event: Event) -> Value:
-        """Return the value of the field, or None, and note that the event's sensor was heard."""
+    def _values(self, event: Event) -> Values:
+        """Return the values of the watched fields, and note that the event's sensor was heard."""
         if event.lost:  # a placeholder is selected whatever the type, and is not a sign of a misspelt field
-            return None
+            return {}
         self._doubts.has_events = True
+        states = self._detectors.states_in(event)
+        # The alarm's own field is among them if its alarming state would not meet the condition, as 1 is not `true`.
+        own = (
+            None
+            if states and states.keys() & self._names
+            else self._fields.value(event, self._condition.field)
+        )
         # The empty tuple stands for an object or an array.
-        if (value := self._fields.value(event, self._condition.field)) not in {None, ()}:
-            self.sensors.add(event)
+        has_own_field = own not in {None, ()}
+        has_detector = bool(states) and any(each.is_alarming is not None for each in states.values())
+        if has_own_field or has_detector:
+            self.sensors.add(event, has_own_field=has_own_field, has_detector=has_detector)
         self.sensors.heard(event.stream_id)
-        return value
+        return {**states} if own is None else {self._names[0]: own, **states}
 
-    async def _rebuild_timeline(self, stream_id: str, start: int | None) -> None:
+    async def _rebuild_timelines(self, stream_id: str, start: int | None) -> None:
         """Rebuild the record of how long a stream has met the alarm's condition, by reading its past events.
 
         Events after `self.position` are ignored. Only the latest reading is passed on for evaluation.
         """
-        timeline = Timeline()
+        timelines: Timelines = defaultdict(Timeline)
         now = await self._now()
-        latest: Event | None = None
+        latest: dict[str, Event] = {}
         remaining = REPLAYED_EVENTS if stream_id in self._searched_deeply else SEARCHED_EVENTS
+        # An older event may have a further detector, and that may be the one for which the alarm is firing.
+        for_detectors = REPLAYED_EVENTS if self.evaluator.holds(stream_id) else SEARCHED_EVENTS
+        for_detectors = for_detectors if self._detectors.hazards else 0
 
         def take(event: Event) -> int | None:
             """Add the next older event. Return the time back to which more are needed, or None to give up."""
-            nonlocal latest, remaining
+            nonlocal remaining, for_detectors
             if event.position > self.position:
                 return EARLIEST_US
-            reading = self._reading(event, self._value(event), time_of(event, now), timeline)
-            if reading is not None and timeline.add(reading):
-                latest = event
-            if timeline.latest is None:
+            for name, value in self._values(event).items():
+                reading = self._reading(event, name, value, time_of(event, now), timelines[name])
+                if reading is not None and timelines[name].add(reading):
+                    latest[name] = event
+            for_detectors -= 1
+            if not latest:
                 remaining -= 1
                 return EARLIEST_US if remaining else None
-            if not self._for_ms:
-                return timeline.latest.time_us
-            # `since_us` is when the condition began to hold, and `cleared_us` is the time of the last normal reading.
-            long_enough = timeline.held_ms(timeline.latest.time_us) >= self._for_ms
-            return timeline.since_us if long_enough else timeline.cleared_us
+            if for_detectors > 0:
+                return EARLIEST_US
+            return min(timelines[name].needed_since_us(self._for_ms) for name in latest)
 
         await self._read_backward(stream_id, start, take)
         if not remaining:
             # The search has given up without a reading. The sensor may have failed before all these events, so
             # `sensors` is asked to find out whether the stream has ever had the field.
             self.sensors.consider(stream_id)
-        self._cache_timeline(stream_id, timeline)
-        if latest is not None and timeline.latest is not None:
-            if timeline.cleared_us > EARLIEST_US:
+        self._cache_timelines(stream_id, timelines)
+        name = _deciding(timelines, next(iter(latest), ""))
+        if latest and (reading := timelines[name].latest) is not None:
+            if timelines[name].cleared_us > EARLIEST_US:
                 # A normal reading was found, so the events say how long the condition has held, not the saved state.
                 self.evaluator.move_wait(stream_id, 0)
-            held_ms = timeline.held_ms(timeline.latest.time_us)
-            age = age_ms(latest, now, just_arrived=False)
-            self._observe(stream_id, timeline.latest, held_ms, age, is_past=True)
+            held_ms = timelines[name].held_ms(reading.time_us)
+            age = age_ms(latest[name], now, just_arrived=False)
+            self._observe(stream_id, reading, held_ms, age, is_past=True)
+        elif self._names[0] not in timelines and (why := self._detectors.why_left_out(stream_id)):
+            self.evaluator.forget(stream_id, f"{await self._title(stream_id)} {why}")
+            self._withheld.pop(stream_id, None)
+            self.sensors.reconsider(stream_id)
 
-    async def _evaluate_event(self, event: Event, value: Value) -> None:
-        """Add a new event to its timeline. A late one can only change how long the condition has held."""
+    async def _evaluate_event(self, event: Event, values: Values) -> None:
+        """Add a new event to its timelines. A late one can only change how long the condition has held."""
         stream_id = event.stream_id
         now = self._clock.wall()
         time_us = time_of(event, now)
         # `epoch_us` is when the event arrived, so a live event is one that was not backdated.
         live = time_us >= event.epoch_us
         if stream_id not in self._timelines:
-            # The past matters only for a duration, or if this event may not be the latest usable reading.
-            if event.version and (self._for_ms or not live or self._condition.compare(value) is None):
-                await self._rebuild_timeline(stream_id, event.version - 1)
+            # The past matters only for a duration, for further detectors, or if this event may not be the latest usable
+            # reading.
+            is_usable = self._condition.compare(values.get(self._names[0])) is not None
+            if event.version and (self._for_ms or self._detectors.hazards or not (live and is_usable)):
+                await self._rebuild_timelines(stream_id, event.version - 1)
             else:
-                self._cache_timeline(stream_id, Timeline())
-        timeline = self._timelines[stream_id]
-        # If the clock was set back, this shifts the timeline too, so that new readings do not look late.
-        timeline.follow_clock(time_us, now.epoch_us)
+                self._cache_timelines(stream_id, defaultdict(Timeline))
+        timelines = self._timelines[stream_id]
+        # If the clock was set back, this shifts the timelines too, so that new readings do not look late.
+        for timeline in timelines.values():
+            timeline.follow_clock(time_us, now.epoch_us)
         # An event that was not backdated is the newest, so it ends an earlier problem even if the clock was set back.
-        if live:
+        if live and self._names[0] in values:
             self._doubts.unreadable.pop(stream_id, None)
-        if (reading := self._reading(event, value, time_us, timeline)) is None:
+        readings = {
+            name: reading
+            for name, value in values.items()
+            if (reading := self._reading(event, name, value, time_us, timelines[name])) is not None
+        }
+        if not readings:
             return
-        held_ms = timeline.held_ms(time_us)
-        since_us = timeline.since_us
-        # `add` returns whether the reading is the newest so far.
-        if timeline.add(reading):
+        former = _deciding(timelines, next(iter(readings)))
+        held_ms = timelines[former].held_ms(time_us)
+        since_us = timelines[former].since_us
+        # `add` returns whether a reading is the newest of its field.
+        newest = [name for name, reading in readings.items() if timelines[name].add(reading)]
+        # If no field meets the condition any more, the all-clear names the one that did.
+        timeline = timelines[_deciding(timelines, former)]
+        if (latest := timeline.latest) is not None and newest:
             self._doubts.late.pop(stream_id, None)
-            self._observe(stream_id, reading, held_ms, age_ms(event, now, just_arrived=self._started))
+            self._observe(stream_id, latest, held_ms, age_ms(event, now, just_arrived=self._started))
             return
         self._doubts.note_late(stream_id, self._now_ms())
-        if timeline.since_us != since_us and timeline.latest is not None:
-            self.evaluator.move_wait(stream_id, timeline.held_ms(timeline.latest.time_us))
+        if latest is not None and timeline.since_us != since_us:
+            self.evaluator.move_wait(stream_id, timeline.held_ms(latest.time_us))
 
-    def _cache_timeline(self, stream_id: str, timeline: Timeline) -> None:
+    def _cache_timelines(self, stream_id: str, timelines: Timelines) -> None:
         if len(self._timelines) >= MAX_SUBJECTS:
             self._timelines.clear()  # timelines are rebuilt on demand
-        self._timelines[stream_id] = timeline
+        self._timelines[stream_id] = timelines
 
     def _observe(
         self, stream_id: str, reading: Reading, held_ms: int, age: int, *, is_past: bool = False
@@ -317,12 +368,22 @@ class ValueProbe(EventProbe[ValueCondition]):
         else:
             self.evaluator.observe(observation)
 
-    def _reading(self, event: Event, value: Value, time_us: int, timeline: Timeline) -> Reading | None:
+    def _reading(
+        self, event: Event, name: str, value: Value | Detected, time_us: int, timeline: Timeline
+    ) -> Reading | None:
         """Evaluate the condition for `value`, and note any doubt. Return None if the value says nothing about it."""
-        if value is None:
-            return None
         stream_id = event.stream_id
+        order = (time_us, event.position)
+        # A reading begins with its time and position, like `order`.
+        is_latest = timeline.latest is None or timeline.latest[:2] < order
+        if isinstance(value, Detected):
+            wording = self.sensors.wording(stream_id, event.event_type, value.state, name)
+            message = f"{wording.name} is {short(value.word)}"
+            is_unjudged = value.is_alarming is None and is_latest
+            self._detectors.note_state(stream_id, name, order, message if is_unjudged else None)
+            return None if value.is_alarming is None else Reading(*order, value.is_alarming, message)
         wording = self.sensors.wording(stream_id, event.event_type, value)
+        self._detectors.learn(wording.field)
         # The result is (whether the condition holds, message), or None if the value cannot be compared.
         compared = judge(self._condition, value, wording)
         problem = why_incomparable(value) if compared is None else None
@@ -335,9 +396,6 @@ class ValueProbe(EventProbe[ValueCondition]):
             if not is_usable:
                 compared = None
                 problem = f"is {short(str(value))}, which is not usable: check the sensor"
-        order = (time_us, event.position)
-        # A reading begins with its time and position, like `order`.
-        is_latest = timeline.latest is None or timeline.latest[:2] < order
         self._doubts.note_value(stream_id, order, problem if is_latest else None)
         if compared is None:
             return None
@@ -345,8 +403,16 @@ class ValueProbe(EventProbe[ValueCondition]):
         if self._doubts.mismatch or self._doubts.stream_with_value is None:
             self._doubts.stream_with_value = stream_id
             self._doubts.mismatch = None if holds else mismatch(self._condition, value, wording)
-        return Reading(time_us, event.position, holds, message)
+        return Reading(*order, holds, message)
 
     def is_explained_by(self, lost: Collection[str]) -> bool:
         """Return whether the loss of these sensors, given by their stream ids, explains `warning`."""
         return bool(lost) and self._warned_of in {*lost, ALL_STREAMS}
+
+
+def _deciding(timelines: Timelines, otherwise: str) -> str:
+    """Return the field that has met the condition for longest, or `otherwise` if none meets it."""
+    holding = [
+        (since_us, name) for name, each in timelines.items() if (since_us := each.since_us) is not None
+    ]
+    return min(holding)[1] if holding else otherwise

@@ -1,9 +1,9 @@
 """Knows the sensors of a value alarm: what they are called, and whether they still report.
 
-A *sensor* is a stream that has had the alarm's field. The alarm's probe reports events through `add`, `heard` and
-`accept`, which read nothing from the store. The *survey* reads the latest values of the sensors whose `due_ms` has
-come. It checks their batteries, checks whether several devices share one stream, and finds out which of these terms
-apply:
+A *sensor* is a stream that has had the alarm's field, or one of its `OtherDetectors`. The alarm's probe reports events
+through `add`, `heard` and `accept`, which read nothing from the store. The *survey* reads the latest values of the
+sensors whose `due_ms` has come. It checks their batteries, checks whether several devices share one stream, and finds
+out which of these terms apply:
 
 - *Overdue*: the stream has had no event for longer than its usual pace allows.
 - *Silent*: the field has had no usable reading for too long, and no outage of the node or of its input excuses that. An
@@ -12,10 +12,11 @@ apply:
   since.
 - *Lost*: the owner must be told (`Loss`), because the sensor is silent, is replaced without a successor that the alarm
   matches, or has had its events removed. Hiding its tile on the web page ends this.
+- *Stray*: a radio that was heard for less than a minute, as after a false decode. It is never lost.
 - *Retired*: it has stopped for a known reason, its `fate`, and is either hidden or has a watched successor. The alarm
   then stops firing for it, whatever its last reading was.
 
-A stream that the alarm names without a pattern is never retired, and hiding it does not end its loss.
+A stream that the alarm names without a pattern is never retired or a stray, and hiding it does not end its loss.
 """
 
 from __future__ import annotations
@@ -29,17 +30,17 @@ from typing import Final, NamedTuple
 from msgspec.structs import replace
 
 from shoal.base.wildcard import compile_wildcard
-from shoal.errors import ShoalError
+from shoal.errors import ShoalError, StreamNotFound, StreamTombstoned
 from shoal.features.alarms.batteries import Batteries, is_battery
 from shoal.features.alarms.detectors import names_of
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, NAMED_SUBJECTS, short
 from shoal.features.alarms.fields import ID, Value
+from shoal.features.alarms.other_detectors import OtherDetectors
 from shoal.features.alarms.probes import Sources, qualified, uptime_behind
 from shoal.features.alarms.retirement import why_retired
 from shoal.features.alarms.rules import AlarmCondition, ValueCondition
 from shoal.features.alarms.shared_streams import FEWEST_TURNS, alternating_ids, shared_stream_warning
 from shoal.features.alarms.state import AlarmState
-from shoal.features.alarms.unwatched_sensors import UnwatchedSensors
 from shoal.features.alarms.views import Sensors
 from shoal.features.alarms.wording import Wording
 from shoal.model.descriptions.index import DescriptionIndex
@@ -54,6 +55,7 @@ from shoal.sensors.namesakes import namesakes_of
 from shoal.sensors.shown import ShownField, ShownStream, heading, shown_value
 from shoal.sensors.silence import SHORTEST_US, silence
 from shoal.sensors.successors import successors
+from shoal.sensors.topics import topic_of
 from shoal.store.common.ports import Scope
 from shoal.types import NO_STREAM, Event, timestamp
 
@@ -97,12 +99,16 @@ class _Sensor:
     types: tuple[str, ...] = ()
     """Some of the event types that carry the alarm's field."""
     last_id: Value = None
+    has_id: bool = False
     has_new_id: bool = False
     """Whether the field `id` of its readings has changed since the last survey."""
     alternating_ids: tuple[str, ...] = ()
     """Some ids of the sensors that share the stream, if several do."""
     has_field: bool = True
     """False until the stream is known to have had the alarm's field."""
+    has_detector: bool = False
+    """Whether it has had one of the alarm's other detectors."""
+    is_stray: bool = False
     loss: Loss | None = None
     silent_us: int | None = None
     """The time of its last reading, once it has been reported as silent."""
@@ -162,7 +168,7 @@ class WatchedSensors:
         for name in low:
             self.consider(name)
         self.batteries = Batteries(self._store.name, self._namesakes, low)
-        self.unwatched = UnwatchedSensors(condition, sources)
+        self.detectors = OtherDetectors(condition, sources)
         self._deletes = self._store.deletes
         # `_follow_descriptions` adds the streams whose descriptions have changed, and `reworded` takes them out.
         self._reworded: set[str] = set()
@@ -242,7 +248,6 @@ class WatchedSensors:
 
     def heard(self, stream_id: str) -> None:
         """Note that a stream has had an event."""
-        self.unwatched.heard(stream_id)
         if (sensor := self._sensors.get(stream_id)) is not None:
             # A lost sensor is read again at once, because it may be back. One whose field is known can wait for a
             # batch.
@@ -254,19 +259,32 @@ class WatchedSensors:
         if stream_id not in self._sensors and len(self._sensors) < MAX_SUBJECTS:
             self._sensors[stream_id] = _Sensor(has_field=False)
 
-    def add(self, event: Event) -> None:
-        """Watch the stream of an event that has the alarm's field."""
+    @property
+    def has_detectors(self) -> bool:
+        """Whether any sensor has one of the alarm's other detectors."""
+        return any(each.has_detector for each in self._sensors.values())
+
+    def reconsider(self, stream_id: str) -> None:
+        """Stop watching a stream whose detectors are left out, unless the next survey finds the alarm's field in it."""
+        if stream_id in self._sensors:
+            self._sensors[stream_id] = _Sensor(has_field=False)
+            self._announced.discard(stream_id)
+
+    def add(self, event: Event, *, has_own_field: bool, has_detector: bool) -> None:
+        """Watch the stream of an event that has the alarm's own field, or one of its other detectors."""
         self.consider(event.stream_id)
         if sensor := self._sensors.get(event.stream_id):
             sensor.has_field = True
+            sensor.has_detector |= has_detector
             sensor.version = max(sensor.version, event.version)
-            if event.event_type not in sensor.types:
+            if has_own_field and event.event_type not in sensor.types:
                 sensor.types = (*sensor.types, event.event_type)[:_NAMED_TYPES]
             if (
                 self._condition.field != ID
                 and (own_id := self._sources.fields.value(event, ID)) != sensor.last_id
             ):
                 sensor.last_id = own_id
+                sensor.has_id |= own_id is not None
                 sensor.has_new_id = True
                 sensor.due_ms = min(sensor.due_ms, sensor.read_ms + min(sensor.pause_ms, BATCH_MS))
             if (said := described_by(event)) != sensor.said:
@@ -277,9 +295,10 @@ class WatchedSensors:
     def accept(self, stream_id: str, value: object, time_us: int, wording: Wording) -> bool:
         """Note a reading. Return False if it is blank, a word in place of a number, invalid, or a probe's failure."""
         sensor = self._sensors.get(stream_id) or _Sensor()
+        own = sensor.field if sensor.field and sensor.field.field in self._names else None
         number = number_in(value)
         if (
-            is_unusable(sensor.field.kind if sensor.field else "text", value)
+            is_unusable(own.kind if own else "text", value)
             or self._sieve(stream_id).is_invalid(number)
             or self._is_probe_failure(stream_id, wording.field, number)
         ):
@@ -326,33 +345,41 @@ class WatchedSensors:
         # A sieve has the owner's range of valid values, and the periods whose readings are ignored.
         return self._index.sieve(stream_id, self._path) or Sieve()
 
-    def wording(self, stream_id: str, event_type: str, value: object) -> Wording:
-        """Return the names, the unit and the states of the field. This needs no survey, so no reading waits."""
+    def wording(self, stream_id: str, event_type: str, value: object, detector: str | None = None) -> Wording:
+        """Return the names, the unit and the states of the alarm's field, or of the field `detector`.
+
+        This needs no survey, so no reading waits.
+        """
         sample = value if isinstance(value, bool | str) else ""
         number = None if isinstance(value, bool) else number_in(value)
         # Only 0 and 1 can be states by their name, so all other numbers share an entry.
         representative = sample if number is None else float(number if number in {0, 1} else 2)
         # The key includes the type, because True equals 1.0.
-        if (key := (stream_id, event_type, type(representative), representative)) not in self._wordings:
+        if (
+            key := (stream_id, event_type, detector, type(representative), representative)
+        ) not in self._wordings:
             if len(self._wordings) >= _CACHED_WORDINGS:
                 self._wordings.clear()
-            self._wordings[key] = self._wording(stream_id, event_type, representative)
+            self._wordings[key] = self._wording(stream_id, event_type, representative, detector)
         return self._wordings[key]
 
-    def _wording(self, stream_id: str, event_type: str, value: float | str) -> Wording:
+    def _wording(self, stream_id: str, event_type: str, value: float | str, detector: str | None) -> Wording:
         said, override = self._index.layers(stream_id)
         sensor = self._sensors.get(stream_id, _Sensor())
         said = said if said.fields else sensor.said or said
+        names = [detector] if detector else self._names
         described_name = next(
-            (each for each in self._names if each in said.fields or each in override.fields), None
+            (each for each in names if each in said.fields or each in override.fields), None
         )
-        field = shown_value(stream_id, (event_type, described_name or self._names[0], value), said, override)
+        field = shown_value(stream_id, (event_type, described_name or names[0], value), said, override)
         # The other fields of the stream can add a unit, and tell equal labels apart.
-        if (surveyed_field := sensor.field) is not None:
+        if (surveyed_field := sensor.field) is not None and surveyed_field.field in names:
             field = replace(field, label=surveyed_field.label, unit=surveyed_field.unit)
         title = heading(stream_id, said, override).title
         if title == stream_id and described_name is None:
-            return Wording(f"{short(self._condition.field)} in {short(stream_id)}", field, is_named=False)
+            return Wording(
+                f"{short(detector or self._condition.field)} in {short(stream_id)}", field, is_named=False
+            )
         repeats = f" {title}".casefold().endswith(f" {field.label}".casefold())
         name = qualified(self._namesakes, stream_id, title)
         return Wording(name if repeats else f"{short(field.label)} in {name}", field, is_named=True)
@@ -364,10 +391,11 @@ class WatchedSensors:
         return stream_ids
 
     async def follow_names(self) -> None:
-        """Bring the titles and qualifiers up to date."""
+        """Bring the titles, the qualifiers and the detectors up to date."""
         with suppress(ShoalError):  # the survey reports it, and readings must still be checked
             await self._follow_descriptions()
             await self._namesakes.refresh(self._store)
+            await self.detectors.follow()
         if self._qualifiers is not self._namesakes.qualifiers:
             self._qualifiers = self._namesakes.qualifiers
             self._wordings.clear()
@@ -389,10 +417,9 @@ class WatchedSensors:
         self._wordings.clear()
 
     async def survey(self) -> None:
-        """Read what is due, to find lost and unwatched sensors, and low batteries. Raises ShoalError."""
+        """Read what is due, to find lost sensors and low batteries. Raises ShoalError."""
         await self._follow_descriptions()
         await self._read_due_sensors()
-        await self.unwatched.search(self._index, self._successors)
 
     async def _read_due_sensors(self) -> None:
         if self._sensors:
@@ -424,8 +451,6 @@ class WatchedSensors:
                 sensor.loss = await self._loss(name, sensor, streams)
                 self._judge_battery(name, sensor, streams)
                 await self._judge_ids(sensor, streams.get(name))
-                if sensor.field:
-                    self.unwatched.learn(sensor.field)
         except (ShoalError, OSError):
             for sensor in due.values():
                 sensor.due_ms = now_ms
@@ -446,7 +471,9 @@ class WatchedSensors:
         if stream and stream.incomplete == "indexing" and not field:
             return
         is_retired = stream and (
-            (stream.hidden and name != self._condition.stream) or sensor.replaced_us == stream.epoch_us
+            (stream.hidden and name != self._condition.stream)
+            or sensor.is_stray
+            or sensor.replaced_us == stream.epoch_us
         )
         # An alarm for the battery itself has the owner's own limit.
         has_own_limit = field and is_battery(field)
@@ -467,10 +494,16 @@ class WatchedSensors:
             sensor.types = ()
             return await self._without_events(name, sensor)
         types = self._condition.types
-        fields = [f for f in stream.fields if f.field in self._names and (not types or f.type in types)]
+        of_types = [each for each in stream.fields if not types or each.type in types]
+        fields = [each for each in of_types if each.field in self._names]
+        detectors = [each for each in of_types if not stream.hidden and self.detectors.includes(name, each)]
         # A stream has one `ShownField` for each name and event type, and its `epoch_us` is the time of its value.
         old_field = sensor.field
-        new_field = max(fields, key=lambda each: each.epoch_us, default=None)
+        new_field = max(
+            fields or [each for each in detectors if each.alarm_state],
+            key=lambda each: each.epoch_us,
+            default=None,
+        )
         if new_field and self._is_probe_failure(name, new_field, new_field.value):
             # The survey takes this value for a reading, so date the field back to the last one that was usable.
             sensor.usable_us = sensor.usable_us or sensor.silent_us or new_field.epoch_us
@@ -486,6 +519,7 @@ class WatchedSensors:
         }
         sensor.types = tuple(nsmallest(_NAMED_TYPES, in_use))
         sensor.has_field |= new_field is not None
+        sensor.has_detector |= new_field is not None and not fields
         if stream.incomplete == "indexing":
             sensor.due_ms = min(sensor.due_ms, sensor.read_ms + sensor.pause_ms)
         elif not (sensor.has_field or is_chosen):
@@ -493,7 +527,19 @@ class WatchedSensors:
         if not (is_chosen or sensor.has_field):
             return None
         loss = await self._loss_of_stream(stream, sensor, streams)
-        return loss if is_chosen or not stream.hidden else None
+        sensor.is_stray = not is_chosen and sensor.has_id and await self._is_stray(stream)
+        return loss if is_chosen or not (stream.hidden or sensor.is_stray) else None
+
+    async def _is_stray(self, stream: ShownStream) -> bool:
+        """Whether a stream whose readings have an `id` is that of a radio that was heard only briefly."""
+        # Shelly, for one, numbers the parts of a device with `id`.
+        if stream.epoch_us - stream.first_epoch_us >= SHORTEST_US or topic_of(stream.stream_id).publisher:
+            return False
+        # Retention may have removed the events that show for how long it was heard.
+        with suppress(StreamNotFound, StreamTombstoned):  # the next survey notices that
+            first = await self._store.streams.read(stream.stream_id, None, 1, consistency="local")
+            return any(each.version == 0 for each in first)
+        return False
 
     async def _loss_of_stream(
         self, stream: ShownStream, sensor: _Sensor, streams: dict[str, ShownStream]
