@@ -260,6 +260,11 @@ async def test_a_state_without_a_known_meaning_gets_a_warning_that_its_remedies_
     assert home.alarms.get("a").view().warning is None
 
 
+async def test_an_unknown_state_casts_no_doubt_on_the_spelling_of_the_field(home):
+    await send(home, "hall", {"flood": "yes"})
+    assert "spelling" not in (await home.set(LEAK)).warning
+
+
 @pytest.mark.parametrize("state", ["unavailable", None, 255])
 async def test_an_unknown_state_ends_no_incident(home, state):
     await home.set(LEAK)

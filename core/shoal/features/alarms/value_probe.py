@@ -107,8 +107,9 @@ class ValueProbe(EventProbe[ValueCondition]):
             await self._search_for_text(self._doubts.stream_with_value)
         # The first poll has caught up. From now on, new events count as having just arrived.
         self._started = True
+        has_detectors = self.sensors.has_detectors or bool(self._detectors.unjudged_streams())
         self.warning, self._warned_of = self._doubts.warning(
-            self._condition.field, scanning=self.scanning, has_detectors=self.sensors.has_detectors
+            self._condition.field, scanning=self.scanning, has_detectors=has_detectors
         )
 
     def _scan_again(self, reworded: Collection[str]) -> None:
