@@ -1,4 +1,4 @@
-"""Describes the streams that Home Assistant writes in line protocol. Each point has all attributes of its entity."""
+"""Describes the streams that Home Assistant writes, in line protocol or with `mqtt_statestream`."""
 
 # An *entity* is one value that Home Assistant tracks, such as a temperature, and has a stream of its own. A *point* is
 # one line of InfluxDB's line protocol, and becomes one event, such as:
@@ -6,21 +6,35 @@
 #     `{"value": 19.5, "device_class_str": "temperature", "friendly_name_str": "Attic"}`
 #
 # The reading is in `value` if it is a number, and in `state` if it is text. Home Assistant appends `_str` to the name
-# of each attribute that is text.
+# of each attribute that is text. A message of `mqtt_statestream` has only the reading, so the entity's name must say
+# what it is.
 
 from __future__ import annotations
 
+import re
 from contextlib import suppress
 from typing import Any, Final
 
 from shoal.errors import DatabaseCorrupt, StreamNotFound, StreamTombstoned
 from shoal.model.descriptions.types import MAX_TITLE, MAX_UNIT, FieldDescription, StreamDescription
 from shoal.model.series.series import field_name
-from shoal.sensors.topics import ENTITY, readable
+from shoal.sensors import well_known as table
+from shoal.sensors.guesses import BARE
+from shoal.sensors.topics import ENTITY, Entity, entity_of, readable
 from shoal.store.local import LocalStore
 from shoal.types import Event, decode_payload
 
 _CONSUMED: Final = ("energy", "gas", "water", "precipitation", "volume")
+BATTERY_NAME: Final = re.compile(
+    r"(?P<device>\w+?)(?:_low)?_batter(?:y|i[aej]?)(?:_plus)?(?:_(?:level|percent|percentage|low|state|status))?"
+    r"(?P<number>_\d+)?"
+)
+"""Matches the whole name of a device's battery. Home Assistant adds a number to a name that is already taken."""
+_TELLING_ENDS: Final = {
+    "binary_sensor": [name for name, known in table.STATES.items() if known.hazard],
+    "sensor": [name for name, known in table.NUMBERS.items() if known.label in table.DRIFTING_LABELS],
+}
+"""For each domain, the quantities on which alarms depend. No others are guessed: `hot_water` need not be a meter."""
 
 
 def is_counter(state_class: str | None, quantity: str | None) -> bool:
@@ -33,7 +47,7 @@ async def completed(store: LocalStore, said: StreamDescription) -> StreamDescrip
 
     `said` is the description that the inputs have discovered. It is returned as it is for any other stream.
     """
-    if not said.fields and ENTITY.search(said.stream):
+    if not said.fields and entity_of(said.stream):
         # A missing or damaged stream needs no report here, because the read of its latest values reveals that.
         with suppress(StreamNotFound, StreamTombstoned, DatabaseCorrupt):
             for event in await store.streams.read(said.stream, None, 1, "backward", consistency="local"):
@@ -42,16 +56,51 @@ async def completed(store: LocalStore, said: StreamDescription) -> StreamDescrip
 
 
 def described_by(event: Event) -> StreamDescription | None:
-    """Return what an event says about its stream, if it is the point of an entity."""
-    if (entity := ENTITY.search(event.stream_id)) is None:
+    """Return what an event says about its stream, if that is an entity's."""
+    if (entity := entity_of(event.stream_id)) is None:
         return None
     point = decode_payload(event.data_raw, event.content_type)
-    return _described(event.stream_id, entity["name"], point) if isinstance(point, dict) else None
+    if not isinstance(point, dict):
+        return None
+    if ENTITY.search(event.stream_id):
+        return _described(event, entity, point)
+    if (quantity := _quantity_named(entity)) is None:
+        return None
+    on, off = ("on", "off") if entity.domain == "binary_sensor" else (None, None)
+    words = _battery_words(entity, point.get(BARE))
+    field = FieldDescription(quantity=quantity, diagnostic=False, words=words, on=on, off=off)
+    return StreamDescription(event.stream_id, fields={BARE: field})
 
 
-def _described(stream_id: str, name: str, point: dict[Any, Any]) -> StreamDescription:
+def _quantity_named(entity: Entity) -> str | None:
+    """Return the quantity with which an entity's name ends, as it does unless the owner has changed the name."""
+    if entity.domain not in _TELLING_ENDS:
+        return None
+    if BATTERY_NAME.fullmatch(entity.name):
+        return "battery"
+    ends = "|".join(_TELLING_ENDS[entity.domain])
+    # A name such as `no_leak` reverses the states.
+    found = re.search(rf"(?<!_no)_({ends})(?:_\d+)?\Z", f"_{entity.name}")
+    return found[1] if found else None
+
+
+def _battery_words(entity: Entity, state: object) -> dict[str, str] | None:
+    """Some devices grade their battery with words such as `high` and `low`, of which only the latter matters."""
+    is_low = isinstance(state, str) and state.lower() == "low" and BATTERY_NAME.fullmatch(entity.name)
+    return {str(state): "low"} if is_low else None
+
+
+def _described(event: Event, entity: Entity, point: dict[Any, Any]) -> StreamDescription:
+    # Home Assistant's settings can move an attribute from the fields to the tags, or the class to the measurement.
+    tags = decode_payload(event.metadata_raw, event.metadata_type) if event.metadata_raw else None
+    moved = dict(tags) if isinstance(tags, dict) else {}
+    if event.event_type.startswith(prefix := f"{entity.domain}__"):
+        moved["device_class"] = event.event_type.removeprefix(prefix)
+    elif event.event_type == "%":
+        moved["unit_of_measurement"] = "%"
+
     def text(attribute: str, most: int) -> str | None:
-        value = point.get(f"{attribute}_str")
+        value = point.get(f"{attribute}_str", moved.get(attribute))
         return " ".join(value.split())[:most] or None if isinstance(value, str) else None
 
     quantity = text("device_class", MAX_TITLE)
@@ -60,8 +109,10 @@ def _described(stream_id: str, name: str, point: dict[Any, Any]) -> StreamDescri
     # A state such as `on` comes with the value 1. That only repeats the state, and so stays a diagnostic.
     if isinstance(state := point.get("state"), str):
         on, off = ("on", "off") if state in {"on", "off"} else (None, None)
+        if words := _battery_words(entity, state):
+            quantity = "battery"
         fields["state"] = FieldDescription(
-            readable(quantity or "state"), None, quantity, diagnostic=False, on=on, off=off
+            readable(quantity or "state"), None, quantity, diagnostic=False, words=words, on=on, off=off
         )
     else:
         fields["value"] = FieldDescription(
@@ -71,4 +122,5 @@ def _described(stream_id: str, name: str, point: dict[Any, Any]) -> StreamDescri
             diagnostic=False,
             counter=is_counter(text("state_class", MAX_TITLE), quantity),
         )
-    return StreamDescription(stream_id, text("friendly_name", MAX_TITLE) or readable(name), fields=fields)
+    title = text("friendly_name", MAX_TITLE) or readable(entity.name)
+    return StreamDescription(event.stream_id, title, fields=fields)

@@ -29,7 +29,7 @@ from shoal.sensors import well_known as table
 from shoal.sensors.guesses import BARE, UNNAMED, Guess, Surroundings, guess, hazard_named
 from shoal.sensors.silence import silence
 from shoal.sensors.states import states_of, stored_text
-from shoal.sensors.topics import ENTITY, Topic, last_name, readable, series_names, topic_of
+from shoal.sensors.topics import Entity, Topic, entity_of, last_name, readable, series_names, topic_of
 from shoal.sensors.well_known import Known
 
 T = TypeVar("T")
@@ -217,11 +217,12 @@ def shown_value(
 
 
 def _with_silence(fields: list[ShownField], stream: LatestStream) -> list[ShownField]:
-    # A sensor that sends diagnostics beside its measurements reports at least daily. That does not hold for the streams
-    # that Home Assistant writes (`ENTITY`), whose extra fields are attributes that accompany a change.
-    reports_health = {each.diagnostic for each in fields} == {True, False} and not ENTITY.search(
-        stream.stream_id
-    )
+    # Home Assistant writes an entity only when it changes, and at a restart. So even pauses are chance, and no pace.
+    if entity := entity_of(stream.stream_id):
+        fields = [replace(each, regular=False, lossy=UNSET) for each in fields]
+    # A sensor that sends diagnostics beside its measurements reports at least daily. That does not hold for an entity,
+    # whose extra fields are attributes that accompany a change.
+    reports_health = {each.diagnostic for each in fields} == {True, False} and not entity
     # What came with the last change of the main field rests with it, as a plug's meter does with its power.
     main_rests_since_us = next((each.epoch_us for each in fields[:1] if _rests(each)), None)
     # If every field came with that last change, the diagnostics show no reports of their own.
@@ -234,7 +235,7 @@ def _with_silence(fields: list[ShownField], stream: LatestStream) -> list[ShownF
         is_live_voltage = _is_measured_voltage(each, stream.stream_id) and not (
             rests or each.resting or each.value == 0
         )
-        reports_daily = reports_health or drifts or is_live_voltage
+        reports_daily = (reports_health or drifts or is_live_voltage) and not (entity and _is_setting(entity))
         # These are the longest normal pause, and the time from which the field counts as silent.
         after_us, at_us = silence(field, stream.epoch_us, reports_daily=reports_daily)
         judged.append(replace(field, silent_after_us=after_us, silent_at_us=at_us))
@@ -254,6 +255,11 @@ def _drifts(field: ShownField) -> bool:
     """Whether the field measures the air, which neither stays the same for a day nor rests at 0."""
     is_air = field.unit in table.DRIFTING_UNITS or field.label in table.DRIFTING_LABELS
     return is_air and field.kind == "number" and not table.SETTINGS.search(f"{field.field} {field.label}")
+
+
+def _is_setting(entity: Entity) -> bool:
+    """Whether people choose an entity's value, which then stays the same although its unit may be °C."""
+    return entity.domain in {"number", "input_number"} or table.SETTINGS.search(entity.name) is not None
 
 
 def _is_measured_voltage(field: ShownField, stream_id: str) -> bool:

@@ -5,16 +5,20 @@ from __future__ import annotations
 import re
 from typing import Final, Literal, NamedTuple
 
-Publisher = Literal["zigbee2mqtt", "tasmota", "shelly1", "shelly2", "esphome"]
+Publisher = Literal["zigbee2mqtt", "tasmota", "shelly1", "shelly2", "home_assistant", "esphome"]
 
 _TASMOTA_END: Final = r"(?P<part>SENSOR|STATE|LWT|RESULT|POWER\d*|INFO\d|STATUS\d*|UPTIME)"
 _ESPHOME_KINDS: Final = "sensor|binary_sensor|text_sensor|switch|light|fan|cover|lock|number|select"
+_DOMAINS: Final = rf"{_ESPHOME_KINDS}|input_[a-z]+|climate|valve|person|device_tracker|alarm_control_panel"
 # By default, a stream's id is the input's name and then the topic, as in `home/tele/plug/SENSOR`. So a shape may begin
 # at any level, and the first shape that matches wins. The lookaheads for a repeated prefix pass over an input that is
 # named after its publisher, as in `zigbee2mqtt/zigbee2mqtt/leak`.
 #
 # `shelly1` and `shelly2` are the generations of Shelly's devices. Only the second has `status/` and `events/`, even
 # below `shellies/`, and it names its components like `switch:0` or `pm1:0`.
+#
+# Home Assistant's `mqtt_statestream` has ESPHome's shape, and only the manual's base topic, `ha`, tells the two apart.
+# The base topic `homeassistant` would not do, because self-made devices publish their steady readings there.
 _SHAPES: Final[tuple[tuple[Publisher, str], ...]] = (
     ("zigbee2mqtt", r"zigbee2mqtt/(?P<device>bridge)/(?P<part>.+)"),
     ("zigbee2mqtt", r"zigbee2mqtt/(?!zigbee2mqtt/)(?P<device>.+?)(?:/(?P<part>availability|action|[sg]et))?"),
@@ -23,13 +27,25 @@ _SHAPES: Final[tuple[tuple[Publisher, str], ...]] = (
     ("shelly1", r"shellies/(?!shellies/)(?P<device>[^/]+)/(?P<part>(?!status/|events/).+)"),
     ("shelly2", r"(?P<device>[^/]+)/(?:events/rpc|status/(?P<part>[a-z]+1?:\d+))"),
     ("shelly2", r"(?P<device>shelly[^/]+)/(?:status/)?(?P<part>online|sys|wifi|cloud|mqtt|ble|ws)"),
+    ("home_assistant", rf"ha/(?P<device>)(?:{_DOMAINS})/(?P<part>\w+)/state"),
     ("esphome", rf"(?P<device>[^/]+)/(?:{_ESPHOME_KINDS})/(?P<part>[^/]+)/state"),
 )
 _PATTERNS: Final = [(publisher, re.compile(rf"(?:^|/){shape}\Z")) for publisher, shape in _SHAPES]
 _SERIES: Final = re.compile(r"[^\\/,=]+(?:,[^\\/,=]+=[^\\,=]+)+")
 """Matches a line protocol series with tags, such as `climate,room=barn`."""
-ENTITY: Final = re.compile(r",domain=\w+,(?:[^,]+,)*?entity_id=(?P<name>\w+)(?:,|\Z)")
+ENTITY: Final = re.compile(r",domain=(?P<domain>\w+),(?:[^,]+,)*?entity_id=(?P<name>\w+)(?:,|\Z)")
 """Matches the streams that Home Assistant writes in line protocol."""
+_TAG: Final = re.compile(r"(?<!\\),(\w+)=((?:\\.|[^\\,])*)")
+_OWN_TAGS: Final = (
+    "domain",
+    "entity_id",
+    "friendly_name",
+    "device_class",
+    "state_class",
+    "unit_of_measurement",
+    "icon",
+)
+"""The tags that differ between the entities of one device. All but the first two come from `tags_attributes`."""
 _ROOM_TAGS: Final = ("room", "area", "location")
 
 
@@ -52,6 +68,33 @@ class Topic(NamedTuple):
             return self.part.startswith(("temperature", "overtemperature", "info", "announce"))
         # A component with readings has a number, as in `switch:0`. The others are parts such as `sys` and `wifi`.
         return self.publisher == "shelly2" and bool(self.part) and ":" not in self.part
+
+
+class Entity(NamedTuple):
+    """One value that Home Assistant tracks. `sensor.attic_battery` has the domain `sensor`, and the rest is its name.
+
+    `site` has what tells several Home Assistants apart: the levels before the base topic, or the owner's own tags.
+    """
+
+    domain: str
+    name: str
+    site: dict[str, str]
+
+    def is_beside(self, other: Entity) -> bool:
+        """Whether one Home Assistant may have sent both. A tag that only one of them has says nothing."""
+        return all(other.site.get(key, value) == value for key, value in self.site.items())
+
+
+def entity_of(stream_id: str) -> Entity | None:
+    """Return the entity that Home Assistant writes to a stream, in line protocol or with `mqtt_statestream`."""
+    if found := ENTITY.search(stream_id):
+        tags = {key: value for key, value in _TAG.findall(stream_id) if key not in _OWN_TAGS}
+        return Entity(found["domain"], found["name"], tags | {"/": ""})
+    # The first test spares the streams of all other senders the search for their publisher.
+    if "ha/" in stream_id and topic_of(stream_id).publisher == "home_assistant":
+        base, domain, name, _ = stream_id.rsplit("/", 3)
+        return Entity(domain, name, {"/": base})
+    return None
 
 
 def topic_of(stream_id: str) -> Topic:
@@ -85,7 +128,8 @@ def last_name(stream_id: str) -> str:
         return last.partition(",")[0]
     if last.isdecimal():
         return f"{before[-1]}_{last}"
-    return before[-1] if last == "state" and topic_of(stream_id).publisher == "esphome" else last
+    is_named_before = last == "state" and topic_of(stream_id).publisher in {"esphome", "home_assistant"}
+    return before[-1] if is_named_before else last
 
 
 def readable(name: str) -> str:

@@ -5,13 +5,16 @@ A weak battery recovers whenever it gets warm or can rest. So it stays low for l
 A *tile* is a stream as the web page shows it (`ShownStream`). A battery enters `Batteries.low` when a field has a
 warning, in the sensor's stream or in a battery stream of the same device. It leaves once the warning is gone, and
 either its level has risen by `REPLACED_PERCENT` or it has seemed fine for `RECOVERY_US`.
+
+Home Assistant does not say to which device an entity belongs, but it begins the entity's name with the device's. So
+`cellar_battery` is the battery of `cellar_water_leak`.
 """
 
 from __future__ import annotations
 
 import re
 from collections.abc import Iterator, Mapping, Sequence
-from typing import Final
+from typing import Final, NamedTuple
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -20,9 +23,10 @@ from shoal.base.findings import Finding
 from shoal.features.alarms.probes import qualified
 from shoal.features.alarms.state import LowBattery
 from shoal.model.descriptions.index import DescriptionIndex
+from shoal.sensors.home_assistant import BATTERY_NAME
 from shoal.sensors.namesakes import Namesakes
 from shoal.sensors.shown import ShownField, ShownStream
-from shoal.sensors.topics import topic_of
+from shoal.sensors.topics import Entity, entity_of, topic_of
 from shoal.sensors.well_known import LOW
 
 REPLACED_PERCENT: Final = 40
@@ -31,8 +35,19 @@ WEAK_PERCENT: Final = 30
 RECOVERY_US: Final = 2 * 86_400_000_000
 """Any other battery must have been above `WEAK_PERCENT` and without a warning for this long, which spans two nights."""
 MAX_LOW: Final = 200
-_STREAMS_PER_DEVICE: Final = 4
+_STREAMS_PER_DEVICE: Final = 8
 _BATTERY: Final = re.compile(r"(?:batt|devicepower)[^/]*(?:/state)?\Z", re.IGNORECASE)
+_BATTERY_IN_TITLE: Final = re.compile(r" (?:low )?batter(?!.* batter).*", re.IGNORECASE)
+_OTHER_THING: Final = re.compile(r"_(?:batter|\d+_)")
+"""What may follow a device's name in an entity that is none of its sensors: `home_battery_power`, `cellar_2_leak`."""
+
+
+class _BatteryEntity(NamedTuple):
+    """A battery of Home Assistant. `number` is the end of a name such as `cellar_battery_2`, or empty."""
+
+    stream_id: str
+    entity: Entity
+    number: str
 
 
 class Batteries:
@@ -47,6 +62,8 @@ class Batteries:
         self._titles: Mapping[str, str] = {}
         self._of_devices: dict[str, list[str]] = {}
         """Maps each result of `_device` to the streams whose ids or titles look like that of a battery."""
+        self._entities: dict[str, list[_BatteryEntity]] = {}
+        """Home Assistant's batteries by the names of their devices."""
 
     def follow(self, index: DescriptionIndex) -> bool:
         """Find the batteries that have streams of their own, and return whether those have changed."""
@@ -54,19 +71,41 @@ class Batteries:
             return False
         self._index = index
         self._titles = self._namesakes.titles
-        previous, self._of_devices = self._of_devices, {}
+        previous = self._of_devices, self._entities
+        self._of_devices = {}
+        self._entities = {}
         for name, title in self._titles.items():
-            if "/" in name and (_BATTERY.search(name) or _BATTERY.search(title)):
+            if "batter" in name and (entity := entity_of(name)):
+                if found := BATTERY_NAME.fullmatch(entity.name):
+                    battery = _BatteryEntity(name, entity, found["number"] or "")
+                    self._entities.setdefault(found["device"], []).append(battery)
+            elif "/" in name and (_BATTERY.search(name) or _BATTERY.search(title)):
                 self._of_devices.setdefault(self._device(name), []).append(name)
-        return self._of_devices != previous
+        return (self._of_devices, self._entities) != previous
 
     def streams_of(self, stream_id: str) -> list[str]:
         """Return the other streams in which a sensor's device may report its battery, as a Shelly does."""
-        if not self._of_devices:
+        if not (self._of_devices or self._entities):
             return []
-        return sorted({*self._of_devices.get(self._device(stream_id), ())} - {stream_id})[
-            :_STREAMS_PER_DEVICE
-        ]
+        entity = entity_of(stream_id)
+        found = self._named_like(entity) if entity else self._of_devices.get(self._device(stream_id), [])
+        return sorted({*found} - {stream_id})[:_STREAMS_PER_DEVICE]
+
+    def _named_like(self, sensor: Entity) -> list[str]:
+        """Return the batteries of the device with the longest name that begins the name of `sensor`."""
+        device = sensor.name
+        while device:
+            if found := [each for each in self._entities.get(device, ()) if each.entity.is_beside(sensor)]:
+                rest = sensor.name.removeprefix(device)
+                if _OTHER_THING.match(rest):
+                    return []
+                # Of two devices with one name, the second has a number after each entity. But a single entity also
+                # gets one if its name was taken, so the number decides only where there is a choice.
+                last = rest.rpartition("_")[2]
+                same = [each for each in found if each.number == (f"_{last}" if last.isdecimal() else "")]
+                return [each.stream_id for each in same or found]
+            device = device.rpartition("_")[0]
+        return []
 
     def _device(self, stream_id: str) -> str:
         """Return a key that the streams of one device share. If no device is known, `a/b/c` has the key `a/b`."""
@@ -78,16 +117,22 @@ class Batteries:
     def judge(self, sensor: ShownStream, streams: Mapping[str, ShownStream], now_us: int) -> None:
         """Note the latest values of a sensor. `streams` has those of `streams_of`."""
         name = sensor.stream_id
-        candidates = (streams[each] for each in self.streams_of(name) if each in streams)
+        candidates = [streams[each] for each in self.streams_of(name) if each in streams]
+        if entity_of(name):
+            candidates = _worth_a_warning(candidates)
         battery_streams = [each for each in candidates if not each.hidden and _belongs_to(each, sensor)]
         fields = [field for stream in (sensor, *battery_streams) for field in _newest(stream.fields)]
         percent = min(
             (each.battery_percent for each in fields if each.battery_percent is not UNSET), default=None
         )
         previous = self.low.pop(name, None)
+        # Hiding the battery's tile is how the owner says that it is not this sensor's, so nothing needs to recover.
+        if previous and any(each.hidden and each.stream_id == previous.stream for each in candidates):
+            previous = None
         if any(each.warning for each in fields):
-            source = battery_streams[0] if battery_streams else sensor
-            title = (battery_streams[0].device if battery_streams else None) or source.title
+            # The finding is about this stream. With the oldest, it stays the same one when a further stream appears.
+            source = min(battery_streams, key=lambda each: each.first_epoch_us, default=sensor)
+            title = _device_title(source) if battery_streams else sensor.title
             levels = (percent, previous.percent if previous else None)
             lowest = min((each for each in levels if each is not None), default=None)
             if len(self.low) < MAX_LOW:
@@ -118,6 +163,23 @@ def is_battery(field: ShownField) -> bool:
     )
 
 
+def _worth_a_warning(entities: Sequence[ShownStream]) -> list[ShownStream]:
+    """Return the stream that each battery of a device in Home Assistant now has, or none if it is a phone's."""
+    # An entity moves to another stream when its tags or its measurement change, and the old one keeps its last level.
+    by_age = sorted(entities, key=lambda each: each.epoch_us)
+    current = {entity[:2]: each for each in by_age if (entity := entity_of(each.stream_id))}.values()
+    # A phone says whether it is charging. It runs low every few days, and tells its owner so itself.
+    is_phone = any("charging" in str(field.value).lower() for each in current for field in each.fields[:1])
+    return [] if is_phone else [*current]
+
+
+def _device_title(battery: ShownStream) -> str:
+    """Return the name of the device whose battery has this stream."""
+    if entity_of(battery.stream_id):
+        return _BATTERY_IN_TITLE.sub("", battery.title)
+    return battery.device or battery.title
+
+
 def _belongs_to(battery: ShownStream, sensor: ShownStream) -> bool:
     """Return whether the stream `battery` reports the battery of `sensor`.
 
@@ -127,7 +189,9 @@ def _belongs_to(battery: ShownStream, sensor: ShownStream) -> bool:
     if not any(map(is_battery, battery.fields)):
         return False
     measures_more = not all(each.diagnostic for each in battery.fields)
-    return bool(battery.device) or not (measures_more or any(map(is_battery, sensor.fields)))
+    return bool(battery.device or entity_of(battery.stream_id)) or not (
+        measures_more or any(map(is_battery, sensor.fields))
+    )
 
 
 def _newest(fields: Sequence[ShownField]) -> list[ShownField]:
