@@ -23,6 +23,7 @@ SMOKE = {"kind": "value", "field": "smoke", "equals": "true"}
 FLOOD = "shellies/flood-a/sensor/flood"
 WASHER = "binary_sensor.washer,domain=binary_sensor,entity_id=washer"
 DOOR = "binary_sensor.door,domain=binary_sensor,entity_id=door"
+SINK = "hass/ha/binary_sensor/sink_moisture/state"
 FLOOD_IS_WET = "firing: Flood-a flood is wet"
 
 
@@ -59,6 +60,7 @@ def firing(home, name="a"):
         (LEAK, "hall", {"object": {"waterLeak": "1"}}, True),
         (LEAK, FLOOD, {"value": True}, True),
         (LEAK, WASHER, entity("on"), True),
+        (LEAK, SINK, {"value": "on"}, True),
         (LEAK | {"equals": "True"}, WASHER, entity("on"), True),
         (LEAK | {"equals": "1"}, "hall", {"flood": "ON"}, True),
         (SMOKE, "hall", {"hall": {"smoke": "ON"}}, True),
@@ -270,6 +272,62 @@ async def test_an_unknown_state_ends_no_incident(home, state):
     await home.set(LEAK)
     await send(home, "hall", {"flood": "ON"}, {"flood": state})
     assert await home.after(1) == ["firing: flood in hall is wet"]
+
+
+@pytest.mark.parametrize("condition", [LEAK, {"kind": "value", "field": "value", "equals": "on"}])
+@pytest.mark.parametrize("state", ["unknown", "unavailable"])
+async def test_a_wet_entity_that_loses_its_state_keeps_firing_and_is_one_finding(home, condition, state):
+    await home.set(condition)
+    await send(home, SINK, {"value": "on"}, {"value": state})
+    assert await home.after(1) == ["firing: Sink moisture is wet"]
+    await surveyed(home, 1)
+    assert len([each for each in await surveyed(home, 600) if each.kind != "alarm-firing"]) == 1
+    await send(home, SINK, {"value": "off"})
+    assert await home.after(1) == ["over: Sink moisture is dry"]
+    assert await surveyed(home, 31) == []
+
+
+async def test_an_unknown_state_before_a_known_one_causes_no_warning(home):
+    await send(home, "hall", {"flood": "test"}, {"flood": False})
+    assert (await home.set(LEAK)).warning is None
+
+
+async def test_an_entity_becomes_a_detector_when_its_class_changes(home):
+    await home.set(LEAK)
+    await send(home, WASHER, entity("on", "opening"), entity("off", "opening"), entity("on"))
+    assert await home.after() == ["firing: Moisture in Washer is wet"]
+
+
+async def test_a_hazard_that_the_first_scan_reveals_spares_hidden_detectors(home):
+    await send(home, FLOOD, {"value": False})
+    for stream in ("x/hidden", "x/visible"):
+        await send(home, stream, {"leak": True})
+    await change(home, "x/hidden", hidden=True)
+    await home.set({"kind": "value", "field": "value", "equals": "true"})
+    assert await home.after(1) == ["firing: leak in x/visible is wet"]
+
+
+async def test_hiding_ends_no_incident_of_the_own_field_that_has_no_usable_reading_left(home):
+    await home.set(LEAK)
+    await send(home, "cellar", {"water_leak": True}, {"water_leak": None})
+    await home.after()
+    await home.store.streams.scavenge("cellar", keep_versions=1, require_snapshot=False)
+    await change(home, "cellar", hidden=True)
+    assert await home.after(1) == []
+
+
+async def test_detectors_in_several_types_of_one_stream_cause_no_warning(home):
+    await home.set(LEAK)
+    await send(home, "hall", {"water_leak": False})
+    await send(home, "hall", {"flood": False}, kind="other")
+    await home.after()
+    assert home.alarms.get("a").view().warning is None
+
+
+async def test_a_report_about_a_microcontroller_is_no_detector(home):
+    await home.set(LEAK)
+    await send(home, "chip", {"leak": True}, kind="device.booted")
+    assert await home.after() == []
 
 
 PROBES = {

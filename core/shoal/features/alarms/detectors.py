@@ -89,6 +89,13 @@ def is_alarming(detector: ShownField, state: State) -> bool | None:
     return word == word_for(detector, detector.alarm_state).casefold()
 
 
+def is_unknown_state(field: ShownField, value: object) -> bool:
+    """Return whether a field is a detector with known states, and `value` is none of them."""
+    if not (field.hazard and field.alarm_state):
+        return False
+    return not isinstance(value, str | int | float) or is_alarming(field, value) is None
+
+
 def possible_detectors(data: Any, described: Container[str]) -> Iterator[tuple[str, State]]:
     """Yield the names and values of the fields that may be detectors. `described` names those with a description."""
     # An alarm may see every event of a store, and describing all their fields as tiles do would be too slow.

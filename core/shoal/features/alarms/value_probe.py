@@ -21,7 +21,7 @@ from collections import defaultdict
 from collections.abc import Collection
 from typing import Final
 
-from shoal.features.alarms.detectors import names_of
+from shoal.features.alarms.detectors import is_unknown_state, names_of
 from shoal.features.alarms.evaluation import MAX_FIRING, MAX_SUBJECTS, Observation, short
 from shoal.features.alarms.event_probes import PAGE, REPLAYED_EVENTS, EventProbe
 from shoal.features.alarms.fields import Value
@@ -394,7 +394,7 @@ class ValueProbe(EventProbe[ValueCondition]):
             # The condition does not hold, but that is doubtful if the sensor has never announced such a state.
             problem = unannounced(self._condition, value, wording)
             # An unusable value can begin an incident, but not end one.
-            if not is_usable:
+            if not is_usable or is_unknown_state(wording.field, value):
                 compared = None
                 problem = f"is {short(str(value))}, which is not usable: check the sensor"
         self._doubts.note_value(stream_id, order, problem if is_latest else None)
