@@ -298,11 +298,13 @@ async def test_an_entity_becomes_a_detector_when_its_class_changes(home):
     assert await home.after() == ["firing: Moisture in Washer is wet"]
 
 
-async def test_a_hazard_that_the_first_scan_reveals_spares_hidden_detectors(home):
+async def test_a_hazard_that_the_first_scan_reveals_spares_the_detectors_that_are_left_out(home):
     await send(home, FLOOD, {"value": False})
     for stream in ("x/hidden", "x/visible"):
         await send(home, stream, {"leak": True})
     await change(home, "x/hidden", hidden=True)
+    await send(home, "x/named", {"flood": True})
+    await home.set(LEAK | {"field": "flood", "stream": "x/named"}, name="b", for_s=600)
     await home.set({"kind": "value", "field": "value", "equals": "true"})
     assert await home.after(1) == ["firing: leak in x/visible is wet"]
 
