@@ -1,12 +1,14 @@
-"""Browser tests for the banners of firing alarms above every view."""
+"""Browser tests for the banners of firing alarms and of problems above every view."""
 
 from __future__ import annotations
+
+from urllib.parse import quote
 
 import pytest
 from playwright.sync_api import expect
 
 from shoal import ANY_VERSION, NewEvent
-from tests.support.fixtures.page import check_view
+from tests.support.fixtures.page import card, check_view, follow, press
 
 HOT = {"condition": {"kind": "value", "field": "celsius", "above": 30}, "for_ms": 0, "notify": []}
 RECORD_ANNOUNCEMENTS = """() => {
@@ -69,4 +71,68 @@ def test_five_alarms_are_shown_with_the_latest_first(page, visit, node, store_na
         ]
     )
     check_view(page, f"banners-{count}")
+    page.unroute_all(behavior="wait")
+
+
+LONG_REMEDY = "Run `shoal salvage" + " --stream cellar" * 70 + "`. Then restart the node"
+
+
+def test_a_real_warning_has_its_remedy_under_alarms_and_not_in_the_banner(own_node, page) -> None:
+    reading = {"event_type": "measured", "data": {"celsius": 4, "battery_low": True}}
+    own_node.call("POST", "/v1/streams/" + quote("St. Anne"), [reading])
+    own_node.call("PUT", "/v1/alarms/hot", HOT)
+    problem = {"condition": {"kind": "problem", "warnings": True}, "for_ms": 0, "notify": []}
+    own_node.call("PUT", "/v1/alarms/trouble", problem)
+    page.goto(own_node.url)
+    banner = page.locator("#status .warning", has_text="Warning")
+    expect(banner).to_have_text("Warning: St. Anne has a low battery Mute", timeout=120_000)
+    follow(banner, "Warning")
+    expect(card(page, "trouble")).to_contain_text("St. Anne has a low battery. Replace or charge it")
+
+
+@pytest.mark.parametrize("level", ["warning", "critical"])
+def test_the_remedies_of_other_nodes_are_left_out_and_can_all_be_read(
+    page, visit, node, store_name, level
+) -> None:
+    firing = [
+        {
+            "subject": f"{level}: damage main on shed-{number}",
+            "since": f"2027-01-01T08:{number:02}:00.000000Z",
+            "message": f"shed-{number}: 1.5 MB are damaged. {LONG_REMEDY}",
+        }
+        for number in range(12)
+    ]
+    alarm = node.call("PUT", f"/v1/stores/{store_name}/alarms/hot", HOT)
+    alarm |= {"name": "trouble", "problem": {"kind": "problem", "warnings": True}, "firing": firing}
+    page.route("**/alarms", lambda route: route.fulfill(json={"alarms": [alarm]}))
+    visit("streams")
+    banner = page.locator("#status .notice", has_text="shed-11")
+    expect(banner).to_have_text(f"{level.title()}: shed-11: 1.5 MB are damaged, and 11 more Mute")
+    press(banner, "Mute")
+    expect(page.get_by_role("dialog")).to_contain_text(LONG_REMEDY)
+    press(page.get_by_role("dialog"), "Cancel")
+    follow(banner, level.title())
+    page.get_by_text("It fires in 2 more cases.").click()
+    expect(card(page, "trouble").get_by_text(firing[-1]["message"])).to_be_visible()
+    page.unroute_all(behavior="wait")
+
+
+@pytest.mark.parametrize("route", ["cluster", "alarms", "health"])
+def test_an_error_keeps_its_whole_remedy(page, visit, expected_errors, route) -> None:
+    expected_errors.append("400")
+    error = {"code": "invalid-request", "detail": f"This failed. {LONG_REMEDY}", "retryable": False}
+    page.route(
+        f"**/{route}",
+        lambda each: each.fulfill(status=400, json=error, content_type="application/problem+json"),
+    )
+    visit("streams")
+    expect(page.locator("#status")).to_contain_text(LONG_REMEDY)
+    page.unroute_all(behavior="wait")
+
+
+def test_a_conflict_keeps_its_whole_remedy(page, visit, node) -> None:
+    cluster = node.call("GET", "/v1/cluster") | {"conflict": f"Two nodes are called barn. {LONG_REMEDY}"}
+    page.route("**/cluster", lambda route: route.fulfill(json=cluster))
+    visit("streams")
+    expect(page.locator("#status")).to_contain_text(LONG_REMEDY)
     page.unroute_all(behavior="wait")

@@ -3,7 +3,7 @@
 import { hasGlobalRole, inStore, request } from "./api.js";
 import { h } from "./dom.js";
 import { FieldError, field, labelled, openDialog, select } from "./forms.js";
-import { button, hint, text, time } from "./widgets.js";
+import { button, hint, text, time, whole } from "./widgets.js";
 
 const UNITS_MS = { minutes: 60_000, hours: 3_600_000, days: 86_400_000 };
 const LONGEST_DAYS = 30;
@@ -19,7 +19,7 @@ export function muteButton(name, incident, refresh) {
 	}
 	const units = Object.keys(UNITS_MS).map((unit) => [unit, unit]);
 	const content = () => [
-		incident && h("p", {}, text(incident.latest ?? incident.message, 200)),
+		incident && h("p", {}, whole(incident.latest ?? incident.message)),
 		hint(
 			incident
 				? "The alarm still notifies you of anything else."

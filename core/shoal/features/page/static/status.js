@@ -6,7 +6,7 @@ import { count, duration, offset } from "./format.js";
 import { muteOf } from "./mutes.js";
 import { coalesced, repeat } from "./polling.js";
 import { showInTab } from "./tab.js";
-import { address, finding, firingNotice, link, noticeOf, stack, text, warning } from "./widgets.js";
+import { address, finding, firingNotice, link, noticeOf, stack, text, warning, whole } from "./widgets.js";
 
 const NO_RESPONSE = "The node does not respond, so this page may be out of date. It keeps trying.";
 const SLOW_MS = 1400;
@@ -40,7 +40,7 @@ function watch(parent, pauseMs, check, options) {
 			patch(element, await check(element));
 		} catch (error) {
 			// Earlier warnings stay while the node or its leader is unreachable, which clusterWarnings reports.
-			if (!error.retryable) patch(element, warning(text(error.message, 300)));
+			if (!error.retryable) patch(element, warning(whole(error.message)));
 		}
 	});
 	refreshes.set(check, refresh);
@@ -72,7 +72,7 @@ async function clusterWarnings(element) {
 		setCluster(await request("GET", "v1/cluster", { timeoutMs: 5000 }));
 	} catch (error) {
 		setCluster(null);
-		return warning(error.fields?.code === "unreachable" ? NO_RESPONSE : text(error.message, 300));
+		return warning(error.fields?.code === "unreachable" ? NO_RESPONSE : whole(error.message));
 	} finally {
 		clearTimeout(timer);
 	}
@@ -84,9 +84,7 @@ async function clusterWarnings(element) {
 		disk_full && "The disk is full, so appends are refused.",
 		conflict || problem,
 	].filter(Boolean);
-	return (
-		sentences.length > 0 && (quorum.margin < 0 || disk_full ? firingNotice : warning)(text(sentences.join(" "), 1000))
-	);
+	return sentences.length > 0 && (quorum.margin < 0 || disk_full ? firingNotice : warning)(whole(sentences.join(" ")));
 }
 
 async function clockWarning() {
@@ -129,12 +127,12 @@ async function urgentFindings() {
 		urgent,
 		lost.length > 0 &&
 			warning(link("alarms", {}, "Not watched"), ": ", text(lost[0].what, 300), more, mute(incidentFor(lost[0]))),
-		otherProblems(shown),
+		otherProblems(findings, shown),
 	];
 }
 
 /** What the `problem` alarms add to the `shown` findings and the other warnings, such as another node's damage. */
-function otherProblems(shown) {
+function otherProblems(findings, shown) {
 	const seen = new Set(shown.map(causeOf));
 	const isNew = ({ subject }) => {
 		const cause = subject.replace(/^\w+: /, "");
@@ -144,9 +142,19 @@ function otherProblems(shown) {
 	const cases = problems();
 	return Object.entries({ critical: "Critical", warning: "Warning" }).map(([level, title]) => {
 		const [first, ...others] = cases.filter((each) => each.subject.startsWith(level) && isNew(each));
+		if (!first) return null;
 		const more = others.length > 0 && `, and ${others.length} more`;
-		return first && noticeOf(level)(link("alarms", {}, title), ": ", current(first, 100), more, mute(first));
+		const what = current(first, withoutRemedy(first, findings));
+		return noticeOf(level)(link("alarms", {}, title), ": ", what, more, mute(first));
 	});
+}
+
+/** What is wrong in an incident of a `problem` alarm. The view Alarms has the remedy, which follows as a sentence. */
+function withoutRemedy({ message, latest = message }, findings) {
+	// A full stop may also be part of a name, such as "St. Anne", so a finding's own text is a better guide.
+	const ends = findings.map(({ what }) => (latest.includes(what) ? latest.indexOf(what) + what.length : 0));
+	const known = Math.max(0, ...ends);
+	return latest.slice(0, known) + latest.slice(known).split(/\. (?=[\p{Lu}`])/u)[0];
 }
 
 /** For admins, a link to each `suggested` policy, or else to the list of policies. */
@@ -163,9 +171,9 @@ const mostUrgentFirst = (a, b) =>
 	Boolean(a.muted_until) - Boolean(b.muted_until) || Date.parse(b.since) - Date.parse(a.since);
 
 /** What a firing subject says now. Screen readers announce it once, and not whenever its value changes. */
-function current({ since, message, latest }, limit) {
+function current({ since, message, latest }, what = latest ?? message) {
 	const isTold = [...document.querySelectorAll("#status [data-since]")].some((each) => each.dataset.since === since);
-	return h("span", { "data-since": since, "aria-live": isTold && "off" }, text(latest ?? message, limit));
+	return h("span", { "data-since": since, "aria-live": isTold && "off" }, text(what, 200));
 }
 
 async function alarmWarnings() {
@@ -184,7 +192,7 @@ async function alarmWarnings() {
 		return firingNotice(
 			link("alarms", {}, "Alarm ", text(alarm.name)),
 			": ",
-			current(first, 200),
+			current(first),
 			others > 0 && `, and ${others.toLocaleString("en")} more`,
 			mute(first),
 		);

@@ -12,6 +12,8 @@ export const button = (label, onclick) => h("button", { type: "button", onclick 
 
 /** Untrusted text, cut only if no name is as long. Its writing direction does not affect the text around it. */
 export const text = (value, limit = 512) => h("bdi", {}, visible(String(value), limit));
+/** A message of the node. It may end with a remedy, of which a part is useless or misleading. */
+export const whole = (message) => text(message, SHOWN_CHARACTERS);
 export const time = (value) => h("time", {}, dateTime(new Date(value)));
 export const badge = (good, label) => h("span", { class: good ? "badge" : "badge warning" }, label);
 export const notice = (...content) => h("p", { class: "notice" }, content);
@@ -19,7 +21,7 @@ export const warning = (...content) => h("p", { class: "notice warning" }, conte
 export const firingBadge = () => h("span", { class: "badge alarm" }, "firing");
 export const firingNotice = (...content) => h("p", { class: "notice alarm" }, content);
 export const noticeOf = (level) => ({ info: notice, warning, critical: firingNotice })[level];
-export const problem = (error) => h("p", { class: "notice warning", role: "alert" }, text(error.message, 600));
+export const problem = (error) => h("p", { class: "notice warning", role: "alert" }, whole(error.message));
 
 const withCode = (sentence) => sentence.split("`").map((part, index) => (index % 2 ? h("code", {}, part) : part));
 

@@ -6,14 +6,14 @@ import { h, patch } from "../dom.js";
 import { labelled, select } from "../forms.js";
 import { coalesced } from "../polling.js";
 import { suggestions } from "../titles.js";
-import { button, hint, stack, text } from "../widgets.js";
+import { button, hint, stack, text, whole } from "../widgets.js";
 
 const OFFERED_STREAMS = 1000;
 const PAGE_STREAMS = 100;
 const FIELD_BUTTONS = 8;
 const SAMPLED_STREAMS = 50;
 
-const unavailable = (what, error) => hint(`No ${what} can be suggested. `, text(error.message, 300));
+const unavailable = (what, error) => hint(`No ${what} can be suggested. `, whole(error.message));
 const labelOf = ({ field, label = field, unit }) => (unit ? `${label} (${unit})` : label);
 
 /** Add suggestions to the inputs `stream` and `field` in `parent`, if it has them. Any other text can still be typed. */

@@ -25,6 +25,7 @@ import {
 	text,
 	time,
 	warning,
+	whole,
 } from "../widgets.js";
 import { offerChoices } from "./alarm-fields.js";
 import { pastIncidents } from "./incidents.js";
@@ -187,7 +188,7 @@ function alarmCard(alarm, refresh, controls) {
 	const targets = targetsOf(alarm);
 	const caseOf = (each) =>
 		(isWarning(alarm, each) ? warning : firingNotice)(
-			text(each.latest ?? each.message, 1500),
+			whole(each.latest ?? each.message),
 			h("br"),
 			"Since ",
 			time(each.since),
@@ -196,6 +197,7 @@ function alarmCard(alarm, refresh, controls) {
 	// The top of the page already shows lost sensors.
 	const lost = firing.filter(({ subject }) => alarm.problem && subject.startsWith("warning: alarm-sensor-lost "));
 	const others = firing.filter((each) => !lost.includes(each));
+	const further = others.slice(SHOWN_SUBJECTS);
 	const doubt = alarm.warning && warning(finding({ what: alarm.warning[0].toUpperCase() + alarm.warning.slice(1) }));
 	const warns = alarm.warning || firing.length;
 	const state = isRed(alarm) ? firingBadge() : badge(!warns, warns ? "warning" : "ok");
@@ -212,11 +214,11 @@ function alarmCard(alarm, refresh, controls) {
 		stack(
 			alarm.mutes?.map((each) => muteNotice(alarm, each, refresh)),
 			others.slice(0, SHOWN_SUBJECTS).map(caseOf),
-			others.length > SHOWN_SUBJECTS && hint(`It fires in ${count(others.length - SHOWN_SUBJECTS, "more case")}.`),
-			more && (isRed(alarm) ? firingNotice : warning)(text(more.message, 500)),
+			further.length > 0 && folded(`It fires in ${count(further.length, "more case")}.`, further.map(caseOf)),
+			more && (isRed(alarm) ? firingNotice : warning)(whole(more.message)),
 			lost.length > 0 && folded("Lost sensors", lost.map(caseOf)),
 			alarm.warning?.startsWith("has lost ") ? folded("Lost sensors", doubt) : doubt,
-			delivery_error && warning("A notification was not delivered: ", text(delivery_error, 300)),
+			delivery_error && warning("A notification was not delivered: ", whole(delivery_error)),
 		),
 		controls,
 	);
@@ -229,7 +231,7 @@ function testButton(name, results) {
 			results,
 			response.results.map(({ target, error }) =>
 				error
-					? warning("The test did not reach ", text(target), ": ", text(error, 300))
+					? warning("The test did not reach ", text(target), ": ", whole(error))
 					: notice("The test was delivered to ", text(target)),
 			),
 		);

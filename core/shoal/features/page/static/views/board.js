@@ -22,6 +22,7 @@ import {
 	text,
 	time,
 	warning,
+	whole,
 } from "../widgets.js";
 
 // Conservative estimates of a cheap card's write cycles per cell, and of its internal write amplification.
@@ -177,7 +178,7 @@ function firmwareCard({ system, update }, featureLevel) {
 			"Version ",
 			text(firmware.version),
 			booted ? " failed, and the board fell back: " : " was not installed: ",
-			text(reason, 600),
+			whole(reason),
 		),
 		banned && hint("The board refuses this bundle from now on, unless you send it with `--force`."),
 		log && block(log),

@@ -3,29 +3,26 @@
 import { h } from "../dom.js";
 import { count } from "../format.js";
 import { FieldError, field, openDialog } from "../forms.js";
-import { button, notice, row, text, time, warning } from "../widgets.js";
+import { button, notice, row, text, time, warning, whole } from "../widgets.js";
 import { change } from "./connector-changes.js";
-
-/** A message of the node. Its words suit both the page and the command line. */
-export const advice = (message) => text(message, 600);
 
 export const discovered = ({ devices, topics }) => `${count(devices, "device")} with ${count(topics, "topic")}`;
 
 /** The error, refusals and warnings of a connector. Without `onSaved`, the user may not change it. */
 export function connectorProblems(kind, { name, exclude, status }, onSaved) {
-	const error = status.last_error && [advice(status.last_error), h("br"), time(status.last_error_at)];
+	const error = status.last_error && [whole(status.last_error), h("br"), time(status.last_error_at)];
 	function refusal({ subject, reason, excludable }) {
 		if (excludable && exclude.includes(subject))
 			return notice(text(subject, 200), " had a problem, and is excluded now.");
 		return [
-			warning(kind === "input" ? "Problem with " : "Parked: ", text(subject, 200), ": ", advice(reason)),
+			warning(kind === "input" ? "Problem with " : "Parked: ", text(subject, 200), ": ", whole(reason)),
 			excludable && onSaved && row(button("Exclude the topic", () => openExcludeDialog(name, subject, onSaved))),
 		];
 	}
 	return [
 		error && (status.state === "failing" ? warning(error) : notice("Last error: ", error)),
 		status.refusals.map(refusal),
-		(status.warnings ?? []).map((each) => warning(advice(each))),
+		(status.warnings ?? []).map((each) => warning(whole(each))),
 	];
 }
 

@@ -19,10 +19,11 @@ import {
 	text,
 	time,
 	warning,
+	whole,
 } from "../widgets.js";
 import { ownTopics, SLOW } from "./connector-changes.js";
 import { openConnectorDialog } from "./connector-form.js";
-import { advice, connectorProblems, discovered } from "./connector-problems.js";
+import { connectorProblems, discovered } from "./connector-problems.js";
 
 /** An output reads its events through a hidden subscription, whose name has this prefix. */
 const OUTPUT_PREFIX = "$output:";
@@ -60,9 +61,9 @@ function testResults(refresh) {
 		const outcome = await request("POST", inStore(`${kind}s`, name, "test"), SLOW).then(
 			({ target, error }) =>
 				error
-					? warning(text(name), failed, text(target, 200), ": ", advice(error))
+					? warning(text(name), failed, text(target, 200), ": ", whole(error))
 					: notice(text(target, 200), " can be reached."),
-			(error) => warning(text(name), " could not be tested: ", text(error.message, 600)),
+			(error) => warning(text(name), " could not be tested: ", whole(error.message)),
 		);
 		if (turn === latest) patch(element, saved?.(), outcome);
 	}
@@ -70,7 +71,7 @@ function testResults(refresh) {
 		(kind) =>
 		({ name, status }) => {
 			refresh();
-			const saved = () => notice("Saved ", text(name), ". ", status.last_change && advice(status.last_change));
+			const saved = () => notice("Saved ", text(name), ". ", status.last_change && whole(status.last_change));
 			test(kind, name, saved);
 		};
 	function clear() {

@@ -5,7 +5,21 @@ import { h, patch } from "../dom.js";
 import { bytes, count } from "../format.js";
 import { confirmButton, field, form, labelled, openDialog, select } from "../forms.js";
 import { region } from "../polling.js";
-import { address, button, card, cards, facts, heading, hint, notice, problem, row, text, warning } from "../widgets.js";
+import {
+	address,
+	button,
+	card,
+	cards,
+	facts,
+	heading,
+	hint,
+	notice,
+	problem,
+	row,
+	text,
+	warning,
+	whole,
+} from "../widgets.js";
 import { AGES_MS, age, described, inUnits, limits, plural, SIZES_BYTES } from "./retention-amounts.js";
 
 export const hasStyleSheet = true;
@@ -14,7 +28,7 @@ const ROLL_UP_LEVEL = 4;
 const ROLL_UPS_MS = [AGES_MS.minute, 5 * AGES_MS.minute, 15 * AGES_MS.minute, AGES_MS.hour, AGES_MS.day];
 
 const open = (parameters) => location.assign(address("retention", parameters));
-const sentence = (words) => text(`${words[0].toUpperCase()}${words.slice(1)}.`, 600);
+const sentence = (words) => whole(`${words[0].toUpperCase()}${words.slice(1)}.`);
 
 async function readPolicies() {
 	const { policies, archives = {}, roll_ups = {} } = await get(inStore("retention"));
