@@ -1,4 +1,4 @@
-"""The board's own readings."""
+"""The board's own readings, and the choice of a range."""
 
 from __future__ import annotations
 
@@ -7,6 +7,7 @@ import re
 import subprocess
 import sys
 import time
+from uuid import uuid4
 
 from playwright.sync_api import expect
 
@@ -117,3 +118,29 @@ def test_charts_follow_the_clock_of_the_node_when_the_browser_clock_differs(page
     visit("now")
     expect(page.locator("#status")).to_contain_text("is 5 days behind this device's")
     expect(card(page, "Temperature").locator("strong")).to_have_text("50 °C")
+
+
+def test_ranges_are_offered_only_while_there_is_a_chart(page, visit, node, store, store_name) -> None:
+    ranges = page.get_by_role("navigation", name="Time range")
+    for _ in range(3):
+        store.streams.append(f"order-{uuid4()}", ANY_VERSION, [NewEvent("placed", {"cents": 250})])
+    visit("now")
+    expect(card(page, "Many short streams")).to_be_visible()
+    expect(ranges).to_be_hidden()
+
+    chart = {"title": "Sales", "unit": "", "query": {"stream_pattern": "order-*", "field": "cents"}}
+    dashboard = f"/v1/stores/{store_name}/dashboard"
+    node.call("PUT", dashboard, {"charts": [chart], "revision": node.call("GET", dashboard)["revision"]})
+    expect(ranges).to_be_visible()
+    page.get_by_text("Dashboard", exact=True).click()
+    expect(ranges).to_be_hidden()
+
+    store.streams.append("hive", ANY_VERSION, [NewEvent("weighed", {"kilograms": 31.5})])
+    expect(ranges).to_be_visible()
+    page.get_by_role("searchbox").fill("cellar")
+    expect(ranges).to_be_hidden()
+
+    store.streams.append("diary", ANY_VERSION, [NewEvent("noted", {})])
+    visit("stream?id=diary")
+    expect(card(page, "History")).to_be_visible()
+    expect(ranges).to_be_hidden()
