@@ -43,6 +43,7 @@ def _table(rows: dict[str, Known]) -> dict[str, Known]:
 
 
 _DETECTED: Final = ("detected", "clear")
+_WET: Final = ("wet", "dry")
 _OPEN: Final = ("open", "closed")
 BATTERY: Final = Known(DIAGNOSTIC, "Battery")
 LOW: Final = ("low", "OK")
@@ -52,7 +53,9 @@ STATES: Final = _table(
         "smoke": Known(10, words=_DETECTED, hazard="smoke"),
         "gas": Known(10, words=_DETECTED, hazard="gas"),
         "carbon_monoxide": Known(10, words=_DETECTED, hazard="carbon_monoxide"),
-        "water_leak leak flood moisture": Known(20, words=("wet", "dry"), hazard="leak"),
+        "water_leak leak flood moisture": Known(20, words=_WET, hazard="leak"),
+        # These two are rtl_433's. Its `water`, `alarm` and `leaking` also come from meters, heating, doors and tyres.
+        "leak_detected detect_wet": Known(20, "Water leak", words=_WET, hazard="leak"),
         "contact": Known(30, words=_OPEN, inverted=True),
         "door window opening garage_door": Known(30, words=_OPEN),
         "open": Known(30, "State", words=_OPEN),

@@ -216,3 +216,26 @@ def test_a_label_made_of_a_model_and_the_fields_name_gives_way_to_the_table():
 def test_the_state_of_a_tasmota_with_a_relay_is_its_switch():
     found = show("home/tele/washer/STATE", {"POWER": "ON"}, POWER=FieldDescription(quantity="switch"))
     assert found.title == "Washer switch"
+
+
+@pytest.mark.parametrize("name", ["leak_detected", "detect_wet"])
+@pytest.mark.parametrize("value", [0, 1])
+def test_the_leak_detectors_of_rtl_433_are_recognised(name: str, value: int) -> None:
+    first, *others = show("radio/sensor-5", {"id": 5, "battery_ok": 1, "leak_num": 1, name: value}).fields
+    assert (first.field, first.hazard, first.alarm_state) == (name, "leak", "1")
+    assert first.words == {"1": "wet", "0": "dry"}
+    assert not any(each.hazard for each in others)
+
+
+@pytest.mark.parametrize(
+    "data",
+    [
+        pytest.param({"moisture": 1}, id="dry soil"),
+        pytest.param({"leaking": 1, "leaknow": 1, "alarm": 1, "water": 1}, id="water meters"),
+        pytest.param({"fast_leak": 1, "ack_leaking": 1, "alarm": "slow leak"}, id="tyres"),
+        pytest.param({"water": "ON"}, id="heating"),
+        pytest.param({"rain_mm": 1, "rain_start": 1}, id="rain"),
+    ],
+)
+def test_other_radios_are_no_detectors(data: dict[str, Any]) -> None:
+    assert not any(each.hazard for each in show("radio/sensor-5", data).fields)
